@@ -145,7 +145,7 @@ PARTS = (
         glue.mutant_pieces,
         35,
         "{noticed} of {mutants} noticed, {explained} explained, {surviving} surviving",
-        "Each module around the core has a fixed sample of mutants. Tests were written for those that earlier runs had "
+        "The modules of this table have a fixed sample of mutants. Tests were written for those that earlier runs had "
         "not noticed, so a new sample gives a lower share: `python -m harness.checking.mutation.glue --fresh WORD`.",
         GLUE_HEADINGS,
     ),
