@@ -35,3 +35,15 @@ def test_what_shares_a_line_with_check_deadlock_is_checked(tmp_path: Path) -> No
     )
     (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next\nCHECK_DEADLOCK FALSE INVARIANT Zero\n")
     assert "Invariant Zero is violated" in check(tmp_path, "Own.tla").stdout
+
+
+@pytest.mark.parametrize(
+    ("name", "checked", "said"),
+    [("Own_Bad", "PROPERTY Stays", "on purpose"), ("SIMOwn", "", "random behaviours, not in all states")],
+)
+def test_the_last_words_say_what_a_result_means(tmp_path: Path, name: str, checked: str, said: str) -> None:
+    (tmp_path / f"{name}.tla").write_text(
+        f"---- MODULE {name} ----\nVARIABLE x\nInit == x = TRUE\nNext == x' = ~x\nStays == [][x' = x]_x\n====\n"
+    )
+    (tmp_path / f"{name}.cfg").write_text(f"INIT Init NEXT Next {checked}\n")
+    assert said in check(tmp_path, f"{name}.tla").stdout

@@ -38,7 +38,7 @@ MCLeaseStarts(i) == (Lapses \/ i \in members) /\ LeaseStarts(i)
 MCCrash(i) ==
     /\ Cardinality({j \in Incarnations : process[j] = "crashed"}) < MaxCrashes
     /\ Crash(i)
-\* Lost messages are not counted: only one at a time may be missing from what was ever sent.
+\* Lost messages are not counted here: with MaxLosses > 0 any number of them may be lost.
 MCLose == MaxLosses > 0 /\ Lose
 
 \* Which of the first members owns the slots makes no difference (two names, alike).

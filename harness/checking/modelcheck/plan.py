@@ -56,7 +56,7 @@ def plan(suite: Suite, *, tiers: frozenset[str], only: str | None) -> list[Task]
         if mutant.tier in tiers and _matches(mutant.module, mutant.name, pattern)
     ]
     if not tasks:
-        raise TlaError(f"nothing to run for tier {'+'.join(sorted(tiers))} and --only {pattern}")
+        raise TlaError(f"no config or mutant of tier {' or '.join(sorted(tiers))} matches {pattern!r}")
     return sorted(tasks, key=lambda task: -task.cost)
 
 
