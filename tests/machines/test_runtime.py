@@ -16,6 +16,7 @@ from callboard.host.activation import ActorContext
 from callboard.host.actors import DeactivationReason, Turn, turn_of_task
 from callboard.host.errors import ActivationFailedError, BusyError, OutcomeUnknownError
 from callboard.host.limits import ANSWER_MS, RuntimeLimits
+from callboard.host.runtime import CLOSE_GRACE_MS
 from callboard.host.typed_state import MARK, PersistentAttribute
 from callboard.testing.virtual_time import advance, run, settle
 from tests.host.lone_host import NAMESPACE, SETTINGS, LoneHost
@@ -499,7 +500,7 @@ class Rights(Turns):
         assert self.open_calls() == [max(self.calls)], "a call does not get its turn"
         self.may_fail.update(self.open_calls())
         self.gate.held.add("work")
-        async with asyncio.timeout(self.limits.close_grace_ms / 1000 + 0.001):
+        async with asyncio.timeout(CLOSE_GRACE_MS / 1000 + 0.001):
             await self.host.runtime.close()
         self.gate.free()
         self.calls[max(self.calls)].cancel()

@@ -163,7 +163,7 @@ async def test_a_call_does_not_wait_for_long_for_a_host_that_left_the_table() ->
         await cluster.until(lambda: tables.view is not None and len(tables.view.hosts) == 1)
         await cluster.advance(HandoffSettings().leave_ms)
         assert not call.done()
-        await cluster.advance(CallSettings().gone_ms + 10)
+        await cluster.advance(client.GONE_MS + 10)
         assert isinstance(call.exception(), OutcomeUnknownError)
         await cluster.kill(owner)
 

@@ -44,7 +44,6 @@ from callboard.server.settings import ENGINES, ServerSettings
 from callboard.server.startup import start_when_possible
 from callboard.sidecars.flags import SENTRY_FLAGS, SIDECAR_FLAGS, sentry_settings, sidecar_settings
 from callboard.sidecars.sentry import SentryIdentity, SentrySettings
-from callboard.sidecars.settings import SidecarSettings
 from callboard.signals import on_signal
 from callboard.system import System
 from callboard.tls import TlsFiles
@@ -416,11 +415,9 @@ def run(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]] = 
     allowed = raise_descriptor_limit()
     files_of_a_client = FILES_OF_A_CLIENT if settings.tls or settings.sentry else 1
     streams_max = max(settings.sidecars.streams_max, settings.native.streams_max)
-    needed = streams_max * files_of_a_client + DESCRIPTORS_RESERVED
     enough_for = max(0, allowed - DESCRIPTORS_RESERVED) // files_of_a_client
-    # Fewer are worth a warning, also if nobody has set --max-streams.
-    if allowed < needed and (streams_max != SidecarSettings().streams_max or enough_for < 1000):
-        log.warning("`ulimit -Hn` allows fewer streams than --max-streams", max_streams=streams_max, allowed=enough_for)
+    if enough_for < min(streams_max, 1000):  # few clusters come near `streams_max`
+        log.warning("`ulimit -Hn` leaves room for only so many hosts and sidecars: raise it", allowed=enough_for)
     gc.collect()
     gc.freeze()  # else each full collection looks at all modules again, while nobody gets an answer
     try:

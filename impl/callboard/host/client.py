@@ -55,6 +55,8 @@ OTHER_LOOP = (
     "actors be used: from here use `router.run(call)` of `in_thread` or SyncRouter, or "
     "`asyncio.run_coroutine_threadsafe(call, loop)`"
 )
+GONE_MS = 500
+"""After a host has left, a call waits this much longer for its answer; then the call fails as "may have run"."""
 NOBODY_MS = 1000
 """After so long a client logs that a call waits because no host has the type of its actor."""
 REFUSALS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED})
@@ -147,8 +149,7 @@ class CallSettings:
     """How a process calls actors.
 
     `timeout_ms`: of a call whose reference has none. `pause_ms`: before the client retries a call that no host
-    served; doubled up to `pause_max_ms`. `gone_ms`: after a host has left, wait this much longer for its last answers;
-    then the call fails as "may have run". `payload_bytes_max`: of the arguments of a call that this process sends or
+    served; doubled up to `pause_max_ms`. `payload_bytes_max`: of the arguments of a call that this process sends or
     accepts, and of a result that it accepts. `dial`: by a host's address in the tables, another one to dial it at
     (proxies, address translation).
     """
@@ -156,7 +157,6 @@ class CallSettings:
     timeout_ms: int = 10_000
     pause_ms: int = 20
     pause_max_ms: int = 500
-    gone_ms: int = 500
     payload_bytes_max: int = PAYLOAD_BYTES_MAX
     dial: Mapping[str, str] = field(factory=dict)
 
@@ -452,7 +452,7 @@ class Client:
         self._unreached = {owner: why for owner, why in self._unreached.items() if owner.incarnation in stay}
         for owner in self._open.values():  # in this order, and not in a set's: a simulation is the same in each process
             if owner.incarnation not in stay and owner not in self._gone:
-                self._give_up_in(leave_ms + self.settings.gone_ms, owner)
+                self._give_up_in(leave_ms + GONE_MS, owner)
 
     def _give_up_in(self, patience_ms: int, owner: HostEntry) -> None:
         due_ms = self.system.clock.now_ms() + patience_ms
@@ -460,7 +460,7 @@ class Client:
 
     def _give_up(self, owner: HostEntry, due_ms: int) -> None:
         if stood_still(due_ms, self.system.clock.now_ms()):
-            self._give_up_in(self.settings.gone_ms, owner)
+            self._give_up_in(GONE_MS, owner)
             return
         self._gone.pop(owner, None)
         for stream in [each for each, to in self._open.items() if to == owner]:

@@ -50,7 +50,7 @@ def surely_within(duration_ms: int, rate_error_ppm: int) -> int:
 class ReminderSettings:
     """How a host finds and delivers reminders.
 
-    `scan_ms`, `scan_max_ms`: the shortest and the longest time between two scans of the store, which read `page`
+    `scan_ms`: the first pause between two scans of the store, doubled each time up to an hour. A scan reads `page`
     reminders at a time. `loaded_max`: how many reminders the host keeps in memory; others wait for a later scan.
     `deliveries_max`: how many handlers run at once. `waiting_max`: how many more may wait for their actors, or have run
     for more than 10 s. `accesses_max`: no delivery begins while so many wait for the store, which leaves connections
@@ -58,7 +58,6 @@ class ReminderSettings:
     """
 
     scan_ms: int = 60_000
-    scan_max_ms: int = 3_600_000
     page: int = 500
     loaded_max: int = 100_000
     deliveries_max: int = 100
@@ -69,7 +68,7 @@ class ReminderSettings:
 
     def __attrs_post_init__(self) -> None:
         counts = ("page", "loaded_max", "deliveries_max", "accesses_max")
-        check_numbers(self, above_0=("scan_ms", "scan_max_ms", "retry_ms", *counts))
+        check_numbers(self, above_0=("scan_ms", "retry_ms", *counts))
 
     def lost_pause_ms(self, attempts: int) -> int:
         """The pause before a reminder is delivered again, after its host went away during so many attempts in a row."""
@@ -83,7 +82,7 @@ class RuntimeLimits:
     `activations_max`: active actors; calls of further ones raise BusyError. `early_calls_max`: calls that wait for a
     slot that is this host's but not granted yet. `early_wait_ms`: how long they wait, before their callers look for the
     owner anew. `retain_ms`: how long a turn may go on when its actor has moved. `idle_check_ms`: the shortest time
-    between two searches for idle actors. `close_grace_ms`: how long a host that stops waits for cancelled turns.
+    between two searches for idle actors.
     """
 
     activations_max: int = 1_000_000
@@ -92,7 +91,6 @@ class RuntimeLimits:
     retain_ms: int = 3_600_000
     idle_check_ms: int = 5_000
     timers_per_actor_max: int = 100
-    close_grace_ms: int = 1_000
     reminders: ReminderSettings = field(factory=ReminderSettings)
 
     def __attrs_post_init__(self) -> None:
@@ -104,7 +102,6 @@ class Figures:
     """Counts of one host since its start. `types`: all actor types of the host, by name."""
 
     types: dict[str, TypeFigures] = field(factory=dict)
-    activations: int = 0
     deactivations: dict[str, int] = field(factory=dict)
     gate_shut: int = 0
     stale_refused: int = 0

@@ -1,7 +1,7 @@
 """Reminders: kept in the state store, delivered as turns by whichever host serves the actor, at least once.
 
 A host scans the store for reminders of slots when it is granted them, and then again for all its slots: first after
-`scan_ms`, and after twice as long each further time, up to `scan_max_ms`. In memory it keeps only when the reminders
+`scan_ms`, and after twice as long each further time, up to `SCAN_MAX_MS`. In memory it keeps only when the reminders
 are due that come before the next scan. A delivery is a turn: it reads the reminder from the store, calls `on_reminder`,
 and then deletes the reminder, or sets its next time, unless somebody has replaced it meanwhile. If the host dies before
 that, the next owner delivers the reminder again. `on_reminder` may end the reminder itself, in a transaction of the
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
 
 log = library_logger(__name__)
 
+SCAN_MAX_MS = 3_600_000
 LONG_MS = 10_000
 """A delivery that has run for so long no longer counts towards `deliveries_max`."""
 LOST_NAMED = 3
@@ -263,7 +264,7 @@ class Reminders:
             if self._trouble.succeeded():
                 log.warning("reminders are looked through again")
             delay_ms = self._scan_again_ms
-            self._scan_again_ms = min(2 * delay_ms, self.settings.scan_max_ms)
+            self._scan_again_ms = min(2 * delay_ms, SCAN_MAX_MS)
         if self._scan_timer is not None:
             self._scan_timer.cancel()
         self._scan_timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._scan_all)

@@ -86,6 +86,7 @@ NAMED_MAX = 10
 """The most turns that one line of the log names."""
 MOVED_NAMED_MAX = 100
 """The most turns of moved actors that a host reports to operators."""
+CLOSE_GRACE_MS = 1_000
 CANCEL_AGAIN_MS = 60_000
 """How long after its cancellation the turn of a retained actor is cancelled again."""
 
@@ -287,7 +288,6 @@ class Runtime:
         activation.actor.context = ActorContext(self, activation)
         self._activations[kind.name, actor_id] = activation
         self._by_slot.setdefault((kind.name, slot), {})[activation] = None
-        self.figures.activations += 1
         figures.active += 1
         self._look_for_idle(kind.actor_class.idle_timeout_ms)
         return activation
@@ -823,7 +823,7 @@ class Runtime:
         self._leaving = True
 
     async def close(self) -> None:
-        """Cancel all turns, and wait up to `close_grace_ms` for those that resist. Idempotent."""
+        """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
         self._leaving = self._closed = True
         if self._idle_check is not None:
             self._idle_check.cancel()
@@ -838,7 +838,7 @@ class Runtime:
             self._forget(activation)
             activation.cancel()
         if tasks:
-            _, running = await asyncio.wait(tasks, timeout=self._limits.close_grace_ms / 1000)
+            _, running = await asyncio.wait(tasks, timeout=CLOSE_GRACE_MS / 1000)
             for task in running:
                 log.warning("a turn did not end when it was cancelled", turn=repr(task))
 

@@ -54,20 +54,6 @@ SIDECAR_FLAGS = stacked(
         "come back for a tenth of it.",
         maximum="1h",
     ),
-    click.option(
-        "--send-window",
-        default=DEFAULTS.window_bytes,
-        show_default=True,
-        type=click.IntRange(64 * 1024),
-        help="Bytes of orders in flight over all streams together.",
-    ),
-    click.option(
-        "--max-streams",
-        default=DEFAULTS.streams_max,
-        show_default=True,
-        type=click.IntRange(1),
-        help="Streams of sidecars per namespace; one more is refused.",
-    ),
     click.option("--max-api-level", default=10, type=int, hidden=True),
     click.option("--min-api-level", default=0, type=int, hidden=True),
 )
@@ -106,8 +92,6 @@ def sidecar_settings(flags: dict[str, Any]) -> SidecarSettings:
         round_timeout_ms=flags["disseminate_timeout"],
         coalesce_ms=flags["disseminate_coalesce_window"],
         member_grace_ms=flags["member_grace_period"],
-        window_bytes=flags["send_window"],
-        streams_max=flags["max_streams"],
     )
 
 
