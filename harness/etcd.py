@@ -123,9 +123,9 @@ class EtcdCluster:
                 return number
         raise AssertionError("no member leads")
 
-    def gateway(self, path: str, body: dict[str, Any], *, member: int = 0, token: str | None = None) -> Any:
+    def gateway(self, path: str, body: dict[str, Any], *, member: int = 0) -> Any:
         """POST to etcd's JSON gateway and return what it answers."""
-        headers = {"Content-Type": "application/json"} | ({"Authorization": token} if token else {})
+        headers = {"Content-Type": "application/json"}
         url = f"{self._scheme}://{self.members[member].endpoint}{path}"
         request = urllib.request.Request(url, json.dumps(body).encode(), headers)  # noqa: S310 - our own address
         opener = urllib.request.build_opener(

@@ -189,11 +189,11 @@ class Process:
         if self._process is not None:
             self._process.wait(DEADLINE_S)
 
-    async def stop(self, *, deadline_s: float = DEADLINE_S) -> int:
+    async def stop(self) -> int:
         """Tell the program to end, and wait. Returns the exit code; kills, and raises ProcessError, if it does not."""
         self.terminate()
         try:
-            return await self.wait_exit(deadline_s=deadline_s)
+            return await self.wait_exit()
         except ProcessError:
             self.kill()
             raise
@@ -397,9 +397,9 @@ class ServerProcess(Process):
         request = admin_pb2.StatusRequest(linearizable=linearizable)
         return admin_pb2.StatusReply.FromString(await self.admin("Status", request.SerializeToString()))
 
-    async def members(self, namespace: str = "", *, linearizable: bool = True) -> list[admin_pb2.Member]:
+    async def members(self, namespace: str = "") -> list[admin_pb2.Member]:
         """Ask for what `callboard members` shows. Raises StatusError."""
-        request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=linearizable)
+        request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=True)
         answer = await self.admin("ListMembers", request.SerializeToString())
         return list(admin_pb2.ListMembersReply.FromString(answer).members)
 
@@ -488,14 +488,14 @@ class Cluster:
             if not server.alive:
                 server.start()
 
-    async def wait_ready(self, *, deadline_s: float = DEADLINE_S) -> float:
+    async def wait_ready(self) -> float:
         """Wait until all replicas that should run are ready. Returns seconds; raises ProcessError if one has ended."""
 
         async def all_ready() -> bool:
             return all([await server.ready() for server in self.servers if server.wanted])
 
         with self._explained():
-            return await wait_until(all_ready, deadline_s=deadline_s, what="replicas are ready")
+            return await wait_until(all_ready, what="replicas are ready")
 
     async def leader(self, *, deadline_s: float = DEADLINE_S) -> ServerProcess:
         """The leading replica; waits until there is one. Raises TimeoutError."""

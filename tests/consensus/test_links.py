@@ -170,14 +170,13 @@ async def secure(tmp_path: Path) -> AsyncIterator[Group]:
     await group.close()
 
 
-def client_context(group: Group, *names: Name, authority: Authority | None = None) -> ssl.SSLContext:
+def client_context(group: Group, name: Name) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     files = group.files("anyone")
     context.load_verify_locations(files.ca)
-    if names:
-        mine = group.files(*names, authority=authority)
-        context.load_cert_chain(mine.certificate, mine.key)
+    mine = group.files(name)
+    context.load_cert_chain(mine.certificate, mine.key)
     return context
 
 

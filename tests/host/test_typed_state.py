@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from itertools import count
 from typing import Any
 
 import attrs
@@ -27,8 +26,6 @@ from callboard.host import (
 from callboard.host.actors import ActorType
 from callboard.host.typed_state import MARK
 from callboard.testing import ActorTestCluster
-
-NUMBERS = count(1)
 
 
 @dataclass

@@ -47,14 +47,6 @@ async def call(channel: Channel, message: bytes = b"", timeout_ms: int = 60_000)
     return await channel.unary("/S/Echo", message, timeout_ms=timeout_ms)
 
 
-async def failure(channel: Channel) -> tuple[StatusError, float]:
-    """Return how a call fails, and after how many seconds."""
-    began_s = now_s()
-    with pytest.raises(StatusError) as failed:
-        await call(channel)
-    return failed.value, now_s() - began_s
-
-
 def now_s() -> float:
     return asyncio.get_running_loop().time() - START_S
 

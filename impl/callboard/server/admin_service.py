@@ -18,7 +18,6 @@ from callboard.server import native_views
 from callboard.server.admin_changes import AdminChanges, leader_needed, log_change, logged, operator_of
 from callboard.server.health import health
 from callboard.server.host_history import departures
-from callboard.server.logs import server_logger
 from callboard.server.requests import Request, decoded, only_request, unary
 from callboard.server.restore import RestoreRefusedError, restore
 from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
@@ -28,8 +27,6 @@ from callboard.wire import OK, Code, ServerCall, Service, Status, StatusError, U
 
 if TYPE_CHECKING:
     from callboard.server.replica import Replica
-
-log = server_logger(__name__)
 
 SERVICE = "callboard.admin.v1.Admin"
 NO_QUORUM = "no linearizable read"

@@ -18,11 +18,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from callboard.protos.generated import host_pb2, relays_pb2
-from callboard.server.logs import server_logger
 from callboard.server.native_runner import Link, NativeRunner
 from callboard.wire import OK, Channel, Code, ServerCall, Status, StatusError, first_message
-
-log = server_logger(__name__)
 
 RELAY = "/callboard.relays.v1.Relays/Relay"
 GATHER_S = 0.02

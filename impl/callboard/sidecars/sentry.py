@@ -9,7 +9,6 @@ import asyncio
 import os
 import shutil
 import time
-from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import quote
 
@@ -66,10 +65,10 @@ class SentrySettings:
         return SidecarIdentity(self.trust_domain, self.namespace, service)
 
 
-def token_file(kubernetes: bool, environment: Mapping[str, str] = os.environ) -> Path | None:
+def token_file(kubernetes: bool) -> Path | None:
     """Find the file with the token for Sentry, where Dapr's own processes look for it."""
-    if "DAPR_SENTRY_TOKEN_FILE" in environment:
-        return Path(environment["DAPR_SENTRY_TOKEN_FILE"])
+    if "DAPR_SENTRY_TOKEN_FILE" in os.environ:
+        return Path(os.environ["DAPR_SENTRY_TOKEN_FILE"])
     return KUBERNETES_TOKEN if kubernetes else None
 
 
