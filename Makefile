@@ -1,7 +1,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 
-.PHONY: help setup demo rehearsal drill serve test lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars bench-engines simulate seeded-bugs record docs package clean
+.PHONY: help setup demo rehearsal drill serve test lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs record docs package clean
 
 define HELP
 Try it
@@ -34,9 +34,8 @@ Look for bugs
   make real-sidecars    Dapr's sidecars under faults: DAPRD=path/to/daprd
 
 Measure
-  make bench            tables, calls and large states
+  make bench            tables, calls and large states; make record runs all
   make bench-sidecars   beside Dapr's service: DAPR_PLACEMENT=path/to/placement
-  make bench-engines    commits/s, latency and failover of the consensus engines
 
 Release
   make record           all checks and benchmarks whose results in the guide are
@@ -119,9 +118,6 @@ bench-sidecars: setup-pytest
 
 real-sidecars: setup-product
 	@$(PYTHON) -m harness.real_sidecars
-
-bench-engines: setup-product setup-etcd
-	@$(PYTHON) -m harness.bench_engines
 
 simulate: setup-pytest
 	@$(PYTHON) -m harness.simulation --seeds $(or $(SEEDS),$(SEED),1-1000) --jobs $(or $(JOBS),1)

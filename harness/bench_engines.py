@@ -1,4 +1,4 @@
-"""`make bench-engines`: commits per second, latency and failover of the consensus engines, on real processes.
+"""`python -m harness.bench_engines`: commits per second, latency and failover of the engines, on real processes.
 
 A replica here is a process with an engine and nothing above it. The one that leads has commands committed, and writes
 into its log what that took. All processes of a computer have one monotonic clock.

@@ -1,6 +1,6 @@
 """Run the stages of `make test` one after the other, and print what each took beside its budget.
 
-    python -m harness.stages [--only style,types,...] [--keep-going]
+    python -m harness.stages [--only style,types,...]
 
 Exits with 1 if a stage fails. A stage over its budget is reported, not failed: speed is no test.
 """
@@ -87,7 +87,6 @@ def main(arguments: list[str]) -> int:
     """Entry point; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", help="comma-separated names of stages")
-    parser.add_argument("--keep-going", action="store_true", help="run later stages after a failure too")
     options = parser.parse_args(arguments)
     chosen = stages()
     if options.only:
@@ -100,7 +99,7 @@ def main(arguments: list[str]) -> int:
     counts = {"passed": 0, "failed": 0}
     succeeded = True
     for stage in chosen:
-        if not succeeded and not options.keep_going:
+        if not succeeded:
             table.add_row(stage.name, stage.what, "not run", "", str(stage.budget_s))
             continue
         print(f"\n=== {stage.name}: {stage.what} (budget {stage.budget_s} s)", flush=True)
@@ -109,7 +108,7 @@ def main(arguments: list[str]) -> int:
         used = time.monotonic() - started
         late = " (over budget)" if used > stage.budget_s else ""
         table.add_row(stage.name, stage.what, ("ok" if passed else "FAILED") + late, f"{used:.0f}", str(stage.budget_s))
-        succeeded = succeeded and passed
+        succeeded = passed
     Console(width=110).print(table)
     print(f"{counts['passed']} passed, {counts['failed']} failed", flush=True)
     return 0 if succeeded else 1

@@ -108,13 +108,7 @@ def mistakes_of(doctor: str, chosen: Chosen, addresses: Mapping[str, str]) -> li
 @click.option("--all", "each", is_flag=True, help="One round for each fault; print only those with mistakes.")
 @click.option("--wait", "wait_s", default=15.0, show_default=True, help="Seconds from the fault to the look.")
 @click.option("--seed", type=int, help="For the choice of faults and victims.")
-@click.option(
-    "--answer",
-    type=click.Path(dir_okay=False, path_type=Path),
-    default=REPOSITORY / ".build" / "drill-answer.txt",
-    help="Where the answer goes if chance has chosen.  [default: .build/drill-answer.txt]",
-)
-def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed: int | None, answer: Path) -> None:
+def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed: int | None) -> None:
     """Inject FAULTs, or one by chance, into a real cluster under load, and show what alerts, doctor and logs say.
 
     If chance has chosen, the answer goes into a file, and the exit code is 0. With named faults or --all the answer is
@@ -140,6 +134,7 @@ def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed:
             click.echo(f"{told} -- {verdict}")
             wrong += bool(found.mistakes)
         else:
+            answer = REPOSITORY / ".build" / "drill-answer.txt"
             answer.parent.mkdir(parents=True, exist_ok=True)
             answer.write_text(f"{told} -- {verdict}\n")
             click.echo(f"What has happened? The answer is in {answer}.")

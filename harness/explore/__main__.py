@@ -69,17 +69,15 @@ def write(target: Path, content: list[dict[str, Any]]) -> None:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option(
-    "--to", "target", type=click.Path(path_type=Path, dir_okay=False), default=REPOSITORY / ".build" / "explore.html"
-)
-def main(*, target: Path) -> None:
+def main() -> None:
     """Write a page that steps through models of the specification: tours of counterexamples first."""
+    target = REPOSITORY / ".build" / "explore.html"
     try:
         write(target, pages(TOURS, GRAPHS))
     except TlaError as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(2)
-    click.echo(f"written: open {target.resolve().as_uri()} in a browser")
+    click.echo(f"written: open {target.as_uri()} in a browser")
 
 
 if __name__ == "__main__":
