@@ -24,7 +24,9 @@ from callboard.cli.dev_server import listens, say_farewells
 from callboard.cli.main import main
 from callboard.core.log.records import ReplicatedState
 from callboard.host import Host, MemoryStore
+from callboard.listening import AddressError
 from callboard.server.settings import NativeSettings
+from callboard.server.startup import start_when_possible
 from harness.demo_host import Echo
 from harness.processes import DEADLINE_S, REPOSITORY, PortLease
 from tests.server.support import PATIENT, callboard, host_of, memory_settings, serving, until
@@ -231,6 +233,19 @@ async def test_a_host_that_stands_still_is_not_taken_for_dead() -> None:
         address = f"127.0.0.1:{frozen.getsockname()[1]}"
         assert await listens(address)
     assert not await listens(address)
+
+
+async def test_the_development_server_waits_for_no_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another process may take a port after `callboard dev` has found it free."""
+    monkeypatch.setattr("callboard.server.startup.RETRY_S", 0)
+    settings = evolve(memory_settings(), native=NativeSettings(for_development=True))
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        taken = other.getsockname()[1]
+        replica = await start_when_possible(evolve(settings, healthz_port=taken), None)
+        await replica.stop()
+        assert replica.healthz_port not in (0, taken)
+        with pytest.raises(AddressError, match="--port: cannot listen"):
+            await start_when_possible(evolve(settings, port=taken), None)
 
 
 def test_the_test_of_a_new_application_passes(tmp_path: Path) -> None:

@@ -183,6 +183,7 @@ async def test_first_mistakes_name_the_value_and_what_is_needed() -> None:
         for function, wrong, text in (
             (cluster.client.actor, (Credit, 17), "^actor id 17 is of type int: it has to be a str"),
             (cluster.client.owner, (Credit, "a"), "^actor_type: <class .* is no str"),
+            (cluster.owner, (Credit, 17), "^actor_id: 17 is no str"),
             (cluster.owner, ("Credit", "a"), "^'Credit' is no class that extends Actor"),
         ):
             with pytest.raises((BadCallError, TypeError), match=text):

@@ -127,8 +127,10 @@ class Names:
 def test_releases_that_cannot_read_each_other_are_found() -> None:
     with pytest.raises(AssertionError, match=r"release: Expected `\w+`, got `\w+` - at `Cart\.state\.items\[0\]`"):
         check_releases(release(Counts), release(Names))
-    with pytest.raises(AssertionError, match=r"cannot upgrade what the older one has stored: Cart\.state: 'itms'"):
+    with pytest.raises(AssertionError, match=r"stored: Cart\.state: `upgrade` of version 1 raised KeyError: 'itms'"):
         check_releases(release(Counts), release(Names, version=2, upgrade=lambda _, stored: stored["itms"]))
+    with pytest.raises(AssertionError, match="in the result of `upgrade` of version 1: Expected `object`, got `None`"):
+        check_releases(release(Counts), release(Names, version=2, upgrade=lambda *_: None))
 
 
 def test_only_these_checks_need_hypothesis() -> None:

@@ -240,9 +240,11 @@ class Client:
         return cast("A", made(self, actor_id, timeout_ms))
 
     def owner(self, actor_type: str, actor_id: str) -> HostEntry | None:
-        """The actor's owner by the local table; None if it has none. Raises TypeError if `actor_type` is no name."""
+        """The actor's owner by the local table; None if it has none. Raises TypeError unless both arguments are str."""
         if not isinstance(actor_type, str):
             raise TypeError(f"actor_type: {actor_type!r:.80} is no str: give the name of the actor type")
+        if not isinstance(actor_id, str):
+            raise TypeError(f"actor_id: {actor_id!r:.80} is no str")
         view = self.tables.view
         table = None if view is None else view.tables.get(actor_type)
         if view is None or table is None:

@@ -167,8 +167,14 @@ class Persistent:
             raise ValueError(f"it has version {version}; this host knows versions up to {self.version}")
         if self.upgrade is None:
             raise ValueError("it was written by `context.save`: `upgrade` is missing, a function for version 0")
-        plain = self.upgrade(version, decode_plain(payload) if version else stored)
-        return self.codec.decode(encode(plain))
+        try:
+            plain = self.upgrade(version, decode_plain(payload) if version else stored)
+        except Exception as error:
+            raise ValueError(f"`upgrade` of version {version} raised {type(error).__name__}: {error}") from error
+        try:
+            return self.codec.decode(encode(plain))
+        except Exception as error:
+            raise ValueError(f"in the result of `upgrade` of version {version}: {error}") from error
 
 
 @define(eq=False)

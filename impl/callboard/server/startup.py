@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import structlog
-from attrs import define, field
+from attrs import define, evolve, field
 
 from callboard.lasting_trouble import NotYetError
 from callboard.server.http import AdminHttp, NotLeadingError
@@ -24,7 +24,10 @@ RETRY_S = 1.0
 async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity | None) -> Replica:
     """Start a replica. While something is missing that others may still provide, log it once, and try again for ever.
     `sentry`: gets the replica's certificate. Raises StartError, EngineStartError, AddressError if waiting would not
-    help."""
+    help.
+
+    The server of `callboard dev` does not wait for a port, since its signals are blocked until its program runs. If
+    another process has the console's port, it takes a free one."""
     waiting = _Waiting(settings)
     try:
         while True:
@@ -35,7 +38,12 @@ async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity |
                 await waiting.stop()
                 await replica.start()
             except NotYetError as error:
-                await waiting.go_on(str(error))
+                if not settings.native.for_development:
+                    await waiting.go_on(str(error))
+                elif settings.healthz_port:
+                    settings = evolve(settings, healthz_port=0)
+                else:
+                    raise
                 await asyncio.sleep(RETRY_S)
             else:
                 return replica
