@@ -11,9 +11,20 @@ import structlog
 GATHER_S = 1.0
 
 
+class _FieldsLogger(structlog.stdlib.BoundLogger):
+    """Writes `event: field=value ...`, as hosts do, unless the process has configured structlog. By default structlog
+    would put time and level into the message, and the handler of the standard logger adds them too."""
+
+    def _process_event(self, method_name: str, event: str | None, event_kw: dict[str, Any]) -> Any:
+        if structlog.is_configured():
+            return super()._process_event(method_name, event, event_kw)
+        fields = " ".join(f"{name}={value!r}" for name, value in event_kw.items() if name != "exc_info")
+        return (f"{event}: {fields}" if fields else event,), {"exc_info": event_kw.get("exc_info")}
+
+
 def server_logger(name: str) -> Any:
     """A logger with fields, on top of the standard logger of that name: nothing below WARNING unless configured."""
-    return structlog.wrap_logger(logging.getLogger(name), wrapper_class=structlog.stdlib.BoundLogger)
+    return structlog.wrap_logger(logging.getLogger(name), wrapper_class=_FieldsLogger)
 
 
 class GatheredLog:
