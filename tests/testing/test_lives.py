@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 import pytest
 
+from callboard.cli.dev_server import WAIT_BEGINS, announce_waits
 from callboard.core.log.commands import RaiseGeneration
 from callboard.core.log.slot_records import HandoffSettings
 from callboard.host import (
@@ -60,7 +62,9 @@ async def live(store: StateStore, handoff: HandoffSettings | None = None, genera
     return first, took_ms
 
 
-async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_it() -> None:
+async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_it(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     store, short = MemoryStore(), HandoffSettings()
     lives = [(short, 0), (LONG, 1_700_000_000), (short, 1_750_000_000), (short, 0), (short, 1_600_000_000), (LONG, 0)]
     took_ms = []
@@ -72,6 +76,29 @@ async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_
     assert took_ms[0] < leases[0], "nobody had the store before"
     for before, own, start_ms in zip(leases[:-1], leases[1:], took_ms[1:], strict=True):
         assert start_ms > max(before, own)
+    assert (
+        "actors wait up to 30 s for former leases, because the state store comes from before a restore" in caplog.text
+    )
+
+
+async def test_the_server_for_development_says_once_when_such_a_wait_begins_and_ends(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def watch(cluster: ActorTestCluster) -> None:
+        announced = set[str]()
+        while True:
+            await asyncio.sleep(0.5)
+            announced = announce_waits(cluster.replicas["replica-1"].state, announced)
+
+    store = MemoryStore()
+    for _ in range(2):  # only the second cluster waits
+        cluster = LaterGeneration(actors=[Cart], store=store, handoff=LONG)
+        watching = asyncio.ensure_future(watch(cluster))
+        async with cluster:
+            await cluster.advance(1000)
+            watching.cancel()
+    begins = WAIT_BEGINS.format(namespace=NAMESPACE, wait_s=30)
+    assert capsys.readouterr().err == f"{begins}\nThe wait of namespace {NAMESPACE} is over.\n"
 
 
 @pytest.mark.parametrize("in_postgres", [False, True])
@@ -87,7 +114,7 @@ def test_a_test_cluster_begins_at_once_with_the_store_of_an_earlier_one(
             return await cluster.client.actor(Cart, "a").add()
 
     assert [run(count()) for _ in range(3)] == [1, 2, 3]
-    assert "another cluster" not in caplog.text
+    assert "former leases" not in caplog.text
 
 
 class Alarm(Actor):

@@ -39,7 +39,8 @@ def dev(
     """Run a server for development. It is one replica without TLS, for programs on this computer.
 
     A host may stop in a debugger for two minutes before it loses its actors. With another --port or --data-dir, the
-    server is another cluster: actors of a state store that was used before then wait for two minutes, once.
+    server is another cluster, and so is `callboard serve`. Actors of a state store that another cluster has used wait
+    until this server has run for two minutes, once.
 
     With a COMMAND, the server runs beside it, ends with it, and exits as COMMAND did. COMMAND finds the server by the
     variable CALLBOARD_ADDRESS.

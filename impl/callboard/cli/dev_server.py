@@ -22,6 +22,7 @@ from callboard.cli.run import Parent
 from callboard.cli.serve import forever, run
 from callboard.consensus.interface import Peer
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
+from callboard.core.log.records import ReplicatedState
 from callboard.core.log.slot_records import HandoffSettings
 from callboard.core.native.messages import Hello
 from callboard.host.runner import say_farewell
@@ -50,6 +51,13 @@ NEXT = """\
 Next, in another terminal:
 
   callboard new shop        writes a small application into the directory shop
+"""
+WAIT_BEGINS = """\
+Actors of namespace {namespace} wait about {wait_s:g} s: their state store was used
+with another server, whose hosts may still run them. That happens after
+`callboard serve`, or `callboard dev` with another --port or --data-dir.
+The wait begins anew with each start of this server. If your program ends
+sooner, run this command without the program until the wait is over.
 """
 ELSEWHERE = """\
 
@@ -92,9 +100,26 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
 
 
 async def _look_for_the_dead(replica: Replica, address: str, seen: dict[int, Hello]) -> None:
+    waiting = set[str]()
     while True:
+        waiting = announce_waits(replica.state, waiting)
         await asyncio.sleep(LOOK_S)
         await say_farewells(replica, address, seen)
+
+
+def announce_waits(state: ReplicatedState, announced: set[str]) -> set[str]:
+    """Print when a namespace begins and ceases to wait for the leases of its store's former cluster. Returns the
+    namespaces that wait, which are `announced` in the next call."""
+    waits_ms = {
+        name: wait_ms
+        for name, namespace in state.native.items()
+        if (wait_ms := max((each.lease_ms for each in namespace.tombstones.values()), default=0))
+    }
+    for name in waits_ms.keys() - announced:
+        click.echo(WAIT_BEGINS.format(namespace=name, wait_s=waits_ms[name] / 1000), err=True)
+    for name in announced - waits_ms.keys():
+        click.echo(f"The wait of namespace {name} is over.", err=True)
+    return set(waits_ms)
 
 
 async def say_farewells(replica: Replica, address: str, seen: dict[int, Hello]) -> None:

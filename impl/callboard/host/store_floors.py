@@ -65,7 +65,11 @@ async def set_floor(store: StateStore, host: NativeHost, welcome: Welcome) -> bo
     is_ours = await store.set_floor(host.namespace, wanted, replaces=found.owner)
     if is_ours and found.owner not in {"", wanted.owner}:
         wait_s = max(found.lease_ms, wanted.lease_ms) / 1000
-        text = f"another cluster used this state store: actors wait up to {wait_s:g} s, as its hosts may still run them"
+        text = (
+            f"actors wait up to {wait_s:g} s for former leases, because the state store comes from before a restore, "
+            "or from another cluster (as between `callboard serve` and `callboard dev`); "
+            "the wait ends by itself, and the former cluster can no longer use the store"
+        )
         if FAILOVER in found.owner:
             text = f"the database has failed over: actors wait up to {wait_s:g} s, and then load what it has kept"
         log.warning(text, host=host.record.name, namespace=host.namespace)
