@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
@@ -27,6 +27,7 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.actors import ActorType
+from callboard.host.typed_state import SEARCHED_BYTES_MAX
 from callboard.testing import ActorTestCluster
 
 tenant, language = ContextVar("tenant", default="none"), ContextVar("language", default="none")
@@ -185,6 +186,40 @@ async def test_a_misspelt_field_of_the_state_is_not_lost_in_silence() -> None:
             ActorFailedError, match=r"`Careless\.totals\.cuont` would be lost: Totals has no such field"
         ):
             await cluster.client.actor(Careless, "a").misspell()
+
+
+@dataclass
+class Derived:
+    def __post_init__(self) -> None:
+        self.doubled = 0
+
+
+@dataclass
+class Books:
+    note: str = ""
+    derived: Derived = field(default_factory=Derived)
+    years: dict[str, list[Totals | None]] = field(default_factory=lambda: {"last": [None, Totals()]})
+
+
+class Bookkeeper(Actor):
+    books = persistent(Books)
+
+    @method
+    async def set(self, name: str, note: str = "") -> None:
+        self.books.note = note
+        setattr(self.books.years["last"][1], name, 1)
+
+
+async def test_a_misspelt_field_in_a_part_of_a_small_state_is_not_lost_in_silence() -> None:
+    async with ActorTestCluster(actors=[Bookkeeper]) as cluster:
+        keeper = cluster.client.actor(Bookkeeper, "a")
+        with pytest.raises(
+            ActorFailedError, match=r"books\.years\.last\[\.\.\.\]\.cuont` would be lost: Totals has no"
+        ):
+            await keeper.set("cuont")
+        await keeper.set("count")
+        await keeper.set("_cache")
+        await keeper.set("cuont", note="x" * SEARCHED_BYTES_MAX)
 
 
 async def yields(self: Actor) -> int:  # type: ignore[misc]

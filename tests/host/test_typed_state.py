@@ -198,7 +198,7 @@ async def test_earlier_versions_are_upgraded_and_later_ones_refused() -> None:
         assert await cluster.client.actor(Priced, "old").cents() == 300
         with pytest.raises(ActivationFailedError, match="it has version 3; this host knows versions up to 2"):
             await cluster.client.actor(Priced, "new").cents()
-        with pytest.raises(ActivationFailedError, match=r"is no Priced\.price: Expected `int`, got `str`"):
+        with pytest.raises(ActivationFailedError, match=r"not fit Priced\.price: Expected `int`, .* higher `version`"):
             await cluster.client.actor(Priced, "odd").cents()
         upgraded = (await store.load(ActorKey("test", "Priced", "old"), 0)).value
         assert upgraded == MARK + msgspec.msgpack.encode((2, {"cents": 300}))

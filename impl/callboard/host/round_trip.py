@@ -28,6 +28,7 @@ _split_list = decoder_of_parts(list[msgspec.Raw])
 _split_dict = decoder_of_parts(dict[Any, msgspec.Raw])
 _ORDERED = (list, tuple, deque)
 _ITEMS = (*_ORDERED, AbstractSet)
+_WITHOUT_PARTS = frozenset({str, int, float, bool, bytes, type(None)})
 
 
 class Codec:
@@ -187,6 +188,35 @@ def encoding_problem(value: Any, error: BaseException) -> str:
             return f"{error} - at `${path}`" if path else str(error)
         path, value = path + _step(value, failing[0]), failing[1]
     return "it has itself as a part, or is nested too deeply"
+
+
+def takes_any_attribute(kind: Any) -> bool:
+    """Whether objects of a class with fields accept other attributes, and no code of the class may have set some."""
+    if attributes(kind) is None or is_model(kind):
+        return False
+    return bool(kind.__dictoffset__) and not _checks_itself(kind)
+
+
+def stray_attribute(value: Any) -> str | None:
+    """Say, as `difference` does, which part of a value has an attribute that is no field, as after the assignment to a
+    misspelt name. None if no part has one."""
+    parts: Iterable[tuple[Any, Any]] = ()
+    if isinstance(value, dict):
+        parts = value.items()
+    elif isinstance(value, _ORDERED):
+        parts = enumerate(value)
+    elif names := attributes(value.__class__):
+        parts = [(name, getattr(value, name, None)) for name in names]
+    for key, part in parts:
+        if (kind := part.__class__) in _WITHOUT_PARTS:
+            continue
+        if (names := attributes(kind)) is not None:
+            for name in getattr(part, "__dict__", ()):
+                if name not in names and name[:1] != "_" and not hasattr(kind, name) and takes_any_attribute(kind):
+                    return f"{_step(value, key)}.{name}` would be lost: {kind.__qualname__} has no such field"
+        if (problem := stray_attribute(part)) is not None:
+            return _step(value, key) + problem
+    return None
 
 
 def can_encode(value: Any) -> bool:

@@ -21,14 +21,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, cast
 
 import msgspec
 from attrs import define, field
 
 from callboard.host.encoding import decode_plain, encode, text_about
 from callboard.host.registration import checked_codec
-from callboard.host.round_trip import encoding_problem
+from callboard.host.round_trip import encoding_problem, stray_attribute, takes_any_attribute
 from callboard.host.shapes import substituted
 from callboard.host.stores import ActorKey, StoreError
 from callboard.host.unknown_fields import UnknownFields, unknown_fields
@@ -43,6 +43,9 @@ Upgrade = Callable[[int, Any], Any]
 TOO_EARLY = "use it in on_activate or later, not in __init__, and call actors by `client.actor(...)`"
 MARK = b"\xc1"
 """The first byte of each encoded attribute. It begins neither msgpack nor text, so no blob of an application has it."""
+SEARCHED_BYTES_MAX = 1024
+"""Up to this size of the encoded state, the host looks for misspelt attributes in its parts after each turn. The search
+costs more than the encoding, and a mistake in the code shows while states are small."""
 
 
 class StateError(Exception):
@@ -73,6 +76,8 @@ class Persistent:
         self.version = version
         self.upgrade = upgrade
         self.name = ""
+        self.has_open_parts = False
+        """Whether objects within the value accept attributes that are no fields."""
         self._begin = MARK + b"\x92" + encode(version)
         """The first bytes of each value that this version stores: the mark, an array of two, and the version."""
         if not callable(kind) and not isinstance(kind, TypeVar):
@@ -88,6 +93,8 @@ class Persistent:
             try:
                 self.codec = checked_codec(kind, stored=True)
                 self.codec.check(self.decode(None))
+                parts = self.codec.shape.parts.values()
+                self.has_open_parts = any(takes_any_attribute(each) for part in parts for each in part.kinds)
             except Exception as error:
                 text = _line(text_about(_name(kind), error))
                 raise TypeError(f"{_name(kind)}() cannot be the state of a new actor: {text}") from error
@@ -118,6 +125,10 @@ class Persistent:
         """Raises an exception if the value cannot be encoded."""
         return self._begin + encode(value)
 
+    def has_present_version(self, stored: bytes | None) -> TypeGuard[bytes]:
+        """Whether there is a stored value, and this version has stored it."""
+        return stored is not None and stored.startswith(self._begin)
+
     def unchanged(self, value: Any, stored: bytes | None) -> bytes:
         """Return the encoding that a loaded value keeps until somebody changes it.
 
@@ -130,7 +141,7 @@ class Persistent:
 
     def unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:
         """The fields that this release does not know in the value that was just loaded. None if there are none."""
-        if stored is None or not stored.startswith(self._begin):
+        if not self.has_present_version(stored):
             return None
         return unknown_fields(value, stored[len(self._begin) :], is_state=True)
 
@@ -227,7 +238,9 @@ class PersistentAttribute:
             self.unknown = self.declared.unknown_fields(value, self._saved)
         except Exception as error:
             text = _line(text_about(self.declared.name, error))
-            raise StateError(f"the stored state of {self.key} is no {self.declared.name}: {text}") from error
+            if self.declared.has_present_version(self._saved):
+                text += ". If you have changed the class, give `persistent` a higher `version` and an `upgrade`"
+            raise StateError(f"the stored state of {self.key} does not fit {self.declared.name}: {text}") from error
         setattr(self.actor, self.declared.attribute, value)
         self._names = (*vars(value),) if hasattr(value, "__dict__") else None
 
@@ -290,6 +303,8 @@ class PersistentAttribute:
             encoded: bytes = self.declared.encode(value)
         except Exception as error:
             raise self._refusal(encoding_problem(value, error)) from error
+        if self.declared.has_open_parts and len(encoded) <= SEARCHED_BYTES_MAX and (problem := stray_attribute(value)):
+            raise self._refusal(f"`${problem}")
         return encoded
 
     def _check_names(self, value: Any) -> None:
