@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
 from callboard.addresses import parse_host_port
 from callboard.consensus.etcd_engine.engine import EtcdEngine
+from callboard.consensus.etcd_engine.errors import EtcdUnreachable
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import Engine
 from harness.etcd import EtcdCluster
@@ -87,7 +89,10 @@ class EtcdReplicas(Cluster):
 
     async def compact(self, replica_id: str) -> None:
         """The leader writes the snapshot for all; etcd forgets its history as well."""
-        await self.engine(replica_id).write_snapshot()
+        written = False
+        while not written:  # on a busy computer a lease runs out, or etcd answers late
+            with suppress(EtcdUnreachable):
+                written = await self.engine(await self.leader()).write_snapshot()
         await asyncio.to_thread(self.etcd.compact)
 
     async def __aenter__(self) -> Self:

@@ -96,8 +96,14 @@ async def test_a_watch_resumes_over_compaction_by_others(two: EtcdReplicas) -> N
     assert two.state_machines[follower].restores == 0, "the log was all there, only the history was gone"
 
 
-async def test_the_leader_writes_snapshots_in_parts_and_clears_up(etcd1: EtcdCluster, tmp_path: Path) -> None:
-    replicas = EtcdReplicas(["a", "b"], etcd1, tmp_path, snapshot_commands=20, snapshot_chunk_bytes=1024)
+async def test_the_leader_writes_snapshots_in_parts_and_clears_up(
+    etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A leader that loses its lease, or gets no answer, leaves the log to the next snapshot. No pause may cause that.
+    monkeypatch.setattr(engine_module, "CALL_TIMEOUT_MS", 60_000)
+    replicas = EtcdReplicas(
+        ["a", "b"], etcd1, tmp_path, snapshot_commands=20, snapshot_chunk_bytes=1024, lease_ms=60_000
+    )
     async with replicas as cluster:
         for number in range(70):
             await cluster.append(b"%d" % number + b"x" * 100)
