@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from pysyncobj import journal as library_journal
+from pysyncobj import syncobj
 
 from callboard.consensus.interface import EngineStartError, NotApplied, Peer
 from callboard.consensus.pysyncobj_engine import raft_library
@@ -43,6 +45,13 @@ async def test_a_wrong_library_is_refused(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(raft_library, "VERSION", "0.4.0")
     with pytest.raises(EngineStartError, match=r"0\.4\.0 is installed"):
         await PysyncobjEngine(options(tmp_path), ListMachine()).start()
+
+
+async def test_other_users_of_the_library_in_the_process_do_not_get_our_journal(tmp_path: Path) -> None:
+    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+    await engine.start()
+    await engine.stop()
+    assert syncobj.createJournal is library_journal.createJournal
 
 
 async def test_damage_is_named_with_its_directory_and_frees_the_lock(tmp_path: Path) -> None:

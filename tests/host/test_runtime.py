@@ -255,6 +255,15 @@ async def test_last_turns_end_before_the_gate() -> None:
     assert not host.holds(), "the slot is not let go in time"
 
 
+async def test_calls_that_wait_go_to_the_next_owner_before_the_running_turn_ends() -> None:
+    host = host_of()
+    running = await host.begin(host.actor(Worker).work("one"))
+    await host.begin(host.actor(Worker).quick())
+    host.take_away()
+    await settle()
+    assert (running.done(), host.client.figures.retried) == (False, 1)
+
+
 async def test_no_reply_passes_a_shut_gate() -> None:
     for fails in (False, True):
         host = host_of()
