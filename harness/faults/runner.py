@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Self
 
-from attrs import asdict, define
+from attrs import asdict, define, evolve
 
 from harness.faults import disk_faults, link_faults, process_faults, worker_faults
 from harness.faults.callers import Callers
@@ -281,14 +281,18 @@ class _Run:
             await self._fault(spec, world)
 
     async def _fault(self, spec: FaultSpec, world: World) -> None:
-        """Take a fault through its `Course`."""
+        """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads."""
+        label = ""
+        if spec.target == "leader":
+            leader = await world.leader()
+            spec, label = evolve(spec, target=leader or "one"), " (leader)" if leader else " (no replica led)"
         begun_ns, target, effect, problem = time.monotonic_ns(), "", "", ""
         async with aclosing(KINDS[spec.kind](spec, world)) as course:
             try:
                 async with asyncio.timeout(DEADLINE_S):
                     target = await anext(course)
                     begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
-                    target += " (leader)" if target and spec.target == "leader" else ""
+                    target += label if target else ""
                     self.say(f"{spec.kind}: {target}")
                     until = time.monotonic() + spec.duration_s
                     if target:

@@ -97,11 +97,13 @@ SOME = ("one", "one", "majority", "all")
 ENGINES = ("pysyncobj", "pysyncobj", "etcd")
 SIZES = ((3, 3), (5, 4), (3, 4), (1, 3))
 """Replicas and hosts. The lengths of these cycles have no common divisor, so that all combinations come."""
+BY_LANE = ("kill", "pause", "restart")
+"""Kinds whose lane says which processes they hit."""
 DRAWN: Sequence[tuple[str, str, Sequence[str], Mapping[str, Sequence[Value]]]] = (
     ("network", "partition", ("leader", "follower", "host", "half"), {"style": STYLES, "from": ("replicas", "all")}),
     ("network", "resets", ("leader", "host", "all"), {"pause_ms": (500,)}),
-    *(("replicas", kind, ("leader", *SOME), {}) for kind in ("kill", "pause", "restart")),
-    *((lane, kind, SOME, {}) for lane in ("hosts", "etcd") for kind in ("kill", "pause", "restart")),
+    *(("replicas", kind, ("leader", *SOME), {}) for kind in BY_LANE),
+    *((lane, kind, SOME, {}) for lane in ("hosts", "etcd") for kind in BY_LANE),
     ("replicas", "tail_loss", ("leader", "follower", "majority", "all"), {}),
     ("replicas", "full_disk", ("one", "follower", "leader"), {}),
     ("hosts", "host_removed", ("one",), {}),
@@ -148,9 +150,13 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
             if name in choices and isinstance(choices[name][0], str):
                 given.append((name, value, choices[name]))
         where = f"{schedule.name}: {fault.kind} at {fault.at_s:g} s in lane {fault.lane!r}"
+        if min(fault.at_s, fault.duration_s) < 0:
+            raise ValueError(f"{where}: at_s and duration_s ({fault.duration_s:g}) must not be negative")
         for what, value, allowed in given:
             if value not in allowed:
-                raise ValueError(f"{where}: {what} {value!r} is none of: {', '.join(map(str, allowed)) or '-'}")
+                by_lane = what == "target" and fault.kind in BY_LANE
+                hint = " (in lanes other than 'replicas' and 'etcd' this fault hits hosts)" if by_lane else ""
+                raise ValueError(f"{where}: {what} {value!r} is none of: {', '.join(map(str, allowed)) or '-'}{hint}")
         for name, values in choices.items():
             if isinstance(values[0], int) and not isinstance(fault.parameters.get(name), int):
                 raise ValueError(f"{where}: parameter {name!r} must be a number, like {values[0]}")
@@ -163,7 +169,7 @@ def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str
     some = ("one", "majority", "all")
     if fault.kind in {"partition", "resets"}:
         return [*replicas, *hosts, "c1", "c2"], (*some, "leader", "follower", "host", "half")
-    by_lane = fault.kind in {"kill", "pause", "restart"}
+    by_lane = fault.kind in BY_LANE
     if fault.kind in ON_OWN_DISK or (by_lane and fault.lane == "replicas"):
         return replicas, (*some, "leader", "follower")
     if by_lane and fault.lane == "etcd":

@@ -42,27 +42,24 @@ class World:
         self.recorder.note("process", name=name, what=what)
 
     async def pick(self, target: str, names: Iterable[str]) -> list[str]:
-        """Choose out of `names` by a target: all, one, majority, leader or follower. Other targets are names with
-        commas."""
+        """Choose out of `names` by a target: all, one, majority or follower. Other targets are names with commas."""
         among = list(names)
         match target:
             case "all":
                 return among
             case "one" | "majority":
                 return self.random.sample(among, min(len(among), 1 if target == "one" else len(among) // 2 + 1))
-            case "leader":
-                return [await self.leader()]
             case "follower":
                 leader = await self.leader()
                 return [self.random.choice([name for name in among if name != leader] or [leader])]
         return target.split(",")
 
     async def leader(self) -> str:
-        """Return the leading replica; a drawn one if nobody is within some seconds."""
+        """Return the leading replica; an empty text if no replica leads within some seconds."""
         try:
             return (await self.cluster.group.leader(deadline_s=LEADER_S)).name
         except TimeoutError:
-            return self.random.choice(list(self.cluster.replicas))
+            return ""
 
     @asynccontextmanager
     async def taken(self, target: str, among: Mapping[str, P]) -> AsyncIterator[list[P]]:

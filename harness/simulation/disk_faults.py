@@ -41,7 +41,7 @@ class DiskFaults(Faults):
 
     def power_leader(self, running: Running) -> Undo | None:
         """The leader loses its power."""
-        return self._cut_power(running, self._leader(running.fault))
+        return self._cut_power(running, self._leader(running))
 
     def power_all(self, running: Running) -> Undo:
         """All replicas lose their power at once."""
@@ -50,7 +50,7 @@ class DiskFaults(Faults):
 
     def die_writing(self, running: Running) -> Undo:
         """A replica ends in the middle of a coming write: by itself, with its power, or with the power of all."""
-        replica = self._leader(running.fault) if running.fault.other % 2 else self._replica(running.fault)
+        replica = (self.world.leader() if running.fault.other % 2 else None) or self._replica(running.fault)
         disk, before = self._group.disks[replica.name], self.world.rare[DiskGoal.DIED_WRITING]
         disk.power_lost, disk.all_lose_power = running.fault.other % 3 > 0, running.fault.other % 3 > 1
         disk.crash_after(running.fault.other // 6 % 20)

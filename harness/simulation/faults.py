@@ -55,6 +55,8 @@ class Running:
 
     fault: Fault
     effects: int = 0
+    no_leader: bool = False
+    """Whether this fault of the leader hit a drawn replica, since none led: it then counts as without an effect."""
     undo: Undo | None = None
 
 
@@ -107,7 +109,7 @@ class Faults:
 
     def counts(self) -> tuple[Counter[str], Counter[str]]:
         """Count the faults of each kind, and those of them that had an effect."""
-        had_effect = (running.fault.kind for running in self.begun if running.effects)
+        had_effect = (running.fault.kind for running in self.begun if running.effects and not running.no_leader)
         return Counter(running.fault.kind for running in self.begun), Counter(had_effect)
 
     # -- whom a fault concerns -----------------------------------------------------------------------------------------
@@ -116,8 +118,10 @@ class Faults:
         names = self.world.replica_names
         return self.world.replicas[names[fault.target % len(names)]]
 
-    def _leader(self, fault: Fault) -> ReplicaProcess:
-        return self.world.leader() or self._replica(fault)
+    def _leader(self, running: Running) -> ReplicaProcess:
+        leader = self.world.leader()
+        running.no_leader = leader is None
+        return leader or self._replica(running.fault)
 
     def _host(self, fault: Fault) -> HostProcess | None:
         hosts = [host for host in self.world.living_hosts() if not host.leaving]
@@ -159,11 +163,11 @@ class Faults:
 
     def isolate_leader(self, running: Running) -> Undo:
         """The leader is cut off from everybody."""
-        return self._cut(running, self._around(self._leader(running.fault).name, self.world.nodes()))
+        return self._cut(running, self._around(self._leader(running).name, self.world.nodes()))
 
     def cut_peers(self, running: Running) -> Undo:
         """The leader is cut off from the other replicas, but hosts reach it."""
-        return self._cut(running, self._around(self._leader(running.fault).name, self.world.replica_names))
+        return self._cut(running, self._around(self._leader(running).name, self.world.replica_names))
 
     def halves(self, running: Running) -> Undo:
         """Two halves of all processes do not reach each other."""
@@ -183,7 +187,7 @@ class Faults:
 
     def deaf_leader(self, running: Running) -> Undo:
         """The leader hears nobody, but the others hear the leader."""
-        leader = self._leader(running.fault).name
+        leader = self._leader(running).name
         return self._cut(running, [(node, leader) for node in self.world.nodes()])
 
     def cut_host(self, running: Running) -> Undo | None:
@@ -293,7 +297,7 @@ class Faults:
 
     def freeze_leader(self, running: Running) -> Undo | None:
         """The leader's process stands still."""
-        return self._freeze(running, self._leader(running.fault))
+        return self._freeze(running, self._leader(running))
 
     def kill_host(self, running: Running) -> Undo | None:
         """A host dies; a new process takes its name and address later."""
@@ -338,7 +342,7 @@ class Faults:
 
     def kill_leader(self, running: Running) -> Undo | None:
         """The leader dies and comes back."""
-        return self._kill_replica(running, self._leader(running.fault))
+        return self._kill_replica(running, self._leader(running))
 
     def kill_all(self, running: Running) -> Undo | None:
         """All replicas and all hosts die at once, and come back."""
@@ -359,8 +363,8 @@ class Faults:
 
     async def stop_replica(self, running: Running) -> None:
         """A replica stops in good order, and is started again."""
-        replica = self._leader(running.fault) if running.fault.other % 2 else self._replica(running.fault)
-        await self._restart_replica(running, replica)
+        leader = self.world.leader() if running.fault.other % 2 else None
+        await self._restart_replica(running, leader or self._replica(running.fault))
 
     async def _restart_replica(self, running: Running, replica: ReplicaProcess) -> None:
         if replica.alive and not replica.frozen and await self.world.stop_replica(replica.name):

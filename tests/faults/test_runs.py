@@ -5,9 +5,11 @@ from __future__ import annotations
 import argparse
 import json
 import re
+from contextlib import AsyncExitStack
 from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -16,15 +18,16 @@ from attrs import evolve
 from harness.faults.__main__ import main
 from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
 from harness.faults.checkers.verdict import CheckResult, Verdict
+from harness.faults.cluster import FaultCluster
 from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
 from harness.faults.pages.run import PAGE
 from harness.faults.pages.terminal import told
-from harness.faults.runner import HISTORY, SCHEDULE, RunReport, gates_of
+from harness.faults.runner import HISTORY, SCHEDULE, RunReport, _Run, gates_of
 from harness.faults.scenarios import CONTROLS, SCENARIOS
-from harness.faults.schedules import DURATION_S, Schedule, check, draw, load
+from harness.faults.schedules import DURATION_S, FaultSpec, Schedule, check, draw, load
 from harness.faults.schedules import save as save_schedule
 from harness.faults.verdicts import judge
-from harness.faults.world import KINDS
+from harness.faults.world import KINDS, Course, World
 from harness.processes import REPOSITORY
 from harness.seeded_bugs import BUGS, Needs
 from tests.faults.histories import MS, history, note, turn
@@ -72,6 +75,8 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"targt": "h2"}, "'targt' is none of kind, "),
         ({"target": "h1,h4"}, "target 'h4' is none of: h1, h2, h3, one"),
         ({"target": "leader"}, "in lane 'hosts': target 'leader' is none of"),
+        ({"lane": "replica", "target": "leader"}, "in lanes other than 'replicas' and 'etcd' this fault hits hosts"),
+        ({"duration_s": -2}, "must not be negative"),
         ({"lane": "etcd", "target": "one"}, "target 'one' is none of"),
         ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' is none of: style, from"),
         ({"kind": "partition", "parameters": {"style": "refused"}}, "style 'refused' is none of: refuse, black_hole"),
@@ -111,6 +116,22 @@ def test_gates_name_what_a_run_did_not_exercise() -> None:
     unproved = evolve(moved, faults=(Fault("pause", "h1", 1, 2, problem="it ran on"),))
     assert gates_of(unproved) == ["no proof that pause on h1 had an effect: it ran on"]
     assert gates_of(history(note("missing", operations=["read of a list"]))) == ["no read of a list succeeded"]
+
+
+async def test_a_fault_of_the_leader_says_if_no_replica_led(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def aimed(spec: FaultSpec, world: World) -> Course:
+        yield ",".join(await world.pick(spec.target, world.cluster.replicas))
+        yield "an effect"
+
+    monkeypatch.setitem(KINDS, "aimed", aimed)
+    monkeypatch.setattr("harness.faults.world.LEADER_S", 0)
+    schedule, recorder = Schedule("s", 1, 0, (), replicas=1), Recorder()
+    cluster = FaultCluster(tmp_path, schedule)  # whose replica is never started
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(cluster.group.close)
+        fault = FaultSpec("aimed", 0, 0, "replicas", "leader")
+        await _Run(tmp_path, schedule, recorder, print)._fault(fault, World(cluster, recorder, Random(1)))
+    assert [each.target for each in recorder.faults] == ["replica-1 (no replica led)"]
 
 
 def report(*results: tuple[str, Verdict], expect: tuple[str, ...] = (), failure: str = "") -> RunReport:

@@ -92,7 +92,7 @@ def test_the_effort_shows_that_pauses_do_not_grow() -> None:
 def test_each_kind_of_fault_has_an_effect(first: int) -> None:
     kinds = ALL_KINDS[first::RUNS]
     faults = tuple(
-        Fault(500 + 700 * at, kind, target=at, other=at * 7919 + at // len(kinds), for_ms=600)
+        Fault(500 + 700 * at, kind, target=at, other=at * 7919 + at // len(kinds), for_ms=300)
         for at, kind in enumerate(kinds * 3)
     )
     sidecars = 2 if SIDECAR_KINDS.keys() & kinds else 0

@@ -72,7 +72,7 @@ def picture(view: View) -> Iterator[str]:
         axis = f"{axis:{cell(at_s)}}{at_s:g}"
     yield f"{'seconds':>{NAME}} {axis:.{CELLS}}"
     for fault in view.faults():
-        name = f"{fault.kind} {fault.target}".removesuffix(" (leader)")
+        name = f"{fault.kind} {fault.target}".partition(" (")[0]
         yield row(name, [(view.seconds(fault.begun_ns), view.seconds(fault.ended_ns), "▒")])
     for replica, spans in states(view).items():
         yield row(replica, ((first_s, last_s, STATES.get(state, "█")) for first_s, last_s, state in spans))
