@@ -295,6 +295,10 @@ def test_doctor_says_what_it_has_seen_and_no_more() -> None:
     well = HostReport("a", "h", "h:1", True, health=actors_pb2.HostHealth(has_lease=True), unanswered=None)
     assert not_examined(evolve(found, lacks_members=True)) == ["all hosts: no replica listed them"]
 
+    empty = admin_pb2.StatusReply(replica_id="r1", leading=True)
+    empty.namespaces.add(name="a")
+    assert not diagnose(evolve(found, reports=[ReplicaReport("r1:1", empty)], hosts=[well])), "it joined meanwhile"
+
     (clock,) = diagnose(evolve(found, hosts=[evolve(well, clock_ms=(9000, 9000)), evolve(well, namespace="b")]))
     assert clock.what.startswith("The clock of host h of namespace a is 9 s ahead")
 

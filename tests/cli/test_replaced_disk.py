@@ -63,6 +63,20 @@ def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_
     assert [each.command for each in findings] == [f"callboard {command}"] * len(lost)
 
 
+def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticket() -> None:
+    reports = []
+    for own, linked in (("r1", ["r2"]), ("r2", ["r1"]), ("r3", [])):
+        reply = admin_pb2.StatusReply(replica_id=own, peers_connected=linked)
+        reply.health.data_dir = "data"
+        for other in sorted({"r1", "r2", "r3"} - {own}):
+            trouble = "" if other in linked else "replica r3 has peer set 2, not 3"
+            reply.health.peers.add(replica_id=other, connected=other in linked, trouble=trouble)
+        reports.append(ReplicaReport(f"{own}:1", reply))
+    assert "callboard replica create --data-dir data ticket" in [
+        each.command for each in diagnose(Examination(reports))
+    ]
+
+
 @pytest.mark.parametrize("survivor", ["r1", "r3"], ids=["it is dialled", "it dials"])
 async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_group(
     survivor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -62,7 +62,7 @@ async def test_damage_is_named_with_its_directory_and_frees_the_lock(tmp_path: P
     good = journal.read_bytes()
     journal.write_bytes(good[:30] + b"!" + good[31:])
     for _ in range(2):
-        with pytest.raises(EngineStartError, match=r"the journal is damaged at byte 0: .*/r1\]$"):
+        with pytest.raises(EngineStartError, match=r"the journal is damaged at byte 0: .* names the remedy .*/r1\]$"):
             await PysyncobjEngine(options(tmp_path), ListMachine()).start()
     journal.unlink()
     with pytest.raises(EngineStartError, match="the journal is missing"):

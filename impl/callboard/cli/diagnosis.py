@@ -234,11 +234,7 @@ def _links(found: Examination) -> Iterator[Finding]:
     ]
     for name in cut_off:
         reasons = "; ".join(sorted({peer.trouble for peer in replies[name].health.peers if peer.trouble}))
-        yield Finding(
-            f"Replica {name} runs, but has no link to any other replica{f' ({reasons})' if reasons else ''}. "
-            "The others have links to each other.",
-            "See that the network lets links between the consensus ports through, and compare --initial-cluster.",
-        )
+        yield _without_links(name, reasons, replies[name].health.data_dir)
     for name, reply in sorted(replies.items()):
         for peer in reply.health.peers:
             pair = frozenset((name, peer.replica_id))
@@ -252,8 +248,24 @@ def _links(found: Examination) -> Iterator[Finding]:
             yield Finding(
                 f"Replicas {name} and {peer.replica_id} both run, but have no link to each other: {reason}.",
                 f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
-                "both have the same --initial-cluster.",
+                "both have the same --initial-cluster. If one of them has just started, ask again.",
             )
+
+
+def _without_links(name: str, reasons: str, data_dir: str) -> Finding:
+    """Report a replica that has no link while the others have links to each other."""
+    if "has peer set" in reasons:
+        return Finding(
+            f"The others refuse replica {name}: its data directory does not fit the last `callboard replica replace`.",
+            f"If that command was interrupted, repeat it. If it replaced {name}, stop {name}, move its data directory "
+            "away, and run on its computer, with the last ticket:",
+            f"callboard replica create --data-dir {data_dir} ticket",
+        )
+    return Finding(
+        f"Replica {name} runs, but has no link to any other replica{f' ({reasons})' if reasons else ''}. "
+        "The others have links to each other.",
+        "See that the network lets links between the consensus ports through, and compare --initial-cluster.",
+    )
 
 
 def _is_cut_off(reply: admin_pb2.StatusReply, found: Examination) -> bool:
@@ -376,8 +388,9 @@ def _without_hosts(found: Examination) -> Iterator[Finding]:
     if found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
         return
     newest = max(found.replies.values(), key=lambda reply: reply.applied_index, default=admin_pb2.StatusReply())
+    joined = {each.namespace for each in found.hosts if each.is_member}  # these were read after the replicas' replies
     for namespace in newest.namespaces:
-        if namespace.policy != Policy.BARRIER and not namespace.members:
+        if namespace.policy != Policy.BARRIER and not namespace.members and namespace.name not in joined:
             yield Finding(
                 f"Namespace {namespace.name} has no host: calls to its actors fail.",
                 "Start its hosts. If they run, see in their logs why they reach no replica. Only if nobody needs it:",

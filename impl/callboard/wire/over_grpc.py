@@ -60,6 +60,9 @@ _REASONS = {
     r"Failed parsing HTTP/2 .*http1\.x server.*": (
         "a web server answers there; if it is callboard's console, programs use another port (50005 by default)"
     ),
+    r"Cannot check peer: missing selected ALPN.*": (
+        "another service with TLS answers there; if it is callboard's console, use the replica's --port"
+    ),
     r"Failed parsing HTTP/2 .*": "another program than callboard answers there",
     rf"{NEVER_CONNECTED[0]}; .*Socket closed": "the server wants a certificate, or is another program than callboard",
     r"Tls handshake failed .*CERTIFICATE_VERIFY_FAILED.*": "another server answers there since a moment ago",

@@ -26,6 +26,7 @@ from callboard.consensus.interface import (
 from callboard.consensus.pysyncobj_engine import replace
 from callboard.consensus.pysyncobj_engine.core import Core, CoreView, Joining
 from callboard.consensus.pysyncobj_engine.identity import Directory
+from callboard.consensus.pysyncobj_engine.journal import JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
@@ -277,7 +278,8 @@ class PysyncobjEngine:
                 trace=self._surroundings.trace,
             )
         except EngineStartError as error:
-            raise EngineStartError(f"{error} [{options.data_dir}]") from error
+            remedy = "; `callboard replica --help` names the remedy" if isinstance(error, JournalCorrupt) else ""
+            raise EngineStartError(f"{error}{remedy} [{options.data_dir}]") from error
 
     async def _run(self) -> None:
         try:

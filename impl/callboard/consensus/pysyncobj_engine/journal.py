@@ -173,7 +173,7 @@ def _replay(content: _Content | None, payload: bytes, sequence: int) -> _Content
         if frame.opening is None:
             raise JournalCorrupt("the journal does not start with its opening frame")
         if frame.opening.version != FORMAT_VERSION:
-            raise JournalCorrupt(
+            raise EngineStartError(
                 f"the journal has format {frame.opening.version}; this version of callboard reads {FORMAT_VERSION}"
             )
         content = _Content(frame.opening, [], 0, None, 1, 0, 0)

@@ -167,7 +167,10 @@ def create_directory(path: Path, ticket: Ticket) -> None:
         if present == [IDENTITY_FILE] and _never_met(disk, ticket.replica_id):
             disk.remove(IDENTITY_FILE)
         elif present:
-            raise EngineStartError(f"{path} is not empty: it holds {', '.join(present[:3])}")
+            raise EngineStartError(
+                f"{path} is not empty: it holds {', '.join(present[:3])}. If it is the former directory of "
+                f"{ticket.replica_id}, move it away"
+            )
         directory_id = ticket.directories[ticket.replica_id] + new_directory_id()
         Journal.create(disk, directory_id).close()
         created = RaftIdentity(
