@@ -208,7 +208,8 @@ class Journal(Actor):
     async def append(self, value: int, token: str, hold_ms: int = 0, block_ms: int = 0) -> list[int]:
         """Return the list after it.
 
-        `hold_ms`: how long the turn takes. `block_ms`: how long it computes and lets nobody else in the process run.
+        `hold_ms`: how long the turn takes, half of that before its save and half after it. `block_ms`: how long it
+        computes and lets nobody else in the process run.
         """
         return await self._turn("append", token, [value], hold_ms, block_ms)
 
@@ -223,7 +224,7 @@ class Journal(Actor):
         begun_ns, incarnation = real_ns(), self.host.runner.protocol.incarnation
         trace = partial(self._trace, name, token, begun_ns, incarnation)
         try:
-            await asyncio.sleep(hold_ms / 1000)
+            await asyncio.sleep(hold_ms / 2000)
             state, self.state = self.state or await self._load(), None
             if added:
                 state = State([*state.values, *added], self.host.name, incarnation)
@@ -231,6 +232,8 @@ class Journal(Actor):
                 ASKED_NS.set(real_ns())
                 await self.context.save(json.dumps(asdict(state)).encode())
             self.state = state
+            if hold_ms:  # else a call that a fault cuts off has hardly ever had its effect
+                await asyncio.sleep(hold_ms / 2000)
         except asyncio.CancelledError:
             trace(cancelled=True)
             raise
