@@ -15,16 +15,21 @@ from harness.faults.runner import HISTORY, RunReport
 
 
 def main(arguments: list[str]) -> int:
-    """Entry point; returns the exit code: 0 all passed, 1 something was found, 2 there is nothing to check."""
-    runs = [path.parent for directory in arguments for path in sorted(Path(directory).rglob(HISTORY))]
-    if not runs:
+    """Entry point; returns the exit code: 0 all passed, 1 something was found, 2 a directory has no run."""
+    if not arguments or arguments[0] in {"-h", "--help"}:
         print(__doc__)
         return 2
+    runs: list[Path] = []
+    for name in arguments:
+        if not (found := sorted(Path(name).rglob(HISTORY))):
+            print(f"nothing was checked: {name} has no {HISTORY}", file=sys.stderr)
+            return 2
+        runs += (path.parent for path in found)
     failed = 0
     for directory in runs:
         results = RunReport.of(directory).write()
         failed += not results["passed"]
-        print(f"{directory}: passed" if results["passed"] else explained(directory, results))
+        print(f"{directory}:", "passed" if results["passed"] else f"failed: {explained(directory, results)}")
     return int(failed > 0)
 
 

@@ -293,7 +293,7 @@ class _Run:
                     target = await anext(course)
                     begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
                     target += label if target else ""
-                    self.say(f"{spec.kind}: {target}")
+                    self.say(f"{spec.kind}: {target or 'nobody'}")
                     until = time.monotonic() + spec.duration_s
                     if target:
                         effect = await anext(course)

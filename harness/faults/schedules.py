@@ -112,6 +112,9 @@ DRAWN: Sequence[tuple[str, str, Sequence[str], Mapping[str, Sequence[Value]]]] =
 """Lane, kind, targets and parameters of what is drawn."""
 ON_OWN_DISK = ("tail_loss", "full_disk")
 """Kinds that know the files of the embedded engine."""
+OF_WORKERS = ("blocked", "hung", "crashed", "reloaded")
+ON_ONE = ("full_disk", "host_removed", *OF_WORKERS)
+"""Kinds that hit a single process or web server."""
 
 
 def draw(seed: int) -> Schedule:
@@ -138,13 +141,19 @@ def draw(seed: int) -> Schedule:
 
 
 def check(schedule: Schedule, kinds: Collection[str]) -> None:
-    """Raise ValueError if a fault names a kind, target or parameter that does not exist: it would hit nobody."""
+    """Raise ValueError if a schedule names an engine, web server, kind, target or parameter that does not exist: the
+    run would try something other than it says."""
+    if schedule.engine not in ENGINES:
+        raise ValueError(f"{schedule.name}: engine {schedule.engine!r} is none of: pysyncobj, etcd")
+    if schedule.web_server not in {"", "uvicorn", "gunicorn"}:
+        raise ValueError(f"{schedule.name}: web_server {schedule.web_server!r} is none of: uvicorn, gunicorn")
     for fault in schedule.faults:
         choices = next((choices for _, kind, _, choices in DRAWN if kind == fault.kind), {})
         names, drawn = _targets(schedule, fault)
         given: list[tuple[str, Value, Collection[Value]]] = [("kind", fault.kind, sorted(kinds))]
         if fault.target not in drawn:
-            given += [("target", name, [*names, *drawn]) for name in fault.target.split(",")]
+            named = [fault.target] if fault.kind in ON_ONE else fault.target.split(",")
+            given += [("target", name, [*names, *drawn]) for name in named]
         for name, value in fault.parameters.items():
             given.append(("parameter", name, list(choices)))
             if name in choices and isinstance(choices[name][0], str):
@@ -152,6 +161,8 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
         where = f"{schedule.name}: {fault.kind} at {fault.at_s:g} s in lane {fault.lane!r}"
         if min(fault.at_s, fault.duration_s) < 0:
             raise ValueError(f"{where}: at_s and duration_s ({fault.duration_s:g}) must not be negative")
+        if fault.kind in OF_WORKERS and not schedule.web_server:
+            raise ValueError(f"{where}: this fault needs a web_server")
         for what, value, allowed in given:
             if value not in allowed:
                 by_lane = what == "target" and fault.kind in BY_LANE
@@ -166,7 +177,7 @@ def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str
     """Return the names that a fault can hit, and the words by which it can draw some of them."""
     hosts = [f"h{number}" for number in range(1, schedule.hosts + 1)]
     replicas = [f"replica-{number}" for number in range(1, schedule.replicas + 1)]
-    some = ("one", "majority", "all")
+    some = ("one",) if fault.kind in ON_ONE else ("one", "majority", "all")
     if fault.kind in {"partition", "resets"}:
         return [*replicas, *hosts, "c1", "c2"], (*some, "leader", "follower", "host", "half")
     by_lane = fault.kind in BY_LANE
@@ -174,4 +185,4 @@ def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str
         return replicas, (*some, "leader", "follower")
     if by_lane and fault.lane == "etcd":
         return ([name.replace("replica", "etcd") for name in replicas], some) if schedule.engine == "etcd" else ([], ())
-    return hosts, some
+    return hosts, () if fault.kind in OF_WORKERS else some

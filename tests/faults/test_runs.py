@@ -81,6 +81,11 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' is none of: style, from"),
         ({"kind": "partition", "parameters": {"style": "refused"}}, "style 'refused' is none of: refuse, black_hole"),
         ({"kind": "resets"}, "parameter 'pause_ms' must be a number"),
+        ({"kind": "full_disk", "target": "all"}, "target 'all' is none of"),
+        ({"kind": "host_removed", "target": "h1,h2"}, "target 'h1,h2' is none of: h1, h2, h3, one$"),
+        ({"kind": "hung"}, "this fault needs a web_server"),
+        ({"engine": "etdc"}, "engine 'etdc' is none of"),
+        ({"web_server": "unicorn"}, "web_server 'unicorn' is none of"),
     ],
 )
 def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tmp_path: Path) -> None:
@@ -88,7 +93,7 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     assert len(schedules_of(options)) == 1
-    example["faults"][0] |= changes
+    (example if changes.keys() & {"engine", "web_server"} else example["faults"][0]).update(changes)
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     with pytest.raises(ValueError, match=complaint):
         schedules_of(options)
@@ -214,6 +219,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
         leave_run(tmp_path / name, stale=name == "bad")
     assert main([str(tmp_path)]) == 1
     said = capsys.readouterr().out
+    assert said.startswith(f"{tmp_path / 'bad'}: failed: ")
     assert "tables is unknown:\n  " in said, "a checker that had nothing to look at says so"
     assert said.count("a turn under an older fence after one under a newer") == 1
     assert f"again: .venv/bin/python -m pytest tests/faults/test_live.py -m live --fault-schedule {tmp_path}" in said
@@ -230,7 +236,8 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert "Journal/k1 around it" in page.words
     (asked_ms,) = set(re.findall(r"asked after (\d+\.\d{3}) ms", page.words))
     assert f"{asked_ms} ms, named above" in page.words, "the close look shows the access that the gate let pass"
-    assert main([str(tmp_path / "nowhere")]) == 2
+    assert main([str(tmp_path / "good"), str(tmp_path / "nowhere")]) == 2
+    assert "nowhere has no history.json" in capsys.readouterr().err
     (tmp_path / "bad" / HISTORY).write_text("[1]\n")
     with pytest.raises(ValueError, match=r"history\.json: Expected `object`"):
         main([str(tmp_path)])
@@ -238,8 +245,13 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
 
 def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     leave_run(tmp_path, stale=True)
+    unproved = Fault("kill", "replica-2", 1, 2, problem="it ran on")
+    recorded = RunReport.of(tmp_path).history
+    save(evolve(recorded, faults=(*recorded.faults, unproved)), tmp_path / HISTORY)
     RunReport.of(tmp_path).write()
     lines = list(told(tmp_path))
+    assert any(line.endswith("kill replica-2: NO PROOF: it ran on") for line in lines)
+    assert "no proof that kill on replica-2" in " ".join(" ".join(lines).split()).partition("The run FAILED: ")[2]
     assert max(map(len, lines[:-1])) <= 80
     assert "  invalid  no actor runs in two hosts at once" in lines
     first, second = (line for line in lines if line[:21].endswith((" h1 ", " h2 ")))

@@ -28,7 +28,7 @@ def told(run: Path) -> Iterator[str]:
     yield from picture(view := View(history))
     yield from ("", "What was injected, and what proves it:")
     for fault in view.faults():
-        proof = fault.effect or fault.problem or "it found no target"
+        proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
         text = f"{view.seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
         yield from wrap(text, WIDTH, subsequent_indent=" " * 8)
     ended = Counter(operation.outcome for operation in history.operations)
@@ -38,6 +38,8 @@ def told(run: Path) -> Iterator[str]:
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
     yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
     yield from ("", "Verdicts:", *(f"  {each['verdict']:8} {MEANING[each['checker']]}" for each in results["results"]))
+    if results["problems"]:
+        yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"The page about all this: {run / PAGE}")
 
 
@@ -73,7 +75,7 @@ def picture(view: View) -> Iterator[str]:
     yield f"{'seconds':>{NAME}} {axis:.{CELLS}}"
     for fault in view.faults():
         name = f"{fault.kind} {fault.target}".partition(" (")[0]
-        yield row(name, [(view.seconds(fault.begun_ns), view.seconds(fault.ended_ns), "▒")])
+        yield row(name, [(view.seconds(fault.begun_ns), view.seconds(fault.ended_ns), "▒" if fault.effect else "·")])
     for replica, spans in states(view).items():
         yield row(replica, ((first_s, last_s, STATES.get(state, "█")) for first_s, last_s, state in spans))
     turns = Counter(
