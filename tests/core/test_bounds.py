@@ -15,6 +15,7 @@ from callboard.core.log.commands import (
     Command,
     CommitBatch,
     CommitNativeBatch,
+    CompleteRestore,
     ConfirmClear,
     CreateNamespace,
     CreateNativeNamespace,
@@ -25,6 +26,7 @@ from callboard.core.log.commands import (
     Removal,
     RemoveTombstones,
     SlotSpan,
+    StartEpoch,
     encoded_bytes,
 )
 from callboard.core.log.records import Answer, AnswerCode, LeaderService, ReplicatedState
@@ -202,6 +204,10 @@ def test_a_group_ends_for_a_successor_that_can_be_found(successor: str, addresse
     assert log.add(EndGroup("two", ("h" * 298 + ":1",) * 20)).code is AnswerCode.OK
 
 
+def test_a_leader_that_repeats_its_start_keeps_its_epoch() -> None:
+    assert Log().add(StartEpoch("r1", "n1")) == Answer(AnswerCode.UNCHANGED, 1)
+
+
 def empty(generation: int = 3) -> ReplicatedState:
     return ReplicatedState(epoch=4, epoch_holder="r/1", generation=generation, next_incarnation=10)
 
@@ -239,6 +245,19 @@ def test_only_an_empty_cluster_is_restored() -> None:
         log = two_namespaces()
         log.add(DeleteNamespace(name))
         log.refused(BeginRestore("backup", 8, 6, 20), AnswerCode.CONFLICT, "this one has 1 namespaces")
+
+
+@pytest.mark.parametrize(("backup_epoch", "epoch"), [(2, 5), (6, 7)])
+def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup(backup_epoch: int, epoch: int) -> None:
+    log = Log()
+    log.state = evolve(empty(), awaiting="two", arrived=(b"a part of another group's state",))
+    log.refused(CompleteRestore("backup"), AnswerCode.CONFLICT, "never began: no backup did")
+    for step in (BeginRestore("backup", 8, backup_epoch, 20), CompleteRestore("backup")):
+        assert [log.add(step), log.add(step)] == [Answer(AnswerCode.OK, 8), Answer(AnswerCode.UNCHANGED, 8)]
+        assert (log.state.epoch, log.state.epoch_holder, log.state.awaiting, log.state.arrived) == (epoch, "", "", ())
+        log.refused(BeginRestore("other", 9, 0, 1), AnswerCode.CONFLICT, "this one has backup backup")
+        log.refused(CompleteRestore("other"), AnswerCode.CONFLICT, "never began: backup backup did")
+        epoch = log.add(StartEpoch("r1", "n2")).number + 1
 
 
 # ---- members

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from callboard.core.log import host_history
 from callboard.core.log.commands import CommitNativeBatch, CreateNativeNamespace, Removal
-from callboard.core.log.slot_records import Cause
+from callboard.core.log.slot_records import Cause, Departure, HostHistory
 from callboard.core.log.snapshot import decode_state, encode_state
 from callboard.core.log.versions import Policy
 from callboard.server.host_history import departures
@@ -53,3 +53,38 @@ def test_hosts_that_left_in_order_are_forgotten_before_those_that_vanished(monke
     assert list(log.state.native["n"].history) == ["h1", "h4", "h5"]
     log.add(CommitNativeBatch(1, "n", (native(name="late"),), at_s=4 + host_history.KEPT_S))
     assert list(log.state.native["n"].history) == ["h5", "late"]
+
+
+@pytest.mark.parametrize(
+    ("cause", "kept"), [(Cause.SILENT, "twice"), (Cause.LEFT, "once")], ids=["the later loss", "the only loss"]
+)
+def test_the_last_departure_of_a_former_host_decides_whether_it_is_kept(
+    cause: Cause, kept: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member takes no room from former hosts, even if it has departures."""
+    monkeypatch.setattr(host_history, "FORMER_HOSTS_MAX", 1)
+    log = Log(NAMESPACE, CommitNativeBatch(1, "n", (native(name="once"), native(name="twice")), at_s=1))
+    log.add(CommitNativeBatch(1, "n", (native(name="twice", process="q"), native(name="member")), at_s=2))
+    log.add(CommitNativeBatch(1, "n", (), (Removal("once", 1, Cause.SILENT),), at_s=3))
+    log.add(CommitNativeBatch(1, "n", (native(name="member", process="q"),), (Removal("twice", 3, cause),), at_s=4))
+    assert list(log.state.native["n"].history) == ["member", kept]
+
+
+def test_a_name_keeps_its_last_join_and_its_newest_departures() -> None:
+    log = Log(NAMESPACE, CommitNativeBatch(1, "n", (native(name="stays"),), at_s=1))
+    for number in range(2, 14):
+        log.add(CommitNativeBatch(1, "n", (native(address=f"h:{number}", process=str(number)),), at_s=number))
+    newest = tuple(Departure(number + 1, number, Cause.REPLACED) for number in range(3, 13))
+    assert log.state.native["n"].history == {"h": HostHistory("h:13", 13, newest), "stays": HostHistory("h:1", 1)}
+
+
+def test_an_operator_acknowledges_only_the_loss_of_the_incarnation_that_vanished() -> None:
+    """The first incarnation is one of a backup, whose restore notes no time."""
+    log = Log(NAMESPACE, CommitNativeBatch(1, "n", (native(),)))
+    log.add(CommitNativeBatch(1, "n", (), (Removal("h", 1, Cause.SILENT),), at_s=1))
+    assert log.state.native["n"].history == {"h": HostHistory("h:1", 0, (Departure(1, 1, Cause.SILENT),))}
+    log.add(CommitNativeBatch(1, "n", (native(process="q"),), at_s=2))
+    log.add(CommitNativeBatch(1, "n", (), (Removal("h", 2, Cause.CRASHED),), at_s=3))
+    for incarnation, loss in ((1, Departure(3, 2, Cause.CRASHED)), (2, None)):
+        log.add(CommitNativeBatch(1, "n", (), (Removal("h", incarnation, Cause.REMOVED),), at_s=4))
+        assert host_history.vanished(log.state.native["n"], "h", 4) == loss

@@ -7,7 +7,7 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.core.log import snapshot
+from callboard.core.log import feature_levels, snapshot
 from callboard.core.log.commands import (
     DeleteNamespace,
     MalformedCommandError,
@@ -21,7 +21,7 @@ from callboard.core.log.commands import (
 )
 from callboard.core.log.feature_levels import KNOWN_FEATURE_LEVEL, UnknownFeatureLevelError
 from callboard.core.log.membership import apply
-from callboard.core.log.records import AnswerCode
+from callboard.core.log.records import Answer, AnswerCode
 from tests.core.log_driver import Log
 
 
@@ -39,6 +39,14 @@ def test_an_unknown_feature_level_stops_the_replica() -> None:
     newer = snapshot.encode_state(evolve(log.state, feature_level=level))
     with pytest.raises(UnknownFeatureLevelError, match=f"needs feature level {level}"):
         snapshot.decode_state(newer)
+
+
+def test_only_the_present_leader_raises_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    log, level = Log(), KNOWN_FEATURE_LEVEL + 1
+    monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", level)
+    log.refused(RaiseFeatureLevel(2, level), AnswerCode.STALE_EPOCH, "the current one is 1")
+    assert log.add(RaiseFeatureLevel(1, level)) == Answer(AnswerCode.OK, level)
+    assert log.add(RaiseFeatureLevel(1, level - 1)) == Answer(AnswerCode.UNCHANGED, level)
 
 
 @given(st.binary(max_size=200))

@@ -7,21 +7,10 @@ from callboard.core.log.slot_records import Cause
 from callboard.core.log.versions import Policy
 from callboard.core.native.leader_events import LeaderLimits, SendGone, SendTable
 from callboard.core.native.leases import overdue_after_ms
-from callboard.core.native.messages import Held, Renewal, RenewalAnswer, RetainedActors
-from tests.core.leader_driver import (
-    NAME,
-    SETTINGS,
-    SLOT_BITS,
-    LeaderDriver,
-    all_held,
-    moved,
-    one_host,
-    record,
-    two_hosts,
-)
+from callboard.core.native.messages import Held, RenewalAnswer, RetainedActors
+from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, all_held, moved, one_host, record, two_hosts
 
 TICK_MS = SETTINGS.tick_ms
-SLOTS = 1 << SLOT_BITS
 WAIT_MS = SETTINGS.wait_ms()
 TIMEOUT_MS = SETTINGS.failure_timeout_ms
 OVERDUE_MS = overdue_after_ms(SETTINGS)
@@ -202,9 +191,6 @@ def test_of_many_overdue_hosts_one_is_removed_within_a_failure_timeout_and_the_o
     left = [member.incarnation for member in driver.namespace.members.values()]
     assert len(left) == len(hosts) - 2
     assert all(answered[incarnation] >= number - 2 for incarnation in left)
-
-
-REPORT = Renewal(number=1, incarnation=7, connection=1, epoch=1, version=4, taken=(Held("cart", 0, 2, 4, 5),))
 
 
 def test_a_relayed_hello_does_not_show_that_the_host_lives() -> None:

@@ -15,7 +15,6 @@ from tests.core.leader_driver import SETTINGS, SLOT_BITS, START_MS, all_held, mo
 
 TICK_MS = SETTINGS.tick_ms
 SLOTS = 1 << SLOT_BITS
-WAIT_MS = SETTINGS.wait_ms()
 TIMEOUT_MS = SETTINGS.failure_timeout_ms
 OVERDUE_MS = overdue_after_ms(SETTINGS)
 

@@ -7,8 +7,6 @@ from callboard.core.log.versions import Policy, Version
 from callboard.core.native.messages import Held
 from callboard.core.native.slot_index import NO_ACTORS, Holding, SlotIndex, excepting
 
-SLOTS = 16
-
 
 def test_an_owner_is_granted_a_slot_without_the_actors_that_earlier_owners_retain() -> None:
     """It gets the slot again when its report lacks other actors than these; not before earlier owners have let go."""
