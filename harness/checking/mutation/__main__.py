@@ -59,7 +59,11 @@ def judge_all(
     names = [mutant.name for source in sources.values() for mutant in source.mutants]
     gone = [f"explained, but does not exist: {name}" for name in explained.missing(reasons, sources, names)]
     baseline = measure()
-    tasks = [Task(name, index) for name, source in sources.items() for index in range(len(source.mutants))]
+    tasks = [
+        Task(name, index, is_explained=mutant.name in reasons)
+        for name, source in sources.items()
+        for index, mutant in enumerate(source.mutants)
+    ]
     results = _judge(sources, baseline, tasks, jobs)
     return results, baseline, [*gone, *_wrong(results, reasons)]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import math
 import os
 import selectors
 import signal
@@ -25,7 +26,8 @@ COST_FACTOR = 5
 COST_MORE_S = 3.0
 """A test may take so many times its processor time without a mutant, and so much more."""
 BUDGET_S = 5.0
-"""One mutant is judged by tests that take no longer than this together without a mutant: nearly all die sooner."""
+"""An explained mutant is judged by tests that take no longer than this together without a mutant. Other mutants have no
+budget: nearly all die sooner, and which tests fit varies with each measurement."""
 WALL_FACTOR = 20
 WALL_MORE_S = 240.0
 """The same for the whole child by the wall clock, for children that hang outside of Python. The computer may be
@@ -54,11 +56,12 @@ class Result:
 
 @frozen
 class Task:
-    """A mutant to judge by `tests`, or by those that execute it if there are none given."""
+    """A mutant to judge by `tests`, or by those that execute it if there are none given (see BUDGET_S)."""
 
     module: str
     index: int
     tests: tuple[str, ...] = ()
+    is_explained: bool = False
 
 
 @define(eq=False)
@@ -125,7 +128,7 @@ class Campaign:
     def _start(self, session: pytest.Session, selector: selectors.BaseSelector, task: Task) -> None:
         source = self._sources[task.module]
         mutant = source.mutants[task.index]
-        tests = task.tests or tuple(self._order(source, mutant))
+        tests = task.tests or tuple(self._order(source, mutant, BUDGET_S if task.is_explained else math.inf))
         if not tests or not self._collected.issuperset(tests):
             self._note(Result(mutant, "unreached"))
             return
@@ -138,7 +141,7 @@ class Campaign:
         os.close(writing)
         selector.register(reading, selectors.EVENT_READ, _Running(task, order, time.monotonic()))
 
-    def _order(self, source: Source, mutant: Mutant) -> list[str]:
+    def _order(self, source: Source, mutant: Mutant, budget_s: float) -> list[str]:
         """The tests that can notice the mutant, those first that killed most per second in the same function."""
         costs_s = self._baseline.costs_s
         tests = self._baseline.covering(source.path, *mutant.lines)
@@ -153,7 +156,7 @@ class Campaign:
 
         ordered = sorted(tests, key=lambda each: (-worth(each), each))
         spent_s = list(accumulate(costs_s[each] for each in ordered))
-        return ordered[: max(1, bisect_right(spent_s, BUDGET_S))]
+        return ordered[: max(1, bisect_right(spent_s, budget_s))]
 
     def _hear(self, running: _Running, data: bytes) -> None:
         running.text += data
