@@ -11,14 +11,24 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from callboard.core.log import slot_membership, slot_records
-from callboard.core.log.commands import ConfirmClear, RemoveTombstones, SlotSpan
+from callboard.core.log.commands import (
+    CommitNativeBatch,
+    ConfirmClear,
+    CreateNativeNamespace,
+    FenceSpan,
+    RaiseFences,
+    RaiseGeneration,
+    Removal,
+    RemoveTombstones,
+    SlotSpan,
+)
 from callboard.core.log.records import AnswerCode
 from callboard.core.log.slot_assignment import Candidate, assign, empty_table
-from callboard.core.log.slot_records import slot_of
+from callboard.core.log.slot_records import FORMER_LIFE, HostMark, SlotRights, slot_of
 from callboard.core.log.versions import Policy
 from spec.model.exclusive import Server
 from tests.core.leader_driver import record
-from tests.core.log_driver import NativeLog
+from tests.core.log_driver import Log, NativeLog
 from tests.model.support import agree_on_rights
 from tests.model.table_machine import as_member
 
@@ -36,7 +46,44 @@ def test_a_successor_takes_exactly_its_predecessors_slots(weights: list[int]) ->
     assert list(after.owners) == [50 if owner == 1 else owner for owner in before.owners]
 
 
+@pytest.mark.parametrize("mark", [HostMark("g", cordoned=True), HostMark("g", draining=True), HostMark("g", weight=1)])
+def test_a_host_that_loses_its_mark_gets_its_share_although_nobody_is_above_the_cap(mark: HostMark) -> None:
+    log = NativeLog()
+    log.batch(*(record(name) for name in "abcdefg"), marks=(mark,))
+    assert log.incarnation("g") not in log.owners()
+    log.batch(marks=(HostMark("g"),))
+    assert log.owners().count(log.incarnation("g")) == SLOTS // 7
+
+
+def test_when_a_host_without_slots_leaves_no_slot_moves_and_no_fence_rises() -> None:
+    """Not even to host a, whose share is then 8 slots."""
+    log = NativeLog()
+    log.batch(record("idle"), marks=(HostMark("idle", cordoned=True),))
+    assert log.namespace.rights["cart"] == SlotRights((0,) * SLOTS), "no slot has had an owner"
+    log.batch(record("b", weight=56), record("c", weight=44), record("leaves", weight=1))
+    log.batch(record("a"))
+    before = log.namespace
+    assert log.owners().count(log.incarnation("a")) == 7
+    log.batch(removed="leaves")
+    assert (log.namespace.tables, log.namespace.fence) == (before.tables, before.fence)
+
+
 # ---- members
+
+
+def test_a_late_removal_removes_no_other_incarnation() -> None:
+    log = NativeLog()
+    log.batch(record("a"), record("a", process="p2"))
+    late = CommitNativeBatch(1, "shop", removals=(Removal("a", 1), Removal("stranger", 2)))
+    assert log.add(late).code is AnswerCode.UNCHANGED
+
+
+@pytest.mark.parametrize(("policy", "waits_for"), [(Policy.EXCLUSIVE, [FORMER_LIFE]), (Policy.EVENTUAL, [])])
+def test_only_an_exclusive_namespace_waits_for_hosts_of_a_former_generation(
+    policy: Policy, waits_for: list[str]
+) -> None:
+    log = Log(RaiseGeneration(1), CreateNativeNamespace("shop", policy, 4))
+    assert [each.name for each in log.state.native["shop"].tombstones.values()] == waits_for
 
 
 def test_members_are_found_by_incarnation() -> None:
@@ -86,6 +133,15 @@ def test_types_go_on_sharing_their_table_after_a_handoff_in_several_commands() -
     log.batch(record("c", "A", "B"))
     assert log.namespace.tables["A"] is log.namespace.tables["B"]
     assert log.namespace.rights["A"] != log.namespace.rights["B"]
+
+
+def test_fences_rise_only_where_since_and_fence_are_the_present_ones_and_types_go_on_sharing_their_rights() -> None:
+    log = NativeLog()
+    log.batch(record("a", *"ABCD"))
+    named = ("A", 1, 1), ("B", 1, 1), ("C", 0, 1), ("D", 1, 0)
+    log.add(RaiseFences("shop", tuple(FenceSpan(kind, 0, 1, since, fence) for kind, since, fence in named)))
+    assert [each.fences[0] for each in log.namespace.rights.values()] == [2, 2, 1, 1]
+    assert log.namespace.rights["A"] is log.namespace.rights["B"]
 
 
 # ---- slots of actors

@@ -21,6 +21,7 @@ from callboard.core.log.store_owners import (
     floor_of,
     lost_store_problem,
 )
+from callboard.core.log.versions import Policy
 from callboard.core.native.leader_events import CloseStream, LeaderLimits, SendWelcome
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
 from tests.core.log_driver import NativeLog
@@ -146,6 +147,7 @@ def test_members_without_that_store_begin_anew_with_the_namespace(reason: str) -
 
 def test_an_operator_may_take_a_store_that_nobody_has() -> None:
     assert NativeLog().add(TakeStore("shop")).code is AnswerCode.OK
+    NativeLog(Policy.EVENTUAL).refused(TakeStore("shop"), AnswerCode.INVALID, "has policy eventual: it owns no store")
 
 
 def test_the_newest_stores_are_remembered() -> None:

@@ -14,7 +14,7 @@ from callboard.core.log import snapshot
 from callboard.core.log.commands import CommitBatch, CreateNamespace
 from callboard.core.log.records import Answer, AnswerCode, ReplicatedState, Session
 from callboard.core.log.slot_assignment import empty_table
-from callboard.core.log.slot_records import HandoffSettings, NativeNamespace
+from callboard.core.log.slot_records import LEASE_MS_MAX, HandoffSettings, NativeNamespace
 from callboard.core.log.snapshot import MAGIC, SnapshotError, decode_state, encode_state
 from callboard.core.log.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version
 from tests.core.log_driver import sidecar, two_namespaces
@@ -157,8 +157,11 @@ def test_a_snapshot_of_nonsense_with_the_right_checksum(body: bytes) -> None:
 
 def test_settings_that_cannot_work_say_why() -> None:
     good = HandoffSettings(lease_ms=1001, drain_ms=500, margin_ms=300, tick_ms=100, failure_timeout_ms=1023)
-    assert good.wait_ms() == 1023
+    assert (good.wait_ms(), good.leave_ms) == (1023, 800)
     assert good.problem() is None
+    longest = evolve(good, lease_ms=LEASE_MS_MAX, failure_timeout_ms=2 * LEASE_MS_MAX)
+    assert longest.problem() is None
+    assert evolve(longest, lease_ms=LEASE_MS_MAX + 1).problem() == "lease 86400001 ms is above the longest, 86400000 ms"
     assert "lease 1000 ms is not above drain 500 + margin 300 + 2 x tick 100 = 1000" in (
         evolve(good, lease_ms=1000).problem() or ""
     )
@@ -175,6 +178,7 @@ def test_settings_that_cannot_work_say_why() -> None:
     assert "max isolation 250 ms is not above drain 30 + margin 20 + 2 x tick 100 = 250" in (
         evolve(isolated, max_isolation_ms=250).problem(Policy.EVENTUAL) or ""
     )
+    assert "max isolation 1 ms" in (evolve(isolated, max_isolation_ms=1).problem(Policy.EVENTUAL) or "")
     assert evolve(isolated, max_isolation_ms=0).problem(Policy.EVENTUAL) is None
     assert evolve(good, max_isolation_ms=1).problem(Policy.EXCLUSIVE) is None
     assert "lease 1000 ms" in (evolve(good, lease_ms=1000).problem(Policy.EXCLUSIVE) or "")
