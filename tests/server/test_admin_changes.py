@@ -158,6 +158,7 @@ async def test_a_namespace_of_sidecars_is_not_one_of_native_hosts(replica: Repli
         refused = await callboard(replica, "namespace", "create", "default")
         assert "namespace default exists with policy barrier" in refused.output
         assert "namespace default is for sidecars" in (await callboard(replica, "cordon", "h1")).output
+        assert "Dapr sidecars have no slots" in (await callboard(replica, "handoff")).output
 
 
 async def test_a_replica_that_does_not_lead_names_the_leader(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:

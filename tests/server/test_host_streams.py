@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from attrs import evolve
+from structlog.testing import capture_logs
 
 from callboard.core.log.slot_records import HandoffSettings
 from callboard.core.log.versions import Policy
@@ -21,6 +22,7 @@ from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import native_runner
 from callboard.server.host_stream import HostStream, LeaderContact, LeaderRoute, ToHost
+from callboard.server.leader_epoch import NamespaceRefusedError
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
@@ -115,8 +117,21 @@ async def test_native_hosts_and_sidecars_do_not_meet(replica: Replica) -> None:
     report = report_of("10.0.0.1:50002", "Cart")
     async with sidecar(replica.grpc_port, report) as hand:
         await hand.complete_round(report)
-        with pytest.raises(HostRefusedError, match="namespace default exists with policy barrier"):
+        with pytest.raises(HostRefusedError, match="namespace default is for Dapr sidecars: give this host another"):
             await host_of(replica, "h1", Cart, store=MemoryStore()).start()
+    assert replica.leader_epoch is not None
+    await replica.leader_epoch.native_runner("shop")
+    with pytest.raises(NamespaceRefusedError, match="namespace shop is for hosts in Python: give this sidecar another"):
+        await replica.leader_epoch.runner("shop")
+
+
+async def test_the_log_names_a_sidecar_that_disconnects(replica: Replica) -> None:
+    report = report_of("10.0.0.1:50002", "Cart")
+    with capture_logs() as logs:
+        async with sidecar(replica.grpc_port, report) as hand:
+            await hand.complete_round(report)
+        line = {"event": "sidecars disconnected", "host": report.name}
+        await until(lambda: any(line.items() <= each.items() for each in logs), "the leader logs it")
 
 
 async def next_table(watch: StreamCall) -> TableDelta:
@@ -138,6 +153,7 @@ async def test_a_replica_without_a_leader_denies_no_namespace(
             watch = await streamed(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
             with pytest.raises(StatusError, match="no leader is known"):
                 await watch.read()
+            assert replica.unready() == "no leader is known: an election"
 
 
 async def test_watches(replica: Replica) -> None:

@@ -443,7 +443,7 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
             if reply.left_out:
                 console.print(f"and {reply.left_out} more, which do not fit into one answer")
         elif not reply.members and not reply.empty_namespaces:
-            console.print("nothing is served: there is no namespace of native hosts")
+            console.print("there is no namespace of hosts in Python, and Dapr sidecars have no slots")
         elif reply.members and not reply.silent and not stuck:
             console.print("no slot waits: each is granted to its owner")
 

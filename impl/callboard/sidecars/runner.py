@@ -115,6 +115,7 @@ class SidecarRunner:
     def disconnected(self, stream: SidecarStream) -> None:
         """Called when a stream has ended, from either side."""
         if self._streams.pop(stream.stream_id, None) is not None:
+            self._gathered_log.info("sidecars disconnected", namespace=self.name, host=stream.report.name)
             self._dispatch(StreamClosed(stream.stream_id))
 
     # -- from the epoch ---------------------------------------------------------------------------------
