@@ -9,9 +9,10 @@ from typing import ClassVar
 import pytest
 
 from callboard.core.log.slot_records import HandoffSettings
-from callboard.host import Actor, OutcomeUnknownError, method
+from callboard.host import Actor, OutcomeUnknownError, PostgresStore, method
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.virtual_time import virtual_time_of_running_loop
+from harness.postgres import PostgresServer
 
 MINUTE_MS, DAY_MS = 60_000, 86_400_000
 
@@ -55,6 +56,15 @@ def test_with_ordinary_leases_little_else_than_renewals_wakes_up() -> None:
 
 def test_a_week_with_ordinary_leases_takes_few_events_too() -> None:
     assert run(timers_of(7 * DAY_MS, HandoffSettings())) < 10_000, "of ten million, if nothing were skipped"
+
+
+async def test_timers_of_postgres_connections_do_not_end_the_quiet_time(database_server: PostgresServer) -> None:
+    async with ActorTestCluster(actors=[Sleeper], store=PostgresStore(database_server.new_database())) as cluster:
+        await cluster.advance(DAY_MS // 8)
+        loop = virtual_time_of_running_loop("this test")
+        before = loop._last_timer
+        await cluster.advance(DAY_MS // 2)
+        assert loop._last_timer - before < 3000, "of 4,900, if the cluster ran for a minute after each hourly scan"
 
 
 class Worker(Actor):

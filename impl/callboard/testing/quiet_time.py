@@ -47,6 +47,10 @@ def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
     hosts = {cluster.processes[name]: host for name, host in cluster.hosts.items()}
     replicas = [cluster.processes[name] for name in cluster.replicas]
     timed = [cluster.log, cluster._router._watch._patience, *(host.runner._timer for host in hosts.values())]
+    # asyncpg drops idle connections and statements after five minutes. If that counted as a timer of the test, the
+    # cluster would run for QUIET_MS_MIN after each use of a PostgresStore.
+    owners = (getattr(timer.callback, "__self__", None) for _, _, timer in loop._timers)
+    timed += [each for each in owners if type(each).__module__ in {"asyncpg.connection", "asyncpg.pool"}]
     for process, host in hosts.items():
         process.call(_wait_for_reminder, host.runtime.reminders)
     left_s, next_process = loop.next_timer_but(replicas, timed)
