@@ -471,10 +471,10 @@ class ActorContext:
         "0 9 * * MON-FRI Europe/Berlin": the five fields of cron, and a time zone.
 
         The reminder is in the state store when this returns, also if the turn fails afterwards, and replaces one of the
-        same name. Only the reminder that `on_reminder` is handling stays until its delivery succeeds, and is replaced
-        then: so each attempt has to set it anew. A reminder is delivered at least once: module
-        `callboard.host.reminders` says when. Raises StoreError, OutcomeUnknownError; ValueError for impossible times;
-        TypeError if the actor has no `on_reminder`.
+        same name, even one that is overdue. Only the reminder that `on_reminder` is handling stays until its delivery
+        succeeds, and is replaced then: so each attempt has to set it anew. A reminder is delivered at least once:
+        module `callboard.host.reminders` says when. Raises StoreError, OutcomeUnknownError; ValueError for impossible
+        times; TypeError if the actor has no `on_reminder`.
         """
         self._runtime.client.check_loop()
         await self._runtime.reminders.save(self._activation, name, Times(due_ms, period_ms, schedule), payload)
