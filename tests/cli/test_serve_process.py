@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -43,6 +44,14 @@ async def test_a_second_signal_stops_at_once(server: ServerProcess) -> None:
     server.resume()
     assert await server.wait_exit() == 1
     assert "second signal: stopping at once" in server.log_path.read_text()
+
+
+async def test_a_replica_survives_sighup_and_logs_that_it_reloads_nothing(server: ServerProcess) -> None:
+    server.start()
+    await wait_until(server.ready, what="it is ready")
+    os.kill(server.pid, signal.SIGHUP)
+    await wait_until(lambda: "SIGHUP" in server.log_path.read_text() or not server.alive, what="it takes the signal")
+    assert await server.ready()
 
 
 async def test_a_data_directory_that_a_replica_cannot_have_is_refused(server: ServerProcess, tmp_path: Path) -> None:

@@ -439,6 +439,9 @@ async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable
 
     for number in (signal.SIGINT, signal.SIGTERM):
         on_signal(number, partial(stop, number))
+    if not settings.native.for_development:  # `callboard dev` ends with its terminal
+        text = "SIGHUP is ignored: a replica notices renewed certificates by itself, and other settings need a restart"
+        on_signal(signal.SIGHUP, partial(log.warning, text))
     try:
         return await serving
     except asyncio.CancelledError:
