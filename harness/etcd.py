@@ -153,8 +153,9 @@ class EtcdCluster:
         try:
             self.gateway("/v3/kv/compaction", {"revision": revision})
         except urllib.error.HTTPError as error:
-            if b"has been compacted" not in error.read():
-                raise
+            with error:
+                if b"has been compacted" not in error.read():
+                    raise
 
     def put(self, key: bytes, value: bytes) -> None:
         """Write a key, past the client under test."""
@@ -175,6 +176,7 @@ class EtcdCluster:
         try:
             self.gateway("/v3/kv/range", {"key": _base64(b"none")}, member=number)
         except urllib.error.HTTPError as error:
+            error.close()
             # 400 and 401: authentication is on and we have no token, so it does answer.
             return error.code in {400, 401, 403}
         except (OSError, ValueError):

@@ -175,7 +175,7 @@ ENDINGS = [
     buys("unsendable", BadCallError, "argument item of Shop.buy: values of type object cannot", item=object()),
     raw("argument that is no UTF-8", "buy", b"\x81\xa4item\xa1\xff", "utf-8"),
     raw("arguments that are no msgpack", "buy", b"\xc1", "malformed"),
-    raw("deep argument", "anything", b"\x81\xa4item" + b"\x91" * 200_000 + b"\xc0", "recursion"),
+    raw("deep argument", "anything", b"\x81\xa4item" + b"\x91" * 200_000 + b"\xc0", "while deserializing"),
     raw("no such method", "sell", b"\x80", "has no method 'sell'"),
     buys("", BadCallError, "actor id '' is empty"),
     buys("id that is no UTF-8 \udce9", BadCallError, "is no valid text"),

@@ -164,7 +164,7 @@ async def test_a_program_works_or_says_what_to_do(what: str, tmp_path: Path) -> 
     async with serving() as replica:
         done = await asyncio.to_thread(
             subprocess.run,
-            [sys.executable, "-u", "program.py"],
+            [sys.executable, "-u", "-W", "ignore:This process", "program.py"],
             cwd=tmp_path,
             env=os.environ | {"CALLBOARD_ADDRESS": f"127.0.0.1:{replica.grpc_port}"},
             stdout=subprocess.PIPE,

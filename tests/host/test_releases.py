@@ -233,7 +233,7 @@ def test_changed_copies_in_a_list_keep_newer_fields(change: Callable[[list[Task]
     assert "".join(task.note or "-" for task in new.decode(stored)) == notes
 
 
-@pytest.mark.parametrize("key", [1000, "tea", 0.5, Decimal(1), UUID(int=1), datetime(2000, 1, 1, tzinfo=UTC)])
+@pytest.mark.parametrize("key", [5000, "tea", 0.5, Decimal(1), UUID(int=1), datetime(2000, 1, 1, tzinfo=UTC)])
 def test_a_copy_that_has_moved_keeps_newer_fields(key: Any) -> None:
     item = make_dataclass("Item", [("key", type(key)), ("pieces", int, 1)])
     newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))

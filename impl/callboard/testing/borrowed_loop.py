@@ -161,8 +161,8 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
     def _thread_is_done(self, _: asyncio.Future[Any]) -> None:
         self._threads -= 1
 
-    def _add_reader(self, fd: int, callback: Callable[..., object], *args: Any) -> Any:
-        handle = super()._add_reader(fd, callback, *args)  # type: ignore[misc]
+    def _add_reader(self, fd: int, callback: Callable[..., object], *args: Any, **named: Any) -> Any:
+        handle = super()._add_reader(fd, callback, *args, **named)  # type: ignore[misc]
         if not _watch(handle):
             _asked_s[fd] = time.monotonic()  # somebody waits for an answer already
         return handle
