@@ -595,15 +595,16 @@ class VirtualTime(asyncio.BaseEventLoop):
         *,
         name: object = None,
         context: Context | None = None,
+        **options: Any,  # `eager_start`, since Python 3.14
     ) -> asyncio.Task[Result]:
         process = _current.get() if context is None else context.get(_current)
         self._last_task += 1
         task: asyncio.Task[Result]
         if self._task_factory is None:
             name = name or f"Task-{self._last_task}"
-            task = _Task(self._last_task, process, coro, loop=self, name=name, context=context)
+            task = _Task(self._last_task, process, coro, loop=self, name=name, context=context, **options)
         else:
-            task = self._task_factory(self, coro, **({} if context is None else {"context": context}))
+            task = self._task_factory(self, coro, **({} if context is None else {"context": context}), **options)
             task.process = process  # type: ignore[attr-defined]
             if name is not None:
                 task.set_name(name)
