@@ -69,6 +69,7 @@ def test_the_python_of_a_page_runs(
     if "DATABASE_URL" in page.read_text(encoding="utf-8"):
         monkeypatch.setenv("DATABASE_URL", request.getfixturevalue("database_server").new_database())
     program = ModuleType(f"page_{page.stem.replace('-', '_')}")
+    del program.__spec__  # else Python 3.15 warns of its missing loader in each traceback
     monkeypatch.setitem(sys.modules, program.__name__, program)
     for text in blocks(page):
         code = re.sub(r"127\.0\.0\.1:73\d\d", "127.0.0.1:0", text.replace("127.0.0.1:50005", server))
