@@ -19,6 +19,7 @@ from callboard.core.log.store_owners import (
     STORES_KEPT,
     changed_store_problem,
     floor_of,
+    generation_after,
     lost_store_problem,
 )
 from callboard.core.log.versions import Policy
@@ -77,6 +78,7 @@ def test_a_namespace_that_comes_back_to_its_store_waits_for_nobody_else() -> Non
     assert log.batch(host("c", one, "one"), removed="b").code is AnswerCode.OK
     assert ours(log, "one") == one
     assert log.namespace.stores[-1].store_id == "one"
+    assert changed_store_problem("shop", log.namespace, host("c", one, "one")) is None
     assert [each.name for each in log.namespace.tombstones.values()] == ["a", "b"]
 
     log.batch(host("d", OTHER, "three"), removed="c")
@@ -159,7 +161,8 @@ def test_the_newest_stores_are_remembered() -> None:
 
 def test_only_hosts_that_know_floors_have_one_to_set() -> None:
     log = NativeLog()
-    assert floor_of(log.namespace, host("a", NONE)) is None
+    log.batch(host("nameless", OTHER, store_id=""))
+    assert (floor_of(log.namespace, host("a", NONE)), log.namespace.stores) == (None, ())
     log.batch(host("a", OTHER))
     assert floor_of(log.namespace, host("b", NONE)) == evolve(ours(log), lease_ms=OTHER.lease_ms)
     assert floor_of(log.namespace, host("b", None)) is None
@@ -195,6 +198,11 @@ def test_no_generation_is_the_last() -> None:
         seen |= fences
         found = ours(log)
         assert log.add(TakeStore("shop")).code is AnswerCode.OK
+
+
+@pytest.mark.parametrize(("found", "own"), [(1 << 29, 0), (0, 1 << 29)])
+def test_after_a_drawn_generation_replicas_of_all_releases_draw_the_same_next_one(found: int, own: int) -> None:
+    assert generation_after(found, own, "r1/n1/7") == 1_057_981_188
 
 
 def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> None:
@@ -235,7 +243,8 @@ def test_a_cluster_takes_its_store_anew_after_each_failover(is_set: bool) -> Non
         assert log.batch(host("a", found, process=f"q{number}")).code is AnswerCode.OK
         assert list(log.namespace.members) == ["a"], "the others load their actors again, too"
         assert log.batch(host("b", found, process=f"q{number}")).code is AnswerCode.OK
-        assert (ours(log).fence, list(log.namespace.members)) == (number << 32, ["a", "b"])
+        assert log.batch(host("late", stored, process=f"q{number}")).succeeded, "it read the floor before the failover"
+        assert (ours(log).fence, list(log.namespace.members)) == (number << 32, ["a", "b", "late"])
         stored = ours(log) if is_set else stored
     assert "store db has failed over" in {each.reason for each in log.namespace.tombstones.values()}
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is AnswerCode.CONFLICT
@@ -290,7 +299,9 @@ def test_a_batch_with_another_store_than_the_first_committed_one_is_refused_whol
     log.refused(two_stores, AnswerCode.CONFLICT, REFUSAL)
     assert log.batch(keeps("a", "file-1"), keeps("none", "")).code is AnswerCode.OK
     log.refused(two_stores, AnswerCode.CONFLICT, REFUSAL)
+    log.refused(CommitNativeBatch(1, "shop", (host("b", OTHER, "file-2"),)), AnswerCode.CONFLICT, REFUSAL)
     assert log.batch(keeps("c", "file-1")).code is AnswerCode.OK
+    assert NativeLog(Policy.EVENTUAL).add(two_stores).code is AnswerCode.OK, "this policy has no fences"
 
 
 def test_hosts_of_two_stores_that_come_together_are_told_apart_by_the_log() -> None:

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from callboard.core.durations import format_duration_ms, parse_duration_ms
 from callboard.core.log import snapshot
-from callboard.core.log.commands import CommitBatch, CreateNamespace
+from callboard.core.log.commands import CommitBatch, CommitNativeBatch, CreateNamespace
 from callboard.core.log.records import Answer, AnswerCode, ReplicatedState, Session
 from callboard.core.log.slot_assignment import empty_table
 from callboard.core.log.slot_records import LEASE_MS_MAX, HandoffSettings, NativeNamespace
 from callboard.core.log.snapshot import MAGIC, SnapshotError, decode_state, encode_state
 from callboard.core.log.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version
-from tests.core.log_driver import sidecar, two_namespaces
+from tests.core.log_driver import native, sidecar, two_namespaces
 
 EXAMPLES = {
     "0s": 0,
@@ -108,12 +108,16 @@ def test_equal_states_have_one_digest_whatever_the_order_in_memory() -> None:
     answers = {number: Answer(AnswerCode.OK, number) for number in (1, 2)}
     log = two_namespaces()
     log.add(CreateNamespace("another"), CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b"))))
+    log.add(CommitNativeBatch(1, "shop", (native(name="a"), native(name="b"))))
     state = evolve(log.state, sessions={7: Session(1, 1, answers)})
     dapr = state.namespaces["dapr"]
     turned = evolve(dapr, members=dict(reversed(dapr.members.items())))
     namespaces = dict(reversed({**state.namespaces, "dapr": turned}.items()))
     sessions = {7: Session(1, 1, dict(reversed(answers.items())))}
-    assert snapshot.digest(evolve(state, namespaces=namespaces, sessions=sessions)) == snapshot.digest(state)
+    shop = state.native["shop"]
+    turned_state = evolve(state, namespaces=namespaces, sessions=sessions)
+    turned_state = evolve(turned_state, native={"shop": evolve(shop, members=dict(reversed(shop.members.items())))})
+    assert snapshot.digest(turned_state) == snapshot.digest(state)
 
 
 def test_a_snapshot_with_tables_of_another_size_holds_no_state() -> None:
