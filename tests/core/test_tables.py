@@ -85,6 +85,12 @@ def test_a_range_is_of_neighbours_that_came_to_one_owner_at_once() -> None:
     assert change.ranges == tuple(SlotRange(*each) for each in expected)
 
 
+@pytest.mark.parametrize(("owner", "since"), [(1, 2), (2, 1)])
+def test_a_delta_brings_a_change_of_the_owner_alone_and_one_of_since_alone(owner: int, since: int) -> None:
+    before, after = make_view(1, BITS, {}, {"T": table(1, 1)}), make_view(2, BITS, {}, {"T": table(owner, since)})
+    assert patch(before, diff(before, after)) == patch(before, diff(None, after)) == after
+
+
 def test_equal_tables_stay_one_object() -> None:
     blank = SlotTable((0,) * SLOTS, (0,) * SLOTS)
     first = make_view(1, BITS, {}, {"a": blank, "b": blank})

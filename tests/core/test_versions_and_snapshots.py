@@ -16,7 +16,7 @@ from callboard.core.log.records import Answer, AnswerCode, ReplicatedState, Sess
 from callboard.core.log.slot_assignment import empty_table
 from callboard.core.log.slot_records import LEASE_MS_MAX, HandoffSettings, NativeNamespace
 from callboard.core.log.snapshot import MAGIC, SnapshotError, decode_state, encode_state
-from callboard.core.log.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version
+from callboard.core.log.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version, latest_generation
 from tests.core.log_driver import native, sidecar, two_namespaces
 
 EXAMPLES = {
@@ -90,6 +90,11 @@ def test_versions_on_the_wire() -> None:
             Version.from_wire(number)
     with pytest.raises(ValueError, match="must be"):
         Version(0, MAX_COUNTER).next()
+
+
+def test_no_cluster_is_more_than_ten_years_ahead_of_the_clock_or_beyond_the_numbers_of_sql() -> None:
+    assert latest_generation(1_000_000_000_999) == 1_000_000_000 + 10 * 365 * 24 * 3600
+    assert latest_generation(1000 << 31) == (1 << 31) - 1
 
 
 # ---- snapshots
