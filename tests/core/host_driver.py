@@ -115,6 +115,7 @@ class Driver:
         holding_known: bool = True,
         version: int = 0,
         leaves: bool = False,
+        cancel: tuple[tuple[str, str], ...] = (),
     ) -> None:
         answer = RenewalAnswer(
             number=number,
@@ -124,6 +125,7 @@ class Driver:
             holding_known=holding_known,
             grants=grants,
             leaves=leaves,
+            cancel=cancel,
         )
         self.event(AnswerReceived(self.connection, answer))
 

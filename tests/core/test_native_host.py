@@ -79,15 +79,18 @@ def test_a_hello_says_who_asks_and_is_repeated_until_it_is_answered() -> None:
     assert not driver.of(SendHello)
 
 
-def test_a_message_of_a_deposed_leader_is_ignored() -> None:
-    driver = serving()
-    driver.now_ms = START_MS + 100
+def test_a_message_of_a_deposed_leader_or_to_another_incarnation_is_ignored() -> None:
+    driver = joined()
     driver.at(START_MS + 300)
-    number = driver.renewals[-1].number
-    driver.answer(number, epoch=EPOCH - 1)
-    assert driver.protocol.lease_remaining_ms(START_MS) == SETTINGS.lease_ms
+    for epoch, incarnation in ((EPOCH - 1, ME), (EPOCH, OTHER)):
+        driver.answer(driver.renewals[-1].number, epoch=epoch, incarnation=incarnation)
+        assert driver.protocol.lease_remaining_ms(START_MS) == SETTINGS.lease_ms
+        driver.grant(Held("cart", 0, 2, 4, 5), epoch=epoch, incarnation=incarnation)
+        assert driver.effects == []
     driver.connect()
-    driver.now_ms += SETTINGS.tick_ms
+    with pytest.raises(ValueError, match="connection 2 is not newer than 2"):
+        driver.event(Connected(2))
+    driver.now_ms += 300
     driver.welcome(epoch=EPOCH - 1)
     assert not driver.of(SendRenewal)
     driver.welcome(epoch=EPOCH + 1)
@@ -100,7 +103,9 @@ def test_an_answer_may_come_before_the_first_table(policy: Policy) -> None:
     driver.connect()
     driver.welcome()
     driver.answer(driver.renewals[-1].number, grants=(Held("cart", 0, 1, 4, 5),), version=0)
-    assert driver.effects == []
+    assert (driver.renewals[-1].version, driver.effects) == (0, [])
+    driver.answer(driver.renewals[-1].number, version=1)
+    assert driver.effects == [SendTableRequest(1, TableRequest(ME, 0))], "that table was lost on its way"
 
 
 # ---- admission and the gate (H4, H5)
@@ -121,10 +126,30 @@ def test_each_deadline_is_exact() -> None:
     assert driver.at(CANCEL_MS + 1) == []
     assert driver.protocol.gate_open(right, GATE_MS - 1) is True
     assert driver.protocol.gate_open(right, GATE_MS) is False
+    assert driver.protocol.gate_open(Right("user", 0, 4, 5), GATE_MS - 1) is False
     assert driver.at(GATE_MS - 1) == []
     assert driver.at(GATE_MS) == [Ended((SlotRun("cart", 0, 2),), EndReason.LEASE)]
     assert driver.protocol.next_deadline_ms() is None
     assert driver.at(GATE_MS + 1) == []
+
+
+def test_turns_are_cancelled_before_the_end_of_each_lease() -> None:
+    """Also after an answer that came between the last cancellation and the shut gate."""
+    driver = serving()
+    driver.at(CANCEL_MS)
+    assert driver.of(CancelTurns)
+    driver.answer(driver.renewals[-1].number)
+    driver.at(CANCEL_MS + SETTINGS.lease_ms - SETTINGS.margin_ms)
+    assert driver.of(CancelTurns)
+
+
+def test_a_host_without_rights_cancels_nothing_and_takes_no_grant_after_its_lease() -> None:
+    driver = joined()
+    driver.at(CANCEL_MS)
+    assert not driver.of(CancelTurns)
+    driver.now_ms = GATE_MS
+    driver.grant(Held("cart", 0, 2, 4, 5))
+    assert not driver.of(Granted)
 
 
 def test_why_a_call_is_refused() -> None:
@@ -205,6 +230,7 @@ def test_a_turn_that_resists_its_cancellation_costs_its_host_one_slot() -> None:
     shuts_ms = cancel_ms + SETTINGS.margin_ms
     driver.run_until(cancel_ms - 1)
     assert not driver.of(CancelTurns)
+    assert driver.protocol.next_deadline_ms() == cancel_ms
     driver.run_until(cancel_ms)
     assert driver.of(CancelTurns) == [CancelTurns((SlotRun("cart", 0, 1),), shuts_ms, TurnsOf.DRAINING)]
     driver.run_until(shuts_ms - 1)
@@ -265,6 +291,27 @@ def test_of_very_many_renewals_the_newest_are_remembered() -> None:
     assert sorted(renewals.sent_ms) == list(range(2, UNANSWERED_MAX + 2))
 
 
+def test_an_answer_counts_once_and_not_after_that_to_a_later_renewal() -> None:
+    renewals = SentRenewals()
+    for now_ms in (10, 20, 30):
+        renewals.begin(now_ms)
+    assert [renewals.answered(number) for number in (2, 2, 1, 3)] == [20, None, None, 30]
+
+
+def test_a_leader_that_lacks_a_renewal_gets_one_full_report_at_once() -> None:
+    driver = serving()
+    for _ in range(2):
+        driver.at(driver.now_ms + 300)
+    for number, bases in ((1, [0]), (3, []), (4, [0])):
+        driver.now_ms += GAP_MS
+        driver.answer(number, holding_known=False)
+        assert [each.renewal.base_number for each in driver.of(SendRenewal)] == bases
+
+
+def test_renewals_are_a_millisecond_apart_under_the_shortest_ticks_too() -> None:
+    assert len(serving(settings=evolve(SETTINGS, tick_ms=1)).renewals) == 1
+
+
 def test_of_very_many_rights_that_ended_so_many_are_asked_for_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.native.rights.REQUESTS_MAX", 2)
     driver = joined((ME, ME, ME, ME))
@@ -292,6 +339,8 @@ def test_an_orderly_stop_keeps_renewing_until_all_turns_are_done() -> None:
     assert driver.of(StopAdmitting) == [StopAdmitting((SlotRun("cart", 0, 2),))]
     assert [each.renewal.leaving for each in driver.of(SendRenewal)] == [True], "the next renewal says so at once"
     assert not driver.of(Stopped)
+    driver.now_ms += GAP_MS
+    assert driver.event(LeaveRequested("stop")) == [], "said once"
     driver.answer(driver.renewals[-1].number, grants=(Held("cart", 0, 1, 4, 9),), version=5)
     assert driver.effects == [], "it takes no slots, and asks for no table"
     driver.install(view(5, {"cart": (ME,) * 4}))
@@ -308,6 +357,29 @@ def test_an_orderly_stop_keeps_renewing_until_all_turns_are_done() -> None:
     assert driver.protocol.next_deadline_ms() is None
     assert driver.protocol.lease_remaining_ms(driver.now_ms) == 0
     assert driver.event(Connected(9)) == []
+
+
+def test_a_host_that_stops_is_over_with_its_lease_and_a_late_answer_changes_nothing() -> None:
+    driver = serving()
+    steps = driver.trace()
+    driver.event(LeaveRequested("stop"))
+    driver.welcome()
+    driver.at(START_MS + 300)
+    driver.now_ms = GATE_MS
+    driver.answer(driver.renewals[-1].number, grants=(Held("cart", 0, 2, 4, 9),))
+    assert [type(each) for each in driver.effects] == [Ended, SendFarewell, Stopped]
+    assert "Leave" in [action for action, _ in steps]
+    assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.LEAVING
+
+
+def test_a_host_that_has_given_its_slots_away_asks_for_no_rights_that_ended_with_its_lease() -> None:
+    driver = serving()
+    driver.at(GATE_MS)
+    driver.answer(driver.renewals[-1].number, grants=(Held("cart", 0, 1, 4, 9),))
+    driver.event(LeaveRequested("stop"))
+    driver.answer(driver.renewals[-1].number, leaves=True, version=4)
+    driver.at(GATE_MS + GAP_MS)
+    assert [each.renewal.requests for each in driver.of(SendRenewal)] == [()]
 
 
 def test_a_stop_before_any_right_is_at_once_and_without_a_farewell_if_nobody_knows_it() -> None:

@@ -8,6 +8,7 @@ import pytest
 from callboard.core.log.versions import Policy
 from callboard.core.native.host import RETAIN_AFTER_MS, HostPhase
 from callboard.core.native.host_events import (
+    CancelTurn,
     CancelTurns,
     Disconnected,
     Drained,
@@ -17,6 +18,7 @@ from callboard.core.native.host_events import (
     LeaveRequested,
     NotAdmitted,
     ReportTurns,
+    Retained,
     Right,
     SendFarewell,
     SendHello,
@@ -82,6 +84,7 @@ def test_a_moved_slot_is_released_but_for_busy_actors_until_their_last_turns_end
     driver.at(driver.now_ms + RETAIN_AFTER_MS)
     assert driver.of(ReportTurns) == [ReportTurns(SLOT_0)]
     driver.event(TurnsLeft(right, ("bob", "ada")))
+    assert driver.of(Retained) == [Retained(right)]
     assert "LetGo" in [action for action, _ in steps]
     said = next_renewal(driver)
     assert (said.dropped, said.retained) == (SLOT_0, (RetainedActors("cart", 0, ("ada", "bob")),))
@@ -118,6 +121,20 @@ def test_turns_that_may_not_be_retained_are_cancelled_after_the_drain_time(why: 
     assert not driver.protocol.retains(right)
     driver.run_until(CANCEL_DRAINING_MS)
     assert driver.of(CancelTurns)[0] == CancelTurns(SLOT_0, OVERDUE_MS, TurnsOf.DRAINING)
+
+
+def test_an_operator_may_cancel_the_turn_of_a_retained_actor() -> None:
+    driver, _ = retaining()
+    driver.answer(1, cancel=(("cart", "ada"),))
+    assert driver.effects == [CancelTurn("cart", "ada")]
+
+
+def test_a_removed_host_ends_with_the_last_turn_of_its_retained_actors() -> None:
+    driver, right = retaining()
+    driver.gone()
+    driver.event(Drained("cart", (1,)))
+    driver.event(TurnsLeft(right, ()))
+    assert [type(each) for each in driver.effects] == [SendFarewell, Stopped]
 
 
 def test_turns_of_retained_actors_end_with_the_lease() -> None:

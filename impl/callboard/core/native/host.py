@@ -430,9 +430,7 @@ class NativeHost:
     def _accept(self, grants: Iterable[Held], now_ms: int) -> None:
         """Rule H3, slot by slot."""
         view = self.view
-        if self._gave_away or self.phase is not HostPhase.RUNNING or view is None:
-            return
-        if now_ms >= self._deadlines.gate_until_ms:
+        if self._gave_away or view is None or now_ms >= self._deadlines.gate_until_ms:
             return
         accepted, covered = [], []
         for held in grants:
