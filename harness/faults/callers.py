@@ -32,7 +32,7 @@ READS = 0.3
 BLOCK_MS = 350
 HOLDS_MS = (100, 300, 900, 1500)
 """How long turns may take. Some outlive the drain time: an actor that moves away must not wait for them for ever."""
-NAMES = 12
+NAMES = 100
 """Drawn for each new key: the first whose actor is at the host that is due is taken, so that every host serves some."""
 OPERATIONS_PER_KEY = 150
 UNKNOWN_PER_KEY = 4
@@ -117,11 +117,14 @@ class Callers:
     _stopping: bool = False
 
     async def start(self) -> None:
-        """Begin to call."""
+        """Begin to call, once the table by which `_key` deals actors to hosts has all hosts."""
         for source in self.cluster.clients:
             calls = CallSettings(timeout_ms=CALL_TIMEOUT_MS, dial=self.cluster.host_addresses(source))
             router = Router(cluster=",".join(self.cluster.addresses(source)), namespace=NAMESPACE, calls=calls)
             self._routers[source] = await router.__aenter__()
+        names = [f"k{number}" for number in range(NAMES)]
+        with suppress(TimeoutError):  # a service that deals no slots is for the checkers to tell
+            await wait_until(lambda: len(self._by_owner(names)) >= len(self.cluster.hosts), what="a table of all hosts")
         for kind, count, work in (("list", LISTS, self._call_actor), ("mark", MARKS, self._mark_host)):
             for place, source in itertools.product(range(count), self.cluster.clients):
                 self._tasks.append(asyncio.ensure_future(self._work(kind, place, source, work)))
@@ -141,12 +144,15 @@ class Callers:
         key = self._current.get((kind, place))
         if key is None or key.spent:
             names = [f"k{next(self._numbers)}" for _ in range(NAMES)]
-            client, host = self._routers[self.cluster.clients[0]].client, f"h{place % len(self.cluster.hosts) + 1}"
-            owners = {name: client.owner(Journal.__name__, name) for name in names}
-            there = [name for name, owner in owners.items() if owner is not None and owner.name == host]
-            key = Key(f"{kind}/{[*there, *names][0]}")
+            host = f"h{place % len(self.cluster.hosts) + 1}"
+            key = Key(f"{kind}/{self._by_owner(names).get(host, names[0])}")
             self._current[kind, place] = self.used[key.name] = key
         return key
+
+    def _by_owner(self, names: list[str]) -> dict[str, str]:
+        """Return for each host the first of these actors that it owns, by the table of the first end."""
+        client = self._routers[self.cluster.clients[0]].client
+        return {owner.name: name for name in reversed(names) if (owner := client.owner(Journal.__name__, name))}
 
     async def _call_actor(self, caller: Caller, source: str, key: str) -> Outcome:
         if self.random.random() < READS:

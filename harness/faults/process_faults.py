@@ -68,7 +68,8 @@ async def pause(spec: FaultSpec, world: World) -> Course:
                     at_store += await _suspend_host(process, world)
                 else:
                     await process.suspend()
-            waiting = f"; accesses to the state store on their way: {at_store}" if at_store else ""
+            of_hosts = any(isinstance(process, HostProcess) for process in processes)
+            waiting = f"; accesses to the state store on their way: {at_store}" if of_hosts else ""
             yield f"stopped by SIGSTOP{waiting}"
         finally:
             for process in processes:

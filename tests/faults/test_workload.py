@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
@@ -18,14 +19,34 @@ from callboard.core.native.host_events import Retained
 from callboard.host import ActorFailedError, BusyError, Host, OutcomeUnknownError
 from callboard.wire import Code, StatusError
 from harness.faults import witness
-from harness.faults.callers import Caller, DidNotHappenError, called, surely_not_done
+from harness.faults.callers import Caller, Callers, DidNotHappenError, called, surely_not_done
+from harness.faults.cluster import FaultCluster
 from harness.faults.disk_faults import lose_tail
 from harness.faults.history import Outcome, Recorder
 from harness.faults.observers import bad_lines
 from harness.faults.process_faults import MEASURED_FROM_NS, measured_ppm
+from harness.faults.schedules import Schedule
 from harness.faults.workload_host import Journal, State, Trace, TracedHost, real_ns
 from harness.hosts import HostProcess
-from harness.processes import DEADLINE_S
+from harness.processes import DEADLINE_S, wait_until
+
+
+@pytest.mark.process
+async def test_the_first_actors_of_a_run_are_dealt_to_all_hosts(tmp_path: Path) -> None:
+    """Else an early fault may freeze a host that has no actor, and the run passes without a zombie."""
+    async with FaultCluster(tmp_path, Schedule("dealt", 1, 1, (), replicas=1, hosts=2)) as cluster:
+        for host in cluster.hosts.values():
+            host.start()
+        await cluster.wait_members()
+        callers = Callers(cluster, Recorder(), random.Random(1))
+        try:
+            await callers.start()
+            client = callers._routers["c1"].client
+            await wait_until(lambda: bool(callers.used) and client.tables.view is not None, what="a table")
+            owners = [client.owner("Journal", key.partition("/")[2]) for key in callers.used if key.startswith("list/")]
+        finally:
+            await callers.close()
+    assert [owner and owner.name for owner in owners[:10]] == ["h1", "h2"] * 5
 
 
 async def test_an_operation_has_failed_only_if_it_surely_did_not_happen() -> None:

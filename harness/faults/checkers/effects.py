@@ -118,4 +118,4 @@ def check_acknowledged_once(
         problems += [f"value {value!r} of {key} was never appended" for value in found]
     if problems:
         return CheckResult("acknowledged_once", Verdict.INVALID, tuple(problems[:20]), figures)
-    return looked_at("acknowledged_once", "acknowledged", figures, "nothing was acknowledged")
+    return looked_at("acknowledged_once", "acknowledged", figures, "no acknowledged append has a final read")
