@@ -7,6 +7,7 @@ from attrs import evolve
 
 from callboard.core.log.commands import CommitNativeBatch
 from callboard.core.log.versions import Policy
+from callboard.core.native.known_hosts import KnownHost
 from callboard.core.native.leader import TAKEOVER_AFTER_MS
 from callboard.core.native.leader_events import (
     CloseStream,
@@ -267,6 +268,24 @@ def test_one_check_answers_renewals_that_a_relay_sends_together() -> None:
     driver.event(RenewalsReceived(tuple(renewals)))
     driver.confirm_leadership()
     assert [each.incarnation for each in driver.answers()] == joined
+
+
+def test_a_renewal_that_a_later_one_has_overtaken_is_not_answered() -> None:
+    driver, incarnation = one_host()
+    driver.renew(1, incarnation, 2)
+    driver.confirm_leadership()
+    driver.renew(1, incarnation, 1)
+    assert driver.check_leadership() == []
+
+
+def test_the_leader_knows_what_a_host_holds_from_a_full_report_until_a_renewal_is_lost_or_the_stream_changes() -> None:
+    known = KnownHost(7, "a", "p1", ("cart",), heard_ms=0)
+    for number, base, is_news, is_known in ((1, 0, True, True), (2, 1, False, True), (4, 3, False, False)):
+        assert known.take_in(Renewal(number, 7, 1, 1, version=0, base_number=base)) is is_news
+        assert known.holding_known is is_known
+    known.take_in(Renewal(5, 7, 1, 1, version=0))
+    known.connected(stream_id=2, connection=2)
+    assert not known.holding_known
 
 
 def test_a_renewal_before_the_hello_ends_the_stream_and_says_nothing() -> None:

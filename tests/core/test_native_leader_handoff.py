@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from callboard.core.log.commands import CommitNativeBatch, Removal, RemoveTombstones, Room
+import pytest
+
+from callboard.core.log.commands import CommitNativeBatch, ConfirmClear, Removal, RemoveTombstones, Room, SlotSpan
 from callboard.core.log.slot_records import Cause
 from callboard.core.log.versions import Policy
 from callboard.core.native.leader_events import LeaderLimits, SendGone, SendTable
@@ -17,6 +19,14 @@ OVERDUE_MS = overdue_after_ms(SETTINGS)
 
 
 # ---- releases and grants (L1, L3)
+
+
+def test_a_member_is_granted_the_slots_of_a_type_that_it_adds() -> None:
+    driver, first = one_host()
+    driver.now_ms += TICK_MS
+    driver.hello(1, record("a", "cart", "user"), first)
+    driver.commit_all()
+    assert "user" in {held.actor_type for _, held in driver.granted()}
 
 
 # ---- actors that earlier owners retain
@@ -73,9 +83,6 @@ def test_an_actor_is_retained_also_while_no_host_has_its_type() -> None:
     assert grants_without(driver) == [(second, 3, ("x",), (first,))]
 
 
-# ---- requests for fences (L4)
-
-
 # ---- removed tombstones (L2)
 
 
@@ -105,6 +112,18 @@ def test_a_host_that_repeats_its_farewell_hears_that_it_came_also_when_its_tombs
     assert not driver.namespace.tombstones
     driver.farewell(2, second)
     assert [each.gone.incarnation for each in driver.of(SendGone)] == [second]
+
+
+def test_each_tombstone_goes_at_its_own_time_and_then_the_leader_waits_for_nothing_of_its_host() -> None:
+    driver, first, second = two_hosts()
+    driver.remove(first, second)
+    driver.farewell(2, second)
+    assert driver.proposed(RemoveTombstones) == [RemoveTombstones(NAME, (second,))]
+    driver.at(driver.now_ms + WAIT_MS)
+    driver.commit_all()
+    assert driver.protocol.next_deadline_ms() is None
+    driver.hello(1, record("a"), first)
+    assert [each.gone.awaits_farewell for each in driver.of(SendGone)] == [False]
 
 
 def test_one_command_removes_as_many_tombstones_as_fit() -> None:
@@ -157,6 +176,62 @@ def test_a_host_that_holds_on_is_overdue_removed_and_not_answered() -> None:
     assert len(driver.checks) == checks, "its renewals are refused"
 
 
+def owing() -> tuple[LeaderDriver, int, int]:
+    """Host a has just reported the table that took half of its slots, and still holds them. Returns the leader, the
+    incarnation of a, and when it becomes overdue."""
+    driver, first, _ = two_hosts()
+    driver.renew(1, first, 2, base=1)
+    driver.confirm_leadership()
+    return driver, first, driver.now_ms + OVERDUE_MS
+
+
+def test_a_host_that_owes_slots_of_two_tables_is_overdue_by_the_older_one() -> None:
+    driver, first, overdue_ms = owing()
+    driver.join(3, record("c"))
+    driver.renew(1, first, 3, base=2)
+    driver.at(overdue_ms)
+    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
+
+
+@pytest.mark.parametrize("by_former_leader", [False, True])
+def test_a_host_owes_nothing_from_when_its_release_is_reported_or_in_the_log(by_former_leader: bool) -> None:
+    driver, first, overdue_ms = owing()
+    if by_former_leader:
+        driver.log(ConfirmClear(NAME, (SlotSpan("cart", 0, driver.namespace.slots, driver.namespace.version.wire),)))
+    else:
+        driver.renew(1, first, 3, taken=all_held(driver, first))
+    driver.check_leadership()
+    assert (driver.protocol.next_deadline_ms() or 0) > overdue_ms
+    assert driver.protocol._releases.overdue_ms(driver.protocol._hosts[first], overdue_ms) is None
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_host_that_leaves_or_was_removed_is_not_removed_as_overdue_too(is_removed: bool) -> None:
+    driver, first, overdue_ms = owing()
+    if is_removed:
+        driver.remove(first)
+        driver.renew(2, first + 1, 1)
+    else:
+        driver.renew(1, first, 3, base=2, leaving=True)
+        driver.fail()
+    driver.at(overdue_ms)
+    causes = [each.cause for batch in driver.proposed(CommitNativeBatch) for each in batch.removals]
+    assert causes == ([] if is_removed else [Cause.LEFT])
+
+
+def test_a_host_that_installs_one_of_two_tables_has_the_failure_timeout_for_the_other() -> None:
+    driver, first = one_host()
+    second = driver.join(2, record("b", "user"))
+    installed_ms = driver.now_ms = driver.now_ms + TICK_MS
+    for number in (1, 2):
+        driver.renew(1, first, number, version=driver.namespace.version.wire - 1)
+        driver.renew(2, second, number)
+        assert not driver.proposals
+        driver.now_ms = installed_ms + TIMEOUT_MS - 1
+    driver.at(installed_ms + TIMEOUT_MS)
+    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
+
+
 def test_a_host_that_renews_but_does_not_install_is_overdue_after_the_failure_timeout() -> None:
     driver, first, _ = two_hosts()
     told_ms = driver.now_ms
@@ -171,6 +246,7 @@ def test_a_host_that_renews_but_does_not_install_is_overdue_after_the_failure_ti
     driver.renew(2, driver.namespace.members["b"].incarnation, 1)
     driver.at(told_ms + TIMEOUT_MS - 1)
     assert not driver.proposals
+    assert driver.protocol.views.handoffs(driver.now_ms)[0].givers[0].why == "not heard"
     driver.at(told_ms + TIMEOUT_MS)
     assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 

@@ -6,12 +6,13 @@ from itertools import pairwise
 
 from attrs import evolve
 
-from callboard.core.log.slot_records import SlotRights, SlotTable
+from callboard.core.log.commands import CommitNativeBatch
+from callboard.core.log.slot_records import SlotRights, SlotTable, StoreFloor
 from callboard.core.native.leader_events import RenewalReceived, StateChanged
 from callboard.core.native.leases import overdue_after_ms
 from callboard.core.native.messages import Held, Renewal, RetainedActors
 from callboard.core.native.views import THE_LEADER, Giver, LeaseState, Waiting
-from tests.core.leader_driver import SETTINGS, SLOT_BITS, START_MS, all_held, moved, one_host, two_hosts
+from tests.core.leader_driver import NAME, SETTINGS, SLOT_BITS, START_MS, all_held, moved, one_host, record, two_hosts
 
 TICK_MS = SETTINGS.tick_ms
 SLOTS = 1 << SLOT_BITS
@@ -106,3 +107,6 @@ def test_slots_wait_for_the_leader_while_their_new_fences_are_not_in_the_log() -
     assert driver.protocol.views.handoffs(asked_ms + 700) == []
     driver.renew(1, incarnation, 3, base=2, requests=all_held(driver, incarnation))
     assert {each.waited_ms for each in driver.protocol.views.handoffs(driver.now_ms + 5)} == {5}, "another lease ended"
+    other_store = evolve(record("b", "user"), store_id="db", store_floor=StoreFloor("another cluster"))
+    driver.log(CommitNativeBatch(1, NAME, (other_store,)))
+    assert driver.protocol.views.without_fence(driver.now_ms) == [], "the namespace has begun anew, without carts"

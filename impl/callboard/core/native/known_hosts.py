@@ -226,8 +226,7 @@ class Liveness:
 
         One tombstone may stand for all hosts of another placement cluster. They may have renewed their leases until
         this namespace took their store."""
-        known, tombstone = self.hosts[incarnation], self.namespace.tombstones.get(incarnation)
-        others_lease_ms = 0 if tombstone is None else tombstone.lease_ms
+        known, others_lease_ms = self.hosts[incarnation], self.namespace.tombstones[incarnation].lease_ms
         last_ms = known.heard_ms if others_lease_ms else known.answered_ms
         from_ms = self.started_ms if last_ms is None else max(self.started_ms, last_ms)
         return from_ms + self.namespace.settings.wait_ms(others_lease_ms)
