@@ -109,7 +109,7 @@ def test_a_second_run_adds_certificates_and_changes_none(tmp_path: Path) -> None
     assert text in made(tmp_path, "--replica", "r1", "--address", "r1=10.0.0.2", code=1)
     assert {file: file.read_bytes() for file in before} == before
     (tmp_path / "ops.operator.pem").unlink()
-    assert "ops.operator.key: File exists" in made(tmp_path, "--operator", "ops", code=1)
+    assert "ops.operator.key is there without" in made(tmp_path, "--operator", "ops", code=1)
     (tmp_path / "ca.key").unlink()
     assert "ca.key: No such file" in made(tmp_path, "--operator", "ops", code=1)
     (tmp_path / "ca.key").write_bytes((tmp_path / "r1.replica.key").read_bytes())

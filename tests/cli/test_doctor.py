@@ -186,6 +186,8 @@ async def test_troubles_of_certificates(tmp_path: Path) -> None:
         await says(
             cluster.addresses[:1], 3, r"answers nobody without a certificate\. -> Give --tls-cert", flags=flags[:1]
         )
+        foreign = certify(Authority(), tmp_path / "foreign", OperatorIdentity("ops"))
+        await says(cluster.addresses[:1], 3, r"certificate is refused: .* -> See that --tls-ca-file has", flags=foreign)
     finally:
         await cluster.close()
 

@@ -154,9 +154,11 @@ def _stem(directory: Path, owner: Owner) -> Path:
 
 
 def _is_there(stem: Path, names: set[str]) -> bool:
-    """Whether the certificate exists. Raises click.ClickException if it lacks some of the names."""
+    """Whether the certificate exists. Raises click.ClickException if it lacks a name, or only its key exists."""
     file = Path(f"{stem}.pem")
     if not file.exists():
+        if Path(f"{stem}.key").exists():
+            raise click.ClickException(f"{stem}.key is there without {file}: remove it to have both made anew")
         return False
     try:
         problem = "" if names <= (facts := read_certificate(file.read_bytes())).names else facts.named()

@@ -237,7 +237,13 @@ async def _listens_without_answer(address: str, text: str, options: dict[str, An
             f"runs, but did not answer within {options['timeout_ms'] / 1000:g} s: it or this computer is overloaded"
         )
         return ReplicaReport(address, problem=problem, remedy="Ask again with a longer --timeout.")
-    return ReplicaReport(address, problem=f"does not answer: {text}", remedy="Correct the address, or look at its log.")
+    remedy = "Correct the address, or look at its log."
+    if with_tls and "certificate" in text:
+        remedy = (
+            "See that --tls-ca-file has the authority of the replica's certificate, that the replica's file of "
+            "authorities has that of --tls-cert-file, and that neither certificate has expired."
+        )
+    return ReplicaReport(address, problem=f"does not answer: {text}", remedy=remedy)
 
 
 async def _certificate_of(host: str, port: int, options: dict[str, Any]) -> bytes:

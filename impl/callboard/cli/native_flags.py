@@ -29,8 +29,9 @@ def time_flags(defaults: HandoffSettings | None = None) -> Decorator:
         field = f"{name.replace('-', '_')}_ms"
         default = 0 if defaults is None else format_duration_ms(getattr(defaults, field))
         shown = defaults is not None
+        said = f"{text} Only for new namespaces." if shown else text
         flags.append(
-            click.option(f"--{name}", field, type=DurationMs("1ms"), default=default, show_default=shown, help=text)
+            click.option(f"--{name}", field, type=DurationMs("1ms"), default=default, show_default=shown, help=said)
         )
     return stacked(*flags)
 
@@ -43,8 +44,7 @@ NATIVE_FLAGS = stacked(
         type=click.IntRange(0, 500_000),
         default=HandoffSettings().rate_error_ppm,
         show_default=True,
-        help="Bound of each clock's rate error, in parts per million. New namespaces get this bound and the times "
-        "above.",
+        help="Bound of each clock's rate error, in parts per million. Only for new namespaces.",
     ),
     click.option(
         "--slot-bits",
