@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 import signal
@@ -11,7 +10,6 @@ import tempfile
 import threading
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 import attrs
@@ -21,9 +19,6 @@ from harness.checking.modelcheck.messages import Output, parse_output
 from harness.checking.modelcheck.tools import TlaError, Tools, find_tools
 
 _POLL_S = 0.02
-_ARCHIVING_JAVA = 13
-_ARCHIVES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "callboard"
-_ARCHIVES_MAX = 5  # of 10 MB each
 EXIT_OK = 0
 EXIT_DEADLOCK = 11
 EXIT_INVARIANT = 12
@@ -123,8 +118,7 @@ def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) ->
     output_file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="callboard-") as name:
         folder = Path(name)
-        archive = _class_archive(tools)
-        command = _prepare(job, tools, folder, archive)
+        command = _prepare(job, tools, folder)
         started = time.monotonic()
         with output_file.open("wb") as sink:
             process = subprocess.Popen(
@@ -134,34 +128,11 @@ def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) ->
                 exit_code = _wait(process, started + job.timeout_s, stop)
             finally:
                 _end(process)
-            if archive is not None:
-                _keep_classes(folder / archive.name, archive)
         seconds = time.monotonic() - started
     return Run(exit_code, seconds, parse_output(output_file.read_text(encoding="utf-8", errors="replace")), output_file)
 
 
-def _class_archive(tools: Tools) -> Path | None:
-    """Return the file for TLC's classes, which the first run writes: the JVM starts quicker with it (class data
-    sharing). None for a Java that does not know this."""
-    if tools.java_version < _ARCHIVING_JAVA:
-        return None
-    made_from = f"{tools.java} {tools.java_version} {tools.jar} {tools.jar.stat().st_mtime_ns}"
-    return _ARCHIVES / f"tlc-{hashlib.sha256(made_from.encode()).hexdigest()[:12]}.jsa"
-
-
-def _keep_classes(written: Path, archive: Path) -> None:
-    if written.is_file() and not archive.is_file():
-        partial = archive.with_suffix(f".{os.getpid()}")  # a JVM crashes on half an archive
-        with suppress(OSError):
-            archive.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(written, partial)
-            partial.replace(archive)
-            others = sorted(archive.parent.glob("tlc-*.jsa"), key=lambda path: path.stat().st_mtime)
-            for old in others[:-_ARCHIVES_MAX]:
-                old.unlink()
-
-
-def _prepare(job: Job, tools: Tools, folder: Path, archive: Path | None) -> list[str]:
+def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
     spec = folder / "spec"
     spec.mkdir()
     for path in job.folder.glob("*.tla"):
@@ -171,16 +142,12 @@ def _prepare(job: Job, tools: Tools, folder: Path, archive: Path | None) -> list
     (spec / "Run.cfg").write_text(job.cfg_text, encoding="utf-8")
     (folder / "meta").mkdir()
     (folder / "tmp").mkdir()
-    sharing = []
-    if archive is not None:
-        there = archive.is_file()
-        sharing = [f"-XX:SharedArchiveFile={archive}" if there else f"-XX:ArchiveClassesAtExit={folder / archive.name}"]
+    # No archive of classes (-XX:ArchiveClassesAtExit): with some, Java 17 never compiles TLC's evaluator.
     return [
         str(tools.java),
         "-XX:+UseSerialGC",
         *(["-XX:TieredStopAtLevel=1"] if job.short else []),
         f"-Xmx{job.heap_mb}m",
-        *sharing,
         f"-Djava.io.tmpdir={folder / 'tmp'}",
         "-cp",
         str(tools.jar),

@@ -30,7 +30,6 @@ class Tools:
     """The programs that run TLC, and remarks to print about how it was found."""
 
     java: Path
-    java_version: int
     jar: Path
     notes: tuple[str, ...] = ()
 
@@ -42,9 +41,9 @@ def find_tools() -> Tools:
     Raises:
         TlaError: when one of them is missing or is not what was pinned.
     """
-    java, version = find_java(os.environ)
+    java, _ = find_java(os.environ)
     jar, notes = find_tlc(os.environ)
-    return Tools(java=java, java_version=version, jar=jar, notes=notes)
+    return Tools(java=java, jar=jar, notes=notes)
 
 
 def find_java(env: Mapping[str, str]) -> tuple[Path, int]:
