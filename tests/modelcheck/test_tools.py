@@ -25,8 +25,8 @@ def test_the_major_version_is_read(tmp_path: Path, version: str, major: int) -> 
 
 def test_java_home_comes_first_and_an_old_java_is_passed_over(tmp_path: Path) -> None:
     new, old = fake_java(tmp_path / "new", "21.0.1"), fake_java(tmp_path / "old", "1.8.0")
-    assert tools.find_java({"JAVA_HOME": str(tmp_path / "new"), "PATH": str(old.parent)}) == (new, 21)
-    assert tools.find_java({"JAVA_HOME": str(tmp_path / "old"), "PATH": str(new.parent)}) == (new, 21)
+    assert tools.find_java({"JAVA_HOME": str(tmp_path / "new"), "PATH": str(old.parent)}) == new
+    assert tools.find_java({"JAVA_HOME": str(tmp_path / "old"), "PATH": str(new.parent)}) == new
 
 
 def test_missing_java_is_named_with_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
