@@ -40,7 +40,7 @@ from callboard.core.native.host_events import (
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.native.leases import BLOCKED_MS, patience_ms
+from callboard.core.native.leases import BLOCKED_MS, patience_ms, stood_still
 from callboard.core.native.messages import Farewell, Gone, Held, Hello, RenewalAnswer, Tick, Welcome
 from callboard.core.native.replicas import ReplicaAddresses
 from callboard.core.native.tables import diff
@@ -313,6 +313,7 @@ def test_a_host_that_stood_still_gives_its_replica_time_to_answer() -> None:
         driver.event(Tick())
         driver.now_ms += BLOCKED_MS - 1
     assert driver.silent_for() == 0, "it was never late by so much"
+    assert stood_still(due_ms, due_ms + BLOCKED_MS)
 
 
 # ---- C3: hosts that are out for good

@@ -8,13 +8,21 @@ from itertools import pairwise
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import CommitNativeBatch, ConfirmClear, RemoveTombstones, Room, SlotSpan, encoded_bytes
-from callboard.core.log.records import NAME_LENGTH_MAX
+from callboard.core.log.commands import (
+    LATEST_S,
+    CommitNativeBatch,
+    ConfirmClear,
+    RemoveTombstones,
+    Room,
+    SlotSpan,
+    encoded_bytes,
+)
+from callboard.core.log.records import NAME_LENGTH_MAX, Answer, AnswerCode
 from callboard.core.log.slot_membership import REASON_LENGTH_MAX
 from callboard.core.log.slot_records import NativeHostRecord, NativeMember
 from callboard.core.native import leader
 from callboard.core.native.leader import INSTALL_TICKS, Joins
-from callboard.core.native.leader_events import LeaderLimits
+from callboard.core.native.leader_events import LeaderLimits, ProposalDone
 from callboard.core.native.messages import SlotRun
 from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, moved, record, two_hosts
 
@@ -60,6 +68,19 @@ def test_of_a_refused_batch_each_host_is_tried_alone_and_then_batches_are_whole_
     assert names(next_batch(made)) == "xyz"
     assert made.refused() is None
     assert names(next_batch(made)) == "x"
+
+
+def test_after_hosts_that_were_all_refused_alone_batches_are_whole_again() -> None:
+    made, tried = joins("a", "b", "c"), []
+    next_batch(made)
+    made.refused()
+    for waiting in ("de", "f", "gh"):
+        for name in waiting:
+            made.add(host(name), ord(name))
+        while len(made):
+            tried.append(names(next_batch(made)))
+            made.forget_stream(made.refused() or 0)
+    assert tried == ["a", "b", "c", "de", "d", "e", "f", "gh", "g", "h"]
 
 
 def test_processes_that_were_members_are_remembered_but_not_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,6 +160,13 @@ def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(mo
     assert len(driver.proposed(CommitNativeBatch)[0].upserts) == 2, "batches are whole again"
 
 
+def test_the_refusal_of_a_host_that_has_gone_closes_no_stream() -> None:
+    driver = LeaderDriver()
+    driver.hello(1, record("a"))
+    driver.end(1)
+    assert driver.event(ProposalDone(1, Answer(AnswerCode.LIMIT))) == []
+
+
 def test_a_batch_removes_as_many_as_it_takes_and_says_as_much_as_it_may() -> None:
     driver = LeaderDriver(limits=LeaderLimits(batch_items_max=3))
     names = [letter * 100 for letter in "abcd"]
@@ -173,6 +201,16 @@ def test_a_confirmation_names_as_many_slots_as_fit_one_log_entry(spans: float, n
     span_bytes = encoded_bytes(SlotSpan("cart", 1, 1, driver.namespace.version.wire))
     driver.protocol.limits = LeaderLimits(command_bytes_max=without + int(spans * span_bytes))
     assert confirmed(driver, first) == named
+
+
+def test_a_batch_leaves_room_for_the_time_that_the_server_adds() -> None:
+    without = -Room.beside(CommitNativeBatch(1, NAME, at_s=LATEST_S), 0).bytes_max
+    driver = LeaderDriver(limits=LeaderLimits(command_bytes_max=without + 2 * encoded_bytes(record("a")) - 1))
+    for stream_id, name in enumerate("abc", start=1):
+        driver.hello(stream_id, record(name))
+    driver.commit()
+    driver.at(driver.now_ms + TICK_MS)
+    assert driver.proposed(CommitNativeBatch)[0].upserts == (record("b"),)
 
 
 def test_scattered_slots_that_are_clear_take_one_span() -> None:

@@ -199,7 +199,32 @@ def test_grants_that_do_not_fit_the_table_are_not_accepted(held: Held) -> None:
     assert driver.of(Granted) == [Granted((fits,))]
 
 
+def test_a_slot_that_comes_back_is_accepted_only_after_it_is_drained() -> None:
+    driver = serving()
+    driver.install(view(6, {"cart": (ME, ME, OTHER, OTHER)}, {"cart": (6, 4, 4, 4)}))
+    for is_drained in (False, True):
+        driver.grant(Held("cart", 0, 1, 6, 9))
+        assert bool(driver.of(Granted)) is is_drained
+        driver.event(Drained("cart", (0,)))
+    driver.run_until(START_MS + 2 * SETTINGS.drain_ms)
+    assert not driver.of(CancelTurns)
+
+
 # ---- tables (H2)
+
+
+def test_a_host_neither_serves_nor_asks_for_slots_that_moved_or_whose_type_has_no_table_any_more() -> None:
+    driver = serving()
+    driver.install(view(5, {}))
+    assert driver.of(StopAdmitting) == [StopAdmitting((SlotRun("cart", 0, 2),))]
+    driver = serving()
+    driver.at(GATE_MS)
+    lose_slot_0(driver)
+    driver.at(GATE_MS + GAP_MS)
+    assert driver.renewals[-1].requests == (Held("cart", 1, 1, 4, 5),)
+    driver.install(view(6, {}))
+    driver.at(GATE_MS + SETTINGS.lease_ms)
+    assert driver.renewals[-1].requests == ()
 
 
 def test_a_table_that_does_not_fit_is_asked_for_once_in_a_tick() -> None:

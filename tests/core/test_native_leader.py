@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import CommitNativeBatch
+from callboard.core.log.commands import CommitNativeBatch, Removal
+from callboard.core.log.slot_records import Cause, StoreFloor
 from callboard.core.log.versions import Policy
 from callboard.core.native.known_hosts import KnownHost
 from callboard.core.native.leader import TAKEOVER_AFTER_MS
 from callboard.core.native.leader_events import (
     CloseStream,
+    FarewellReceived,
     HelloReceived,
     LeaderLimits,
     Propose,
@@ -23,7 +25,7 @@ from callboard.core.native.leader_events import (
     SendWelcome,
 )
 from callboard.core.native.log_requests import RenewalChecks
-from callboard.core.native.messages import Gone, Held, Hello, Renewal, SlotRun
+from callboard.core.native.messages import Farewell, Gone, Held, Hello, Renewal, SlotRun
 from callboard.core.native.tables import diff
 from tests.core.leader_driver import NAME, SETTINGS, SLOT_BITS, START_MS, LeaderDriver, one_host, record
 
@@ -116,6 +118,76 @@ def test_what_piled_up_on_its_way_takes_no_name_from_a_member_that_is_connected(
     assert not by_relay.proposals, "and nothing is counted from it"
 
 
+def test_a_stream_whose_process_took_a_name_once_has_to_ask_as_long_again() -> None:
+    driver, _ = one_host()
+    for stream_id, process in ((2, "p2"), (1, "p3")):
+        driver.take_over(stream_id, record("a", process=process))
+        driver.commit_all()
+    driver.now_ms += TICK_MS
+    driver.hello(2, record("a", process="p4"))
+    assert driver.namespace.members["a"].host.process == "p3"
+    assert not driver.proposed(CommitNativeBatch)
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+def test_of_two_streams_that_ask_for_one_name_the_later_one_counts_and_only_a_members_stays(is_member: bool) -> None:
+    driver, incarnation = one_host()
+    last = record("a", process="p3")
+    driver.hello(2, last, by_relay=not is_member)
+    driver.now_ms += TAKEOVER_AFTER_MS
+    driver.hello(3, record("b"))  # the others wait for this batch
+    if is_member:
+        driver.hello(1, record("a", weight=50), incarnation)
+    else:
+        driver.remove(incarnation)
+        driver.hello(1, record("a", process="p2"))
+    driver.hello(2, last)
+    assert driver.closed() == ([] if is_member else [(1, "ABORTED")])
+    driver.commit()
+    assert [each.stream_id for each in driver.of(SendWelcome)] == [3]
+    driver.at(driver.now_ms + TICK_MS)
+    assert driver.proposed(CommitNativeBatch)[0].upserts == (last,)
+
+
+def test_a_change_that_a_removed_host_asked_for_does_not_bring_it_back() -> None:
+    driver, incarnation = one_host()
+    driver.hello(2, record("b"))  # the change waits for this batch
+    driver.hello(1, record("a", weight=50), incarnation)
+    driver.remove(incarnation)
+    driver.commit()
+    driver.at(driver.now_ms + TICK_MS)
+    assert not driver.proposed(CommitNativeBatch)
+
+
+def test_a_removed_host_hears_at_once_that_it_is_gone_and_whether_its_farewell_is_awaited() -> None:
+    driver, incarnation = one_host()
+    gone = Gone(incarnation, "incarnation 1 of a was removed", awaits_farewell=True)
+    assert driver.log(CommitNativeBatch(1, NAME, removals=(Removal("a", incarnation),))) == [SendGone(1, gone)]
+    assert driver.renew(1, incarnation, 1) == driver.hello(1, record("a"), incarnation) == [SendGone(1, gone)]
+    confirmed = SendGone(1, evolve(gone, awaits_farewell=False))
+    assert confirmed in driver.farewell(1, incarnation)
+    assert driver.renew(1, incarnation, 2) == [confirmed]
+
+
+def test_a_process_that_names_another_incarnation_than_its_own_is_no_member() -> None:
+    driver, _ = one_host()
+    driver.hello(2, record("a"), 50, 2)
+    assert driver.confirm_leadership() == [SendGone(2, Gone(50, "incarnation 50 of a was removed", replaced=False))]
+
+
+@pytest.mark.parametrize("is_corrected", [False, True])
+def test_only_the_last_hello_of_a_stream_is_refused_and_by_a_check_that_began_after_it(is_corrected: bool) -> None:
+    driver, incarnation = one_host()
+    driver.renew(1, incarnation, 1)
+    driver.hello(1, record("a"), incarnation, policy=Policy.EVENTUAL)
+    driver.confirm_leadership()
+    assert driver.closed() == []
+    if is_corrected:
+        driver.hello(1, record("a"), incarnation)
+    driver.check_leadership()
+    assert [type(each) for each in driver.effects] == ([] if is_corrected else [CloseStream])
+
+
 def test_a_leader_of_which_a_host_has_heard_the_next_one_says_nothing() -> None:
     """It may not know the host's incarnation, nor its table, and take it for gone or for out of its mind."""
     for incarnation, version in ((1, 1 << 40), (7, 1)):
@@ -161,12 +233,14 @@ def test_who_is_refused() -> None:
     assert driver.closed() == [(1, "FAILED_PRECONDITION")]
     driver.hello(2, evolve(record("a"), actor_types=()))
     assert driver.closed() == [(2, "INVALID_ARGUMENT")]
+    driver.hello(2, evolve(record("a"), store_floor=StoreFloor(fence=-1)))
+    assert driver.closed() == [(2, "INVALID_ARGUMENT")]
     driver.hello(3, record("a"))
     driver.hello(4, record("b"))
     assert driver.closed() == []
     driver.hello(5, record("c"))
     assert driver.closed() == [(5, "RESOURCE_EXHAUSTED")]
-    assert len(driver.protocol._streams) == 2
+    assert list(driver.protocol._streams) == [3, 4]
     driver.hello(4, record("b"))
     assert driver.closed() == [], "who is there already may say so again"
     driver.event(HelloReceived(4, Hello("elsewhere", Policy.EXCLUSIVE, record("b"), 0, 1, 0, b"")))
@@ -211,6 +285,7 @@ def test_a_table_is_sent_again_to_whoever_asks() -> None:
     driver, incarnation = one_host()
     driver.request_table(1, incarnation)
     assert driver.effects == [SendTable(1, diff(None, driver.protocol._feed.view))]
+    driver.now_ms += TICK_MS
     for stream_id, other in ((2, incarnation), (1, incarnation + 7)):
         driver.request_table(stream_id, other)
         assert driver.effects == []
@@ -270,12 +345,30 @@ def test_one_check_answers_renewals_that_a_relay_sends_together() -> None:
     assert [each.incarnation for each in driver.answers()] == joined
 
 
-def test_a_renewal_that_a_later_one_has_overtaken_is_not_answered() -> None:
+def test_a_renewal_that_is_repeated_or_overtaken_is_not_answered() -> None:
     driver, incarnation = one_host()
     driver.renew(1, incarnation, 2)
     driver.confirm_leadership()
-    driver.renew(1, incarnation, 1)
-    assert driver.check_leadership() == []
+    for number in (2, 1):
+        driver.renew(1, incarnation, number)
+        assert driver.check_leadership() == []
+
+
+@pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
+@pytest.mark.parametrize("cause", [Cause.LEFT, Cause.CRASHED, Cause.REMOVED])
+def test_no_renewal_is_answered_after_a_farewell_or_a_removal(policy: Policy, cause: Cause) -> None:
+    """Neither the one in the running check, nor the one that waits for the next."""
+    driver = LeaderDriver(policy)
+    incarnation = driver.join(1, record("a"))
+    driver.now_ms += TICK_MS
+    for number in (1, 2):
+        driver.renew(1, incarnation, number)
+    if cause is Cause.REMOVED:
+        driver.remove(incarnation)
+    else:
+        driver.event(FarewellReceived(1, Farewell(incarnation, has_crashed=cause is Cause.CRASHED)))
+        assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", incarnation, cause),)
+    assert driver.confirm_leadership() == driver.at(driver.now_ms + TICK_MS) == []
 
 
 def test_the_leader_knows_what_a_host_holds_from_a_full_report_until_a_renewal_is_lost_or_the_stream_changes() -> None:

@@ -7,7 +7,7 @@ import pytest
 from callboard.core.log.commands import CommitNativeBatch, ConfirmClear, Removal, RemoveTombstones, Room, SlotSpan
 from callboard.core.log.slot_records import Cause
 from callboard.core.log.versions import Policy
-from callboard.core.native.leader_events import LeaderLimits, SendGone, SendTable
+from callboard.core.native.leader_events import LeaderLimits, ProposalFailed, SendGone, SendTable
 from callboard.core.native.leases import overdue_after_ms
 from callboard.core.native.messages import Held, RenewalAnswer, RetainedActors
 from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, all_held, moved, one_host, record, two_hosts
@@ -27,6 +27,20 @@ def test_a_member_is_granted_the_slots_of_a_type_that_it_adds() -> None:
     driver.hello(1, record("a", "cart", "user"), first)
     driver.commit_all()
     assert "user" in {held.actor_type for _, held in driver.granted()}
+
+
+def test_one_message_has_so_many_grants_at_most() -> None:
+    driver = LeaderDriver(limits=LeaderLimits(grants_max=2))
+    driver.join(1, record("a", "A", "B", "C"))
+    assert [held.actor_type for _, held in driver.granted()] == ["A", "B"]
+
+
+def test_nothing_is_granted_to_a_host_without_a_stream() -> None:
+    driver, first, _ = two_hosts()
+    driver.end(2)
+    driver.renew(1, first, 2, taken=all_held(driver, first))
+    driver.commit_all()
+    assert (moved(driver), driver.granted()) == ([], [])
 
 
 # ---- actors that earlier owners retain
@@ -124,6 +138,23 @@ def test_each_tombstone_goes_at_its_own_time_and_then_the_leader_waits_for_nothi
     assert driver.protocol.next_deadline_ms() is None
     driver.hello(1, record("a"), first)
     assert [each.gone.awaits_farewell for each in driver.of(SendGone)] == [False]
+
+
+def test_the_leader_pauses_for_a_tick_after_a_proposal_that_failed_or_changed_nothing() -> None:
+    driver, first, second = two_hosts()
+    over_ms = driver.now_ms - TICK_MS + WAIT_MS
+    driver.remove(first, second)
+    driver.farewell(2, second)
+    driver.fail()
+    assert not driver.proposals
+    driver.at(driver.now_ms + TICK_MS)
+    driver.log(*driver.proposals.values())
+    assert driver.protocol.next_deadline_ms() is None, "the next proposal waits for the answer to this one"
+    driver.commit()
+    assert driver.protocol.next_deadline_ms() == driver.now_ms + TICK_MS
+    driver.now_ms += TICK_MS
+    driver.event(ProposalFailed(99))
+    assert driver.protocol.next_deadline_ms() == over_ms, "no such proposal was in flight"
 
 
 def test_one_command_removes_as_many_tombstones_as_fit() -> None:

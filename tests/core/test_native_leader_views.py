@@ -44,6 +44,8 @@ def test_operators_see_which_slots_wait_for_whom() -> None:
     whole = [slot for each in found for slot in range(each.first, each.first + each.count)]
     assert whole == moved(driver)
     assert all(one.first + one.count < other.first for one, other in pairwise(found)), "runs are as long as they can be"
+    driver.new_leader()
+    assert {each.waited_ms for each in driver.protocol.views.handoffs(driver.now_ms + 30)} == {30}
 
 
 def test_slots_that_wait_for_different_hosts_are_different_runs() -> None:

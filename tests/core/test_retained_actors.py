@@ -99,6 +99,18 @@ def test_a_moved_slot_is_released_but_for_busy_actors_until_their_last_turns_end
     assert driver.protocol.live_runs() == SLOT_1
 
 
+def test_a_host_retains_only_busy_actors_of_a_right_that_drains() -> None:
+    driver = serving()
+    right, admitting = driver.right(0), driver.right(1)
+    lose_slot_0(driver)
+    for report in (TurnsLeft(admitting, ("ada",)), TurnsLeft(Right("cart", 0, 3, 4), ("ada",)), TurnsLeft(right, ())):
+        driver.event(report)
+        assert not driver.of(Retained)
+    driver.event(TurnsLeft(right, ("ada",)))
+    driver.run_until(OVERDUE_MS)
+    assert driver.of(CancelTurns) == [], "nothing drains any more"
+
+
 def test_calls_may_begin_beside_a_turn_of_a_retained_actor_while_the_host_admits_any() -> None:
     driver, right = retaining()
     assert driver.protocol.admits_within(right, ADMIT_MS - 1) is True
@@ -207,6 +219,17 @@ def test_a_host_serves_each_actor_of_a_slot_from_when_a_grant_covers_it() -> Non
     assert admitted("b")
     driver.answer(driver.renewals[-1].number, holding_known=False)
     assert next_renewal(driver).taken == (Held("cart", 0, 2, 4, 5),)
+
+
+def test_after_the_end_of_a_lease_only_the_new_grant_of_a_slot_says_which_actors_are_retained() -> None:
+    driver = joined()
+    driver.grant(without("a"))
+    driver.at(GATE_MS)
+    driver.answer(driver.renewals[-1].number, grants=(Held("cart", 1, 1, 4, 5, ("b",), (OTHER,)),))
+    driver.grant(without())
+    assert not driver.of(Granted), "its fence is the old one"
+    driver.grant(without(fence=6))
+    assert driver.protocol.admit("cart", 0, driver.now_ms, "a") is driver.right(0)
 
 
 def test_a_new_owner_knows_which_other_host_retains_an_actor() -> None:

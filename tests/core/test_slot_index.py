@@ -2,10 +2,57 @@
 
 from __future__ import annotations
 
-from callboard.core.log.slot_records import NativeNamespace, SlotRights, SlotTable
+import pytest
+from attrs import evolve
+
+from callboard.core.log.slot_records import NOBODY, NativeNamespace, SlotRights, SlotTable
 from callboard.core.log.versions import Policy, Version
-from callboard.core.native.messages import Held
-from callboard.core.native.slot_index import NO_ACTORS, Holding, SlotIndex, excepting
+from callboard.core.native.messages import Held, SlotRun
+from callboard.core.native.slot_index import NO_ACTORS, Holding, SlotIndex, excepting, held_runs
+
+
+def shop(owner: int = 2, since: int = 2, fence: int = 7, pending: tuple[int, ...] = (1,)) -> NativeNamespace:
+    """The arguments describe slot 0. Slot 1 is granted to incarnation 9."""
+    table, rights = SlotTable((owner, 9), (since, 2)), SlotRights((fence, 7), {0: pending} if pending else {})
+    return NativeNamespace(Policy.EXCLUSIVE, Version(0, 3), 1, tables={"cart": table}, rights={"cart": rights})
+
+
+@pytest.mark.parametrize(
+    ("after", "affected"),
+    [
+        (shop(), set()),
+        (shop(owner=3, since=3), {2, 3}),
+        (shop(owner=NOBODY, since=3), {2}),
+        (shop(fence=8), {2}),
+        (shop(pending=()), {2}),
+    ],
+    ids=["nothing", "the owner", "no owner", "the fence", "clear"],
+)
+def test_a_change_of_a_slot_concerns_only_its_owner_and_its_former_one(
+    after: NativeNamespace, affected: set[int]
+) -> None:
+    index = SlotIndex(shop())
+    assert index.waiting == {1: {"cart": (0,)}}
+    assert index.update(after) == affected
+
+
+def test_under_eventual_slots_have_owners_but_no_grants() -> None:
+    before = evolve(shop(), policy=Policy.EVENTUAL, rights={})
+    index = SlotIndex(before)
+    assert index.update(evolve(before, tables=shop(owner=3, since=3).tables)) == set()
+    assert (index.owned("cart", 3), list(index.granted(3, ("cart",), Holding(), {}))) == ([0], [])
+
+
+def test_a_holding_has_the_slots_that_were_taken_and_not_dropped_each_from_its_version_on() -> None:
+    holding = Holding()
+    holding.change((Held("cart", 2, 2, 4, 9),), ())
+    holding.change((), (SlotRun("cart", 0, 3),))
+    assert [holding.has_before("cart", slot, since) for slot, since in ((2, 5), (3, 5), (3, 4))] == [False, True, False]
+
+
+def test_neighbours_with_equal_rights_are_one_run() -> None:
+    slots = (("cart", slot, 4, 5) for slot in (0, 2, 3))
+    assert held_runs(slots) == (Held("cart", 0, 1, 4, 5), Held("cart", 2, 2, 4, 5))
 
 
 def test_an_owner_is_granted_a_slot_without_the_actors_that_earlier_owners_retain() -> None:

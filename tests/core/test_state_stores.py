@@ -23,7 +23,7 @@ from callboard.core.log.store_owners import (
     lost_store_problem,
 )
 from callboard.core.log.versions import Policy
-from callboard.core.native.leader_events import CloseStream, LeaderLimits, SendWelcome
+from callboard.core.native.leader_events import CloseStream, LeaderLimits, SendGone, SendWelcome
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
 from tests.core.log_driver import NativeLog
 
@@ -214,8 +214,9 @@ def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> 
     assert welcome.welcome.store_floor == evolve(driver.namespace.stores[0].floor, lease_ms=OTHER.lease_ms)
     taken_ms, wait_ms = driver.now_ms, SETTINGS.wait_ms(OTHER.lease_ms)
     assert wait_ms > OTHER.lease_ms > SETTINGS.wait_ms()
-    driver.at(taken_ms + wait_ms - 1)
     former = min(driver.namespace.tombstones)
+    assert [type(each) for each in driver.farewell(1, former)] == [SendGone], "nobody speaks for all these hosts"
+    driver.at(taken_ms + wait_ms - 1)
     assert not driver.proposed(RemoveTombstones)
     driver.at(taken_ms + wait_ms)
     assert driver.proposed(RemoveTombstones) == [RemoveTombstones("shop", (former,))]
@@ -230,6 +231,9 @@ def test_the_leader_refuses_hosts_of_a_lost_store_with_the_command_that_helps() 
     (closed,) = driver.of(CloseStream)
     assert (closed.stream_id, closed.status) == (2, "FAILED_PRECONDITION")
     assert closed.text.endswith("callboard namespace take-store shop")
+    driver.hello(3, host("c", OTHER), incarnation=50)
+    driver.check_leadership()
+    assert [type(each) for each in driver.effects] == [SendGone], "a member of a former cluster read its floor long ago"
 
 
 @pytest.mark.parametrize("is_set", [True, False])
@@ -271,7 +275,7 @@ def test_the_leader_names_both_stores_unless_it_is_for_development(may_change: b
     driver = LeaderDriver(limits=LeaderLimits(stores_may_change=may_change))
     driver.join(1, host("a", NONE))
     driver.hello(2, host("a", NONE, "file", "p2"))
-    if not may_change:
+    if driver.checks:
         driver.check_leadership()
     text = (
         "host a keeps state in store file, but namespace shop has its state in store db. Check the host's database "
