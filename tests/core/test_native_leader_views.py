@@ -31,6 +31,8 @@ def test_operators_see_which_slots_wait_for_whom() -> None:
     giver = Giver(first, "a", "not heard", heard_ms + TIMEOUT_MS - now_ms)
     assert {each.givers for each in found} == {(giver,)}
     assert {(each.owner, each.since, each.waited_ms) for each in found} == {(second, since, now_ms - waited_from_ms)}
+    assert driver.protocol.views.handoffs(waited_from_ms - 1)[0].waited_ms == 0
+    assert driver.protocol.views.handoffs(heard_ms + TIMEOUT_MS + 1)[0].givers[0].remaining_ms == 0
     driver.now_ms += 50
     driver.renew(1, first, 2, base=1)
     draining = driver.protocol.views.handoffs(driver.now_ms + 10)
@@ -48,18 +50,28 @@ def test_operators_see_which_slots_wait_for_whom() -> None:
     assert {each.waited_ms for each in driver.protocol.views.handoffs(driver.now_ms + 30)} == {30}
 
 
+def test_operators_see_how_long_slots_wait_for_the_lease_of_a_removed_host() -> None:
+    driver, first, _ = two_hosts()
+    over_ms = driver.now_ms - TICK_MS + SETTINGS.wait_ms()
+    driver.remove(first)
+    for now_ms, remaining_ms in ((over_ms - 5, 5), (over_ms + 5, 0)):
+        found = driver.protocol.views.handoffs(now_ms)
+        assert {each.givers for each in found} == {(Giver(first, "a", "removed", remaining_ms),)}
+
+
 def test_slots_that_wait_for_different_hosts_are_different_runs() -> None:
-    """Slots 0 to 7 of one owner: two wait for the first host, three for the second, one for both, two for nobody."""
+    """Two slots wait for the first host, three for the second, one for both, and two others for a stranger."""
     driver, first, second = two_hosts()
     third = 99
     table = SlotTable((third,) * 8 + (first,) * 8, (5,) * 7 + (6,) + (1,) * 8)
     pending = {0: (first,), 1: (first,), 2: (second,), 3: (second,), 4: (second,), 5: (first, second), 7: (77,)}
+    pending[9] = (77,)
     rights = SlotRights(driver.namespace.rights["cart"].fences, pending)
     namespace = evolve(driver.namespace, tables={"cart": table}, rights={"cart": rights})
     driver.event(StateChanged(namespace, driver.state.epoch))
     found = driver.protocol.views.handoffs(driver.now_ms)
     names = [(each.first, each.count, each.since, [giver.name for giver in each.givers]) for each in found]
-    assert names == [(0, 2, 5, ["a"]), (2, 3, 5, ["b"]), (5, 1, 5, ["a", "b"]), (7, 1, 6, [""])]
+    assert names == [(0, 2, 5, ["a"]), (2, 3, 5, ["b"]), (5, 1, 5, ["a", "b"]), (7, 1, 6, [""]), (9, 1, 1, [""])]
     assert found[-1].givers == (Giver(77, "", "not heard", None),)
 
 
@@ -76,7 +88,9 @@ def test_operators_see_which_actors_a_host_still_runs_in_slots_that_it_has_relea
     assert found[held].givers == (Giver(first, "a", "draining", OVERDUE_MS),)
     assert not found[held].is_served
     assert found[released[0]].givers == (Giver(first, "a", "finishes turns", None, ("ada", "bob")),)
-    assert found[released[0]].is_served
+    served = found[released[0]]
+    for other, is_served in ((Giver(8, "c", "released", 0), True), (*found[held].givers, False)):
+        assert evolve(served, givers=(*served.givers, other)).is_served is is_served
 
 
 def test_operators_see_leases() -> None:
@@ -97,6 +111,7 @@ def test_slots_wait_for_the_leader_while_their_new_fences_are_not_in_the_log() -
     lost = all_held(driver, incarnation)
     driver.renew(1, incarnation, 1, requests=lost)
     asked_ms = driver.now_ms
+    assert driver.protocol.views.handoffs(asked_ms - 1)[0].waited_ms == 0
     driver.fail()
     driver.now_ms += TICK_MS
     driver.renew(1, incarnation, 2, base=1, requests=lost)

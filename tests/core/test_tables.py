@@ -27,7 +27,16 @@ from callboard.core.log.table_view import (
     view_of,
 )
 from callboard.core.log.versions import Policy, Version
-from callboard.core.native.tables import SlotRange, TableFeed, TypeChanges, diff, patch, runs
+from callboard.core.native.tables import (
+    SlotRange,
+    TableFeed,
+    TypeChanges,
+    changed_types,
+    diff,
+    former_owners,
+    patch,
+    runs,
+)
 
 BITS = 4
 SLOTS = 1 << BITS
@@ -89,6 +98,17 @@ def test_a_range_is_of_neighbours_that_came_to_one_owner_at_once() -> None:
 def test_a_delta_brings_a_change_of_the_owner_alone_and_one_of_since_alone(owner: int, since: int) -> None:
     before, after = make_view(1, BITS, {}, {"T": table(1, 1)}), make_view(2, BITS, {}, {"T": table(owner, since)})
     assert patch(before, diff(before, after)) == patch(before, diff(None, after)) == after
+
+
+def test_a_host_finds_which_types_and_former_owners_a_delta_concerns() -> None:
+    same = table(9, 1)
+    before = make_view(1, BITS, {}, {"R": same, "S": same, "T": SlotTable((1, 2, *same.owners[2:]), same.since)})
+    after = make_view(2, BITS, {}, {"S": same, "T": SlotTable((3, 3, *same.owners[2:]), (2, 2, *same.since[2:]))})
+    delta = diff(before, after)
+    assert patch(before, delta) == after
+    assert (former_owners(before, delta), changed_types(before, after)) == ({1, 2}, ("T",))
+    with_host = evolve(after, hosts={9: HostEntry(9, "h", "h:1")})
+    assert changed_types(after, with_host) == changed_types(None, after) == ("S", "T")
 
 
 def test_equal_tables_stay_one_object() -> None:
@@ -164,5 +184,5 @@ def test_the_way_to_the_newest_table_is_short_if_its_steps_are_kept() -> None:
     assert feed.path(4) == steps[2:]
     assert feed.path(2) == feed.path(2, views[2].digest) == steps
     assert feed.path(1) == [snapshot], "one step is missing"
-    assert feed.path(0) == [snapshot]
+    assert feed.path(0) == feed.path(5, b"another digest") == [snapshot]
     assert feed.path(6) == [snapshot], "a version of another life of the cluster"
