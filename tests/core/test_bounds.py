@@ -171,6 +171,7 @@ def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
     assert log.add(DeleteNamespace("shop")).code is AnswerCode.OK
     assert log.add(CreateNativeNamespace("shop", Policy.EXCLUSIVE, 4)).number == version.wire
     assert log.state.native["shop"].fence == fence
+    assert log.add(DeleteNamespace("shop"), CreateNamespace("shop")).number == version.wire, "also for sidecars"
     log.refused(DeleteNamespace("nothing"), AnswerCode.NOT_FOUND, "no namespace nothing")
 
 
@@ -267,7 +268,7 @@ def test_the_number_of_members_behind_sidecars(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(sidecars, "MEMBERS_MAX", 2)
     log = two_namespaces()
     log.refused(CommitBatch(1, "dapr", tuple(sidecar(name=n) for n in "abc")), AnswerCode.LIMIT, "more than 2 members")
-    assert log.add(CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b")))).succeeded
+    assert log.add(CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b")), (Removal("stranger", 1),))).succeeded
 
 
 def test_the_numbers_of_a_native_namespace(monkeypatch: pytest.MonkeyPatch) -> None:

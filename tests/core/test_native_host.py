@@ -224,7 +224,7 @@ def test_a_host_neither_serves_nor_asks_for_slots_that_moved_or_whose_type_has_n
     assert driver.renewals[-1].requests == (Held("cart", 1, 1, 4, 5),)
     driver.install(view(6, {}))
     driver.at(GATE_MS + SETTINGS.lease_ms)
-    assert driver.renewals[-1].requests == ()
+    assert not driver.renewals[-1].requests
 
 
 def test_a_table_that_does_not_fit_is_asked_for_once_in_a_tick() -> None:

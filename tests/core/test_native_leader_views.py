@@ -89,7 +89,7 @@ def test_operators_see_which_actors_a_host_still_runs_in_slots_that_it_has_relea
     assert not found[held].is_served
     assert found[released[0]].givers == (Giver(first, "a", "finishes turns", None, ("ada", "bob")),)
     served = found[released[0]]
-    for other, is_served in ((Giver(8, "c", "released", 0), True), (*found[held].givers, False)):
+    for other, is_served in ((Giver(8, "c", "released", 0), True), (found[held].givers[0], False)):
         assert evolve(served, givers=(*served.givers, other)).is_served is is_served
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from callboard.core.log.commands import Removal, encoded_bytes
 from callboard.core.log.versions import Version
-from callboard.sidecars.core.barrier import BarrierNamespace
+from callboard.sidecars.core.barrier import BarrierNamespace, step_of
 from callboard.sidecars.core.events import (
     BarrierSettings,
     BarrierTick,
@@ -12,6 +14,7 @@ from callboard.sidecars.core.events import (
     BatchFailed,
     CloseSidecar,
     Effect,
+    Event,
     HostOperation,
     MessageReceived,
     OrderWritten,
@@ -67,6 +70,47 @@ def names(effects: list[Effect]) -> str:
 
 
 # ---- misuse and odd messages
+
+
+STARTED, OPENED = Started(Version(), {}), StreamOpened(1, report("a", "T1"))
+
+
+@pytest.mark.parametrize(
+    ("before", "event", "words"),
+    [
+        ((), OPENED, "StreamOpened before Started"),
+        ((STARTED,), STARTED, "Started twice"),
+        ((STARTED, OPENED), OPENED, "stream id 1 is used twice"),
+        ((STARTED,), BatchFailed(1, retry=True), "batch 1 is not in flight"),
+        ((STARTED, OPENED), BatchFailed(2, retry=True), "batch 2 is not in flight"),
+        ((Started(Version(0, 3), {}),), TablesChanged(Version(0, 2), {}), "version 2 is below 3"),
+    ],
+)
+def test_events_that_no_correct_server_produces(before: tuple[Event, ...], event: Event, words: str) -> None:
+    protocol = BarrierNamespace(BarrierSettings())
+    for each in before:
+        protocol.handle(each, 0)
+    with pytest.raises(ValueError, match=words):
+        protocol.handle(event, 0)
+
+
+def test_only_the_tables_of_the_present_version_and_of_a_running_round_are_at_hand() -> None:
+    protocol = started()
+    protocol.handle(StreamOpened(1, report("client")), 0)
+    for event in (BarrierTick(), TablesChanged(Version(0, 1), {})):
+        protocol.handle(event, 0)
+        with pytest.raises(KeyError, match="no table of version 7"):
+            protocol.members_at(7)
+
+
+def test_a_report_needs_no_name_but_an_acknowledgement_needs_an_order() -> None:
+    protocol = started()
+    protocol.handle(StreamOpened(1, report("client")), 0)
+    assert protocol.handle(MessageReceived(1, SidecarReport("", "app-client")), 0) == []
+    early = MessageReceived(1, SidecarReport("", operation=HostOperation.LOCK, version=1))
+    text = "acknowledgement of lock of version 1, but the newest order sent is unlock of version 0"
+    assert protocol.handle(early, 0) == [CloseSidecar(1, "INVALID_ARGUMENT", text)]
+    assert protocol.handle(early, 0) == [], "that stream has ended"
 
 
 def test_counts() -> None:
@@ -145,6 +189,9 @@ def test_a_repeated_push_waits_for_orders_under_way_and_ends_with_the_stream() -
     assert protocol.handle(BarrierTick(), 40_000) == [SendOrder(1, phase, 3) for phase in Phase]
     protocol.handle(StreamClosed(1), 40_001)
     assert protocol.handle(BarrierTick(), 90_000) == []
+    protocol.handle(StreamOpened(2, SidecarReport("client", operation=HostOperation.UNKNOWN)), 90_000)
+    protocol.handle(StreamClosed(2), 90_000)
+    assert protocol.next_deadline_ms() is None
 
 
 def test_tables_are_not_repeated_in_the_middle_of_a_round() -> None:
@@ -206,6 +253,50 @@ def test_hosts_count_towards_the_bytes_of_a_batch() -> None:
     for bytes_max, fit in ((two, "ba"), (two - 1, "b")):
         protocol = started(BarrierSettings(batch_bytes_max=bytes_max))
         assert names(come_together(protocol, "ab", 0)) == fit
+
+
+def test_a_sidecar_without_actor_types_takes_no_room_in_a_batch() -> None:
+    protocol = started(BarrierSettings(batch_bytes_max=2 * encoded_bytes(SidecarRecord("a", "app-a", ("T1",)))))
+    for event in (OPENED, StreamOpened(2, report("client")), StreamOpened(3, report("b", "T1"))):
+        protocol.handle(event, 0)
+    protocol.handle(BatchFailed(1, retry=True), 0)
+    assert names(protocol.handle(BarrierTick(), protocol.settings.retry_ms)) == "ba"
+
+
+def test_changes_that_wait_for_a_batch_or_a_round_need_no_tick() -> None:
+    protocol = started(BarrierSettings(collect_ms_max=1000))
+    protocol.handle(OPENED, 0)
+    protocol.handle(StreamOpened(2, report("b", "T1")), 0)
+    assert protocol.next_deadline_ms() is None
+    protocol.handle(BatchCommitted(1, Version(0, 1), member("a", "T1")), 0)
+    assert protocol.next_deadline_ms() == protocol.settings.round_timeout_ms
+
+
+def test_a_sidecar_whose_batch_changes_no_table_gets_the_present_one_without_a_round() -> None:
+    protocol = started()
+    assert step_of(batch_of(protocol.handle(OPENED, 0))) == ("ProposeBatch", {"joins": ["a"], "leaves": []})
+    effects = protocol.handle(BatchCommitted(1, Version(), member("a", "T1")), 0)
+    assert effects == [SendOrder(1, phase, 0) for phase in Phase]
+
+
+@pytest.mark.parametrize(("gone", "pauses"), [((1,), True), ((1, 2), False)])
+def test_a_batch_without_effect_is_repeated_after_a_pause_if_a_host_needs_it(
+    gone: tuple[int, ...], pauses: bool
+) -> None:
+    protocol = started()
+    batch, now_ms = batch_of(come_together(protocol, "ab", 0)), protocol.settings.retry_ms
+    for stream_id in gone:
+        protocol.handle(StreamClosed(stream_id), now_ms)
+    assert protocol.handle(BatchCommitted(batch.batch_id, Version(), {}), now_ms) == []
+    assert protocol.next_deadline_ms() == (now_ms + protocol.settings.retry_ms if pauses else None)
+
+
+def test_a_refused_batch_is_halved_until_one_commits_and_does_not_delay_the_round_for_that_one() -> None:
+    protocol = started(BarrierSettings(batch_items_max=2))
+    assert names(come_together(protocol, "abcde", 0)) == "bc"
+    assert names(protocol.handle(BatchFailed(2, retry=False), 1000)) == "d"
+    assert names(protocol.handle(BatchCommitted(3, Version(0, 1), member("d", "T1")), 1000)) == "ea"
+    assert protocol.handle(BatchFailed(4, retry=False), 1000) == [SendOrder(4, Phase.LOCK, 1)]
 
 
 def test_removals_count_towards_the_bytes_of_a_batch() -> None:

@@ -107,6 +107,8 @@ def test_identity_of_the_certificate() -> None:
         "PERMISSION_DENIED",
         "provided client namespace prod doesn't match the one in the SPIFFE ID (test)",
     )
+    for length, end in ((255, ""), (256, "...")):
+        assert f"app ID {'i' * 255}{end} doesn't" in refused(evolve(GOOD, app_id="i" * length), OWN)[1]
 
 
 def test_order_of_checks() -> None:

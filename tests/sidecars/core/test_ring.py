@@ -30,6 +30,12 @@ def test_names_that_continue_each_other_share_virtual_nodes() -> None:
     assert Ring([longer]).lookup(shared) == longer
 
 
+def test_an_actor_beyond_the_last_place_belongs_to_the_host_of_the_first() -> None:
+    places = {ring_hash(f"{host}0"): host for host in "abc"}
+    beyond = next(actor_id for actor_id in map(str, range(1000)) if ring_hash(actor_id) > max(places))
+    assert Ring("abc", replication_factor=1).lookup(beyond) == places[min(places)]
+
+
 def test_empty_rings_own_nothing() -> None:
     assert Ring([]).lookup("a") is None
     assert Ring(["h"], replication_factor=0).lookup("a") is None
