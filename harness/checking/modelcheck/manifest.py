@@ -109,7 +109,7 @@ class Suite:
         for config in self.configs:
             if config.name == name:
                 return config
-        raise TlaError(f"no config is named {name!r} in {self.folder}/*/*.toml")
+        raise TlaError(f"no config is named {name!r} in the manifests below {self.folder}")
 
 
 def load_suite(folder: Path, modules: Collection[str] = ()) -> Suite:
