@@ -27,14 +27,14 @@ async def picked(spec: FaultSpec, world: World) -> list[str]:
     return await world.pick(spec.target, cluster.replicas)
 
 
-def links_of(hit: Collection[str], world: World, *, consensus: bool = False) -> list[Link]:
-    """Return the links between these ends and all others. `consensus`: those between replicas, and to etcd, only."""
+def links_of(hit: Collection[str], world: World, *, from_replicas: bool = False) -> list[Link]:
+    """Return the links between these ends and all others; with `from_replicas` only other replicas and etcd."""
     replicas, found = world.cluster.replicas, []
     for link in world.cluster.links.values():
-        among_replicas = link.source in replicas and link.target.removesuffix(RAFT).removesuffix(ETCD) in replicas
+        other_end = link.target if link.source in hit else link.source
         # A member of etcd stands for itself: also the replica of the same name is cut off from it.
         crosses = (link.source in hit) != (link.target.removesuffix(RAFT) in hit)
-        if crosses and (among_replicas or not consensus):
+        if crosses and (not from_replicas or other_end.removesuffix(RAFT).removesuffix(ETCD) in replicas):
             found.append(link)
     return found
 
@@ -62,7 +62,7 @@ async def partition(spec: FaultSpec, world: World) -> Course:
     """Some processes and callers are cut off, from all others or from the replicas. Nothing comes through (style
     "black_hole"), or connections are refused."""
     hit = await picked(spec, world)
-    links = links_of(hit, world, consensus=spec.parameters.get("from") == "replicas")
+    links = links_of(hit, world, from_replicas=spec.parameters.get("from") == "replicas")
     yield ",".join(hit) if links else ""
     asked = await wait_answering(links)
     try:

@@ -142,7 +142,7 @@ async def clock_rate(spec: FaultSpec, world: World) -> Course:
             found = [ppm for ppm in measured() if ppm is not None]
             if any(abs(ppm - wanted) > TOLERANCE * abs(wanted) for ppm in found):
                 raise NoEffectError(f"measured {found} ppm")
-            yield f"the clocks of {names_of(hosts)} are off by {found} ppm"
+            yield f"killed, and started again with clocks that are off by {', '.join(map(str, found))} ppm"
         finally:
             kill_all(hosts)
             for host in hosts:

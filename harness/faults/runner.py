@@ -28,7 +28,7 @@ from harness.faults.checkers.activations import turns_of
 from harness.faults.checkers.processes import FAILURE
 from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ELECTION_MS, FaultCluster
-from harness.faults.history import Fault, History, Phase, Recorder, load, save
+from harness.faults.history import Fault, History, Outcome, Phase, Recorder, load, save
 from harness.faults.observers import collect, observe
 from harness.faults.pages.run import PAGE, cluster_of, run_page
 from harness.faults.pages.view import View
@@ -127,9 +127,17 @@ def gates_of(history: History) -> list[str]:
         if fault.problem
     ]
     proved = [fault for fault in history.faults if fault.effect]
+    if history.faults and not any(fault.effect or fault.problem for fault in history.faults):
+        gates.append("no fault found a target")
     moving = [fault.kind for fault in proved if fault.kind in MOVING and fault.target.startswith("h")]
     if moving and not moves_of(history):
         gates.append(f"no actor moved, in spite of {', '.join(moving)}")
+    # Checkers of turns see only what hosts noted, and a host notes no turn that ends after its lease.
+    noted = {note.fields.get("token") for note in history.notes_of("turn")}
+    answered = (one for one in history.operations if one.key.startswith("list/") and one.outcome is Outcome.OK)
+    if unseen := [one for one in answered if str(one.number) not in noted]:
+        first = f"operation {unseen[0].number}, on {unseen[0].key}"
+        gates.append(f"no host noted a turn within its lease for {len(unseen)} of the answered calls, first {first}")
     return gates
 
 

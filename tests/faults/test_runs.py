@@ -10,6 +10,7 @@ from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,8 +19,9 @@ from attrs import evolve
 from harness.faults.__main__ import main
 from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
 from harness.faults.checkers.verdict import CheckResult, Verdict
-from harness.faults.cluster import FaultCluster
+from harness.faults.cluster import ETCD, RAFT, FaultCluster
 from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
+from harness.faults.link_faults import links_of
 from harness.faults.pages.run import PAGE
 from harness.faults.pages.terminal import told
 from harness.faults.runner import HISTORY, SCHEDULE, RunReport, _Run, gates_of
@@ -30,7 +32,7 @@ from harness.faults.verdicts import judge
 from harness.faults.world import KINDS, Course, World
 from harness.processes import REPOSITORY
 from harness.seeded_bugs import BUGS, Needs
-from tests.faults.histories import MS, history, note, turn
+from tests.faults.histories import MS, history, note, operation, turn
 
 PAUSE = Fault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
 
@@ -99,6 +101,15 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
         schedules_of(options)
 
 
+def test_replicas_hosts_and_callers_can_be_cut_off_from_the_replicas_alone() -> None:
+    of_replica = [("r1", "r2"), ("r2", "r1" + RAFT), ("r1", "r1" + ETCD)]
+    pairs = [*of_replica, ("r2", "r1" + ETCD), ("h1", "r1"), ("c1", "r1"), ("c1", "h1"), ("h1", "h2")]
+    links = {pair: SimpleNamespace(source=pair[0], target=pair[1]) for pair in pairs}
+    world: Any = SimpleNamespace(cluster=SimpleNamespace(replicas=("r1", "r2"), links=links))
+    for hit, cut in {"r1": of_replica, "h1": [("h1", "r1")], "c1": [("c1", "r1")]}.items():
+        assert [(link.source, link.target) for link in links_of([hit], world, from_replicas=True)] == cut
+
+
 def test_bugs_that_only_processes_show_have_a_control_and_each_checker_has_one() -> None:
     assert {bug.name for bug in BUGS.values() if bug.needs is Needs.PROCESSES} <= {control.bug for control in CONTROLS}
     checkers = {result.checker for result in judge(History())} - {"exactly_one"}
@@ -121,6 +132,11 @@ def test_gates_name_what_a_run_did_not_exercise() -> None:
     unproved = evolve(moved, faults=(Fault("pause", "h1", 1, 2, problem="it ran on"),))
     assert gates_of(unproved) == ["no proof that pause on h1 had an effect: it ran on"]
     assert gates_of(history(note("missing", operations=["read of a list"]))) == ["no read of a list succeeded"]
+    assert gates_of(evolve(moved, faults=(Fault("kill", "nobody", 1, 2),))) == ["no fault found a target"]
+    seen, unseen, unanswered = (operation("read", 0, returned, key="list/k1") for returned in (5, 5, None))
+    traced = note("turn", **turn("h1", 0, 5).fields, token=str(seen.number))
+    (gate,) = gates_of(history(traced, operations=(seen, unseen, unanswered)))
+    assert f"for 1 of the answered calls, first operation {unseen.number}," in gate
 
 
 async def test_a_fault_of_the_leader_says_if_no_replica_led(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
