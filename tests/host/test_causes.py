@@ -236,7 +236,7 @@ async def takes_actor(self: Actor, mail: Mail) -> None:
         (lambda: Mail().context, r"Mail\.context is not set yet: use it in on_activate or later, not in __init__"),
         (lambda: persistent(Totals()), r"persistent takes a class .* not Totals\(count=0\)"),  # type: ignore[arg-type]
         (lambda: ActorType.of(actor_class(on_reminder=greet)), r"needs the parameters \(self, name, payload\)"),
-        (lambda: ActorType.of(actor_class(yields=method(yields))), "has both `yield` and the result AsyncIterator"),  # type: ignore[type-var]
+        (lambda: ActorType.of(actor_class(yields=method(yields))), "needs the result AsyncIterator"),  # type: ignore[type-var]
         (lambda: ActorType.of(actor_class(take=method(takes_actor))), "Mail is an actor class: pass the actor's id"),
     ],
 )

@@ -152,7 +152,7 @@ async def test_a_stream_lasts_as_long_as_both_sides_go_on(session: Session) -> N
     await anext(parts)
     await asyncio.sleep(60)  # a reader that takes nothing does not block the actor
     assert await session.pass_on([])
-    with pytest.raises(OutcomeUnknownError):
+    with pytest.raises(OutcomeUnknownError, match="or its reader took none"):
         [part async for part in parts]
 
 

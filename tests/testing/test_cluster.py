@@ -229,6 +229,8 @@ async def test_mistakes_are_named() -> None:
             await cluster.client.actor(Cart, "alice").add()
         with pytest.raises(TimeoutError, match="never happens: not within 600000 ms of the cluster's time"):
             await cluster.until(lambda: False, "never happens")
+        with pytest.raises(TypeError, match="until cannot await its condition"):
+            await cluster.until(cluster.client.actor(Cart, "alice").add)  # type: ignore[arg-type]
 
 
 async def test_wrong_arguments_are_refused_when_a_program_runs_and_by_mypy() -> None:

@@ -340,7 +340,10 @@ def _method(actor_class: type[Actor], name: str, function: Callable[..., Any], m
         raise TypeError(f"{title} needs annotations for {', '.join(missing) or 'its result'}{advice}")
     streams = inspect.isasyncgenfunction(function)
     if streams != is_a(get_origin(hints["return"]) or hints["return"], AsyncIterable) and hints["return"] is not Any:
-        raise TypeError(f"{title}: a method that streams has both `yield` and the result AsyncIterator[...]")
+        lacking = (
+            "the result AsyncIterator[...], because it has `yield`" if streams else "`yield` to stream its results"
+        )
+        raise TypeError(f"{title} needs {lacking}")
     if streams:
         hints["return"] = (*get_args(hints["return"]), Any)[0]
     types = type_arguments(actor_class)[next(base for base in actor_class.__mro__ if name in vars(base))]

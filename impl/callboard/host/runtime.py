@@ -445,6 +445,9 @@ class Runtime:
             return
         if turn.began:
             text = f"{turn.name} still ran at the call's deadline, and was cancelled"
+            called = self._kinds[turn.key.actor_type].methods.get(turn.method)
+            if called is not None and called.streams:
+                text += ": it gave no result in time, or its reader took none"
             fail(turn.reply, OutcomeUnknownError(text))
             asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, self._check_ended, turn)
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from asyncio.events import _get_running_loop  # None in threads, where the public function raises
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from random import Random
@@ -259,15 +259,21 @@ class ActorTestCluster:
             return await awaited
 
     async def until(self, condition: Callable[[], bool], what: str = "the condition holds") -> None:
-        """Let time pass until the condition holds. Raises TimeoutError that names `what` after ten minutes of it."""
+        """Let time pass until the condition holds. Raises TimeoutError that names `what` after ten minutes of it;
+        TypeError if `condition` returns something to await, as a call of an actor does."""
         self.clock.check_loop()
         end_ms = self.clock.now_ms() + LIMIT_MS
         await settle()
-        while not condition():
+        while not (holds := cast("object", condition())):
             left_ms = end_ms - self.clock.now_ms()
             if left_ms <= 0:
                 raise TimeoutError(f"{what}: not within {LIMIT_MS} ms of the cluster's time")
             await step(left_ms)
+        if isinstance(holds, Awaitable):  # it counts as true, whatever its result would be
+            if isinstance(holds, Coroutine):
+                holds.close()
+            advice = "write `while not await ...: await cluster.advance(100)`"
+            raise TypeError(f"until cannot await its condition, such as a call of an actor: {advice}")
 
     # -- actors ----------------------------------------------------------------------------------------------------
 
