@@ -170,10 +170,11 @@ def test_the_types_in_json_do_not_depend_on_the_values(version: int, capsys: pyt
     assert (printed["name"], printed["version"], printed["table_bytes"]) == ("7", version, 0)
 
 
-def test_output_that_does_not_fit_the_disk_is_one_line() -> None:
-    command = [sys.executable, "-m", "callboard", "--help"]
+@pytest.mark.parametrize("words", ["--help", "certificates certs --operator ada"])
+def test_output_that_does_not_fit_the_disk_is_one_line(words: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "callboard", *words.split()]
     with Path("/dev/full").open("wb") as full:
-        done = subprocess.run(command, check=False, stdout=full, stderr=subprocess.PIPE)
+        done = subprocess.run(command, check=False, stdout=full, stderr=subprocess.PIPE, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (1, b"Error: cannot write the output: No space left on device\n")
 
 

@@ -121,13 +121,14 @@ def certificates(  # noqa: PLR0917 - one parameter per option
             if _is_there(stem, names):
                 continue
             authority.issue(stem, owner, sorted(names), days)
-        click.echo(f"Who has {directory / 'ca.key'} can become an operator. No process needs it.")
-        for owner in wanted:
-            click.echo(f"\n{_usage(directory, owner)}")
-        if replicas:
-            click.echo("\nGive each `callboard serve` also --initial-cluster, with the addresses of all replicas.")
+        usages = [_usage(directory, owner) for owner in wanted]
     except OSError as error:
         raise click.ClickException(f"cannot use {error.filename or directory}: {error.strerror}") from None
+    click.echo(f"Who has {directory / 'ca.key'} can become an operator. No process needs it.")
+    for usage in usages:
+        click.echo(f"\n{usage}")
+    if replicas:
+        click.echo("\nGive each `callboard serve` also --initial-cluster, with the addresses of all replicas.")
 
 
 def _parts(flag: str, title: str) -> tuple[str, str]:
