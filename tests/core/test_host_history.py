@@ -82,8 +82,10 @@ def test_an_operator_acknowledges_only_the_loss_of_the_incarnation_that_vanished
     """The first incarnation is one of a backup, whose restore notes no time."""
     log = Log(NAMESPACE, CommitNativeBatch(1, "n", (native(),)))
     log.add(CommitNativeBatch(1, "n", (), (Removal("h", 1, Cause.SILENT),), at_s=1))
+    log.add(CommitNativeBatch(1, "n", (), (Removal("h", 1, Cause.SILENT), Removal("stranger", 1)), at_s=2))
     assert log.state.native["n"].history == {"h": HostHistory("h:1", 0, (Departure(1, 1, Cause.SILENT),))}
     log.add(CommitNativeBatch(1, "n", (native(process="q"),), at_s=2))
+    assert host_history.vanished(log.state.native["n"], "h", 2) is None, "it has come back"
     log.add(CommitNativeBatch(1, "n", (), (Removal("h", 2, Cause.CRASHED),), at_s=3))
     for incarnation, loss in ((1, Departure(3, 2, Cause.CRASHED)), (2, None)):
         log.add(CommitNativeBatch(1, "n", (), (Removal("h", incarnation, Cause.REMOVED),), at_s=4))

@@ -76,6 +76,7 @@ def test_leaders_sessions_and_generation_of_the_new_group_stay_its_own() -> None
     assert new.state.epoch_holder == "", "the next leader begins an epoch"
     assert (list(new.state.sessions), new.state.next_session) == ([1, 2], 3)
     assert new.state.generation == 7
+    assert new.state.applied_index == new.state.entries_applied == 9, "positions are those of this log"
 
 
 def test_the_last_state_arrives_whole_although_two_commands_bring_it_at_once() -> None:

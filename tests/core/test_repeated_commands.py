@@ -64,6 +64,13 @@ def test_the_newest_sessions_and_answers_to_operators_are_kept(monkeypatch: pyte
     assert [ask(log, name, CreateNamespace(name)).code for name in "ba"] == [AnswerCode.OK, AnswerCode.UNCHANGED]
 
 
+def test_a_session_ends_after_too_many_entries_without_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(membership, "SESSION_IDLE_ENTRIES", 2)
+    log = Log(*[OpenSession()] * 4)
+    codes = [log.add(CreateNamespace("x"), request_id=RequestId(session, 1, 1)).code for session in (1, 2)]
+    assert codes == [AnswerCode.EXPIRED_SESSION, AnswerCode.OK]
+
+
 # ---- operators' requests
 
 

@@ -55,6 +55,19 @@ def test_a_host_that_loses_its_mark_gets_its_share_although_nobody_is_above_the_
     assert log.owners().count(log.incarnation("g")) == SLOTS // 7
 
 
+def test_no_host_gets_more_than_its_share_rounded_up_although_it_would_be_the_least_loaded() -> None:
+    log = NativeLog()
+    log.batch(record("strong", weight=1000), *(record(name) for name in "abcdefghij"))
+    assert log.owners().count(log.incarnation("strong")) == SLOTS // 2
+
+
+def test_a_mark_raises_the_version_only_if_it_moves_slots_of_some_type() -> None:
+    log = NativeLog()
+    log.batch(record("a", "A", "B"), record("b", "A"))
+    codes = [log.batch(marks=(mark,)).code for mark in (HostMark("b", cordoned=True), HostMark("b", draining=True))]
+    assert codes == [AnswerCode.UNCHANGED, AnswerCode.OK]
+
+
 def test_when_a_host_without_slots_leaves_no_slot_moves_and_no_fence_rises() -> None:
     """Not even to host a, whose share is then 8 slots."""
     log = NativeLog()
@@ -84,6 +97,7 @@ def test_only_an_exclusive_namespace_waits_for_hosts_of_a_former_generation(
 ) -> None:
     log = Log(RaiseGeneration(1), CreateNativeNamespace("shop", policy, 4))
     assert [each.name for each in log.state.native["shop"].tombstones.values()] == waits_for
+    assert log.state.next_incarnation == 1 + len(waits_for), "no host gets the number of that tombstone"
 
 
 def test_members_are_found_by_incarnation() -> None:

@@ -13,7 +13,7 @@ import struct
 import msgspec
 import pytest
 from attrs import evolve
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from callboard.core.log.slot_records import NativeNamespace, SlotTable
@@ -122,6 +122,7 @@ def test_equal_tables_stay_one_object() -> None:
     assert patched.tables["a"] is patched.tables["b"]
 
 
+@example({0, 2, 3, 4})
 @given(st.sets(st.integers(0, 40)))
 def test_runs(slots: set[int]) -> None:
     found = runs(sorted(slots))
