@@ -29,6 +29,14 @@ def test_a_member_is_granted_the_slots_of_a_type_that_it_adds() -> None:
     assert "user" in {held.actor_type for _, held in driver.granted()}
 
 
+def test_a_slot_waits_until_all_of_its_earlier_owners_have_released_it() -> None:
+    driver, first, second = two_hosts()
+    driver.join(3, record("c"))
+    assert (first, second) in driver.namespace.rights["cart"].pending.values()
+    driver.renew(2, second, 1)
+    assert (driver.proposals, driver.granted()) == ({}, [])
+
+
 def test_one_message_has_so_many_grants_at_most() -> None:
     driver = LeaderDriver(limits=LeaderLimits(grants_max=2))
     driver.join(1, record("a", "A", "B", "C"))
@@ -298,6 +306,15 @@ def test_of_many_overdue_hosts_one_is_removed_within_a_failure_timeout_and_the_o
     left = [member.incarnation for member in driver.namespace.members.values()]
     assert len(left) == len(hosts) - 2
     assert all(answered[incarnation] >= number - 2 for incarnation in left)
+
+
+def test_a_silent_host_is_removed_although_an_older_member_renews() -> None:
+    driver, first, second = two_hosts()
+    silent_ms = driver.now_ms + TIMEOUT_MS
+    driver.now_ms = silent_ms - 2 * TICK_MS
+    driver.renew(1, first, 2, base=1)
+    driver.at(silent_ms)
+    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("b", second, Cause.SILENT),)
 
 
 def test_a_relayed_hello_does_not_show_that_the_host_lives() -> None:

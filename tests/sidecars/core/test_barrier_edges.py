@@ -101,6 +101,15 @@ def test_only_the_tables_of_the_present_version_and_of_a_running_round_are_at_ha
         protocol.handle(event, 0)
         with pytest.raises(KeyError, match="no table of version 7"):
             protocol.members_at(7)
+    protocol.handle(TablesChanged(Version(0, 2), member("a", "T1")), 0)
+    assert (protocol.members_at(1), protocol.members_at(2)) == ({}, member("a", "T1"))
+
+
+def test_a_sidecar_that_has_not_acknowledged_its_push_has_the_whole_time_of_the_next_round() -> None:
+    protocol = started()
+    protocol.handle(StreamOpened(1, report("client")), 0)
+    protocol.handle(TablesChanged(Version(0, 1), {}), 1000)
+    assert protocol.next_deadline_ms() == 1000 + protocol.settings.round_timeout_ms
 
 
 def test_a_report_needs_no_name_but_an_acknowledgement_needs_an_order() -> None:
@@ -270,6 +279,34 @@ def test_changes_that_wait_for_a_batch_or_a_round_need_no_tick() -> None:
     assert protocol.next_deadline_ms() is None
     protocol.handle(BatchCommitted(1, Version(0, 1), member("a", "T1")), 0)
     assert protocol.next_deadline_ms() == protocol.settings.round_timeout_ms
+
+
+def test_after_two_quick_changes_the_next_batch_waits_for_half_as_long_as_the_last_round_took() -> None:
+    protocol = started(BarrierSettings(collect_ms_max=5000))
+    protocol.handle(OPENED, 0)
+    protocol.handle(BatchCommitted(1, Version(0, 1), member("a", "T1")), 0)
+    acknowledge(protocol, 1, 1, 600)
+    protocol.handle(StreamOpened(2, report("client")), 1000)
+    assert protocol.handle(MessageReceived(1, report("a", "T2")), 1000) == []
+    assert protocol.next_deadline_ms() == 1300
+
+
+def test_the_time_for_collecting_changes_begins_anew_after_a_round() -> None:
+    protocol = started(BarrierSettings(collect_ms_max=400))
+    for event in (OPENED, BatchCommitted(1, Version(0, 1), member("a", "T1")), StreamOpened(2, report("b", "T1"))):
+        protocol.handle(event, 0)
+    acknowledge(protocol, 1, 1, 600)
+    assert protocol.next_deadline_ms() == 900
+    for stream_id, name in enumerate("cd", start=3):
+        protocol.handle(StreamOpened(stream_id, report(name, "T1")), 800)
+    assert protocol.next_deadline_ms() == 600 + 400
+
+
+def test_a_batch_that_may_be_tried_again_waits_but_a_sidecar_that_gives_up_its_types_does_not() -> None:
+    protocol = started()
+    batch = batch_of(come_together(protocol, "ab", 0))
+    assert protocol.handle(BatchFailed(batch.batch_id, retry=True), 200) == []
+    assert protocol.handle(MessageReceived(1, report("a")), 200) == [SendOrder(1, phase, 0) for phase in Phase]
 
 
 def test_a_sidecar_whose_batch_changes_no_table_gets_the_present_one_without_a_round() -> None:
