@@ -185,4 +185,4 @@ def test_a_mutant_that_does_not_apply_is_an_error(run: Run, specs: Path, old: st
 def test_nothing_to_run_is_an_error(run: Run) -> None:
     result = run("--only", "Nothing*")
     assert result.exit_code == 2
-    assert "--only Nothing*" in result.stderr
+    assert "matches 'Nothing*'" in result.stderr
