@@ -190,8 +190,11 @@ async def test_a_misspelt_field_of_the_state_is_not_lost_in_silence() -> None:
 
 @dataclass
 class Derived:
+    totals: Totals = field(default_factory=Totals)
+
     def __post_init__(self) -> None:
         self.doubled = 0
+        vars(self.totals)["parent"] = self
 
 
 @dataclass

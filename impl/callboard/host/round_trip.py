@@ -205,7 +205,7 @@ def stray_attribute(value: Any) -> str | None:
         parts = value.items()
     elif isinstance(value, _ORDERED):
         parts = enumerate(value)
-    elif names := attributes(value.__class__):
+    elif (names := attributes(value.__class__)) and not _checks_itself(value.__class__):  # its code may set any
         parts = [(name, getattr(value, name, None)) for name in names]
     for key, part in parts:
         if (kind := part.__class__) in _WITHOUT_PARTS:
