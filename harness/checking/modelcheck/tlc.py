@@ -148,6 +148,7 @@ def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
         "-XX:+UseSerialGC",
         *(["-XX:TieredStopAtLevel=1"] if job.short else []),
         f"-Xmx{job.heap_mb}m",
+        "-Xss64m",  # long traces take TLC's recursion deeper than the default of 1 MiB allows
         f"-Djava.io.tmpdir={folder / 'tmp'}",
         "-cp",
         str(tools.jar),
