@@ -117,13 +117,13 @@ class Callers:
     _stopping: bool = False
 
     async def start(self) -> None:
-        """Begin to call, once the table by which `_key` deals actors to hosts has all hosts."""
+        """Wait until the router's table has all hosts, so that `_key` spreads actors evenly. Then begin to call."""
         for source in self.cluster.clients:
             calls = CallSettings(timeout_ms=CALL_TIMEOUT_MS, dial=self.cluster.host_addresses(source))
             router = Router(cluster=",".join(self.cluster.addresses(source)), namespace=NAMESPACE, calls=calls)
             self._routers[source] = await router.__aenter__()
         names = [f"k{number}" for number in range(NAMES)]
-        with suppress(TimeoutError):  # a service that deals no slots is for the checkers to tell
+        with suppress(TimeoutError):  # if the service assigns no slots, the checkers report that
             await wait_until(lambda: len(self._by_owner(names)) >= len(self.cluster.hosts), what="a table of all hosts")
         for kind, count, work in (("list", LISTS, self._call_actor), ("mark", MARKS, self._mark_host)):
             for place, source in itertools.product(range(count), self.cluster.clients):
@@ -150,7 +150,7 @@ class Callers:
         return key
 
     def _by_owner(self, names: list[str]) -> dict[str, str]:
-        """Return for each host the first of these actors that it owns, by the table of the first end."""
+        """Return for each host the first of these actors that it owns, by the table of the first router."""
         client = self._routers[self.cluster.clients[0]].client
         return {owner.name: name for name in reversed(names) if (owner := client.owner(Journal.__name__, name))}
 

@@ -28,7 +28,7 @@ async def picked(spec: FaultSpec, world: World) -> list[str]:
 
 
 def links_of(hit: Collection[str], world: World, *, from_replicas: bool = False) -> list[Link]:
-    """Return the links between these ends and all others; with `from_replicas` only other replicas and etcd."""
+    """Return the links from `hit` to all other ends. `from_replicas`: return only those to replicas and to etcd."""
     replicas, found = world.cluster.replicas, []
     for link in world.cluster.links.values():
         other_end = link.target if link.source in hit else link.source

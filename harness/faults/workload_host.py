@@ -232,7 +232,7 @@ class Journal(Actor):
                 ASKED_NS.set(real_ns())
                 await self.context.save(json.dumps(asdict(state)).encode())
             self.state = state
-            if hold_ms:  # else a call that a fault cuts off has hardly ever had its effect
+            if hold_ms:  # faults should also cut off calls that have saved already
                 await asyncio.sleep(hold_ms / 2000)
         except asyncio.CancelledError:
             trace(cancelled=True)

@@ -97,7 +97,7 @@ def check_syntax(module: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="callboard-") as name:
         command = [str(tools.java), f"-Djava.io.tmpdir={name}", "-cp", str(tools.jar), "tla2sany.SANY", module.name]
         done = subprocess.run(command, cwd=module.parent, capture_output=True, text=True, check=False)
-    if done.returncode != EXIT_OK or "*** Errors" in done.stdout:  # it exits with 0 after semantic errors
+    if done.returncode != EXIT_OK or "*** Errors" in done.stdout:  # SANY exits with 0 after semantic errors
         said = [line.strip() for line in done.stdout.splitlines() if line.strip()]
         start = next((at for at, line in enumerate(said) if line.startswith("***")), 0)
         raise TlaError(f"TLC refuses {module.name}: {' '.join(said[start : start + 4])}")
@@ -142,7 +142,7 @@ def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
     (spec / "Run.cfg").write_text(job.cfg_text, encoding="utf-8")
     (folder / "meta").mkdir()
     (folder / "tmp").mkdir()
-    # No archive of classes (-XX:ArchiveClassesAtExit): with some, Java 17 never compiles TLC's evaluator.
+    # Do not use -XX:ArchiveClassesAtExit: with some archives of classes, Java 17 never compiles TLC's evaluator.
     return [
         str(tools.java),
         "-XX:+UseSerialGC",

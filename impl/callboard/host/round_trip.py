@@ -191,21 +191,21 @@ def encoding_problem(value: Any, error: BaseException) -> str:
 
 
 def takes_any_attribute(kind: Any) -> bool:
-    """Whether objects of a class with fields accept other attributes, and no code of the class may have set some."""
+    """Whether objects of this class accept attributes that are no fields. False if the class has `__post_init__`."""
     if attributes(kind) is None or is_model(kind):
         return False
     return bool(kind.__dictoffset__) and not _checks_itself(kind)
 
 
 def stray_attribute(value: Any) -> str | None:
-    """Say, as `difference` does, which part of a value has an attribute that is no field, as after the assignment to a
-    misspelt name. None if no part has one."""
+    """Return a message about the first nested object that has an attribute which is no field, such as a misspelt one.
+    The message begins with the attribute's path. None if there is no such object."""
     parts: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, dict):
         parts = value.items()
     elif isinstance(value, _ORDERED):
         parts = enumerate(value)
-    elif (names := attributes(value.__class__)) and not _checks_itself(value.__class__):  # its code may set any
+    elif (names := attributes(value.__class__)) and not _checks_itself(value.__class__):  # a hook may set attributes
         parts = [(name, getattr(value, name, None)) for name in names]
     for key, part in parts:
         if (kind := part.__class__) in _WITHOUT_PARTS:

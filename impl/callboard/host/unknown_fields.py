@@ -232,7 +232,7 @@ def _is_shared(value: Any) -> bool:
     """Whether unrelated objects have this very value: Python has only one object for each small number, for short or
     empty values, and for members of enumerations."""
     if isinstance(value, int):
-        return -5 <= value <= 1024  # since Python 3.15; before, up to 256
+        return -5 <= value <= 1024  # Python 3.15 shares these numbers; earlier versions share those up to 256
     if isinstance(value, str | bytes | tuple | frozenset):
         return len(value) < 2
     return value is None or isinstance(value, Enum)

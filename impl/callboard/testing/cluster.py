@@ -269,7 +269,7 @@ class ActorTestCluster:
             if left_ms <= 0:
                 raise TimeoutError(f"{what}: not within {LIMIT_MS} ms of the cluster's time")
             await step(left_ms)
-        if isinstance(holds, Awaitable):  # it counts as true, whatever its result would be
+        if isinstance(holds, Awaitable):  # an awaitable is always true, whatever its result would be
             if isinstance(holds, Coroutine):
                 holds.close()
             advice = "write `while not await ...: await cluster.advance(100)`"
