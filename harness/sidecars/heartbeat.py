@@ -2,7 +2,8 @@
 
 The counting is 1.16.2 to 1.16.19's, with its faults, because a server has to live with them: after two locks
 one unlock does not unlock, and once the fail-safe has made up for a late unlock, that unlock's arrival puts the
-counts out of step for good.
+counts out of step for good. Unlike daprd, this sidecar dials again while it holds a lock, and each lock starts a
+fail-safe.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Times by the calendar, as cron has them, in any time zone: `pip install 'callboard[calendar]'`.
 
 A time that the clock leaves out in spring becomes the next one that it has. A time that comes twice in autumn counts
-once. Rules like "every hour" go by the time that passes.
+once. Neither holds if the minute or the hour begins with `*`: such rules go by the time that passes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Ends TLS in front of a gRPC server.
 
-gRPC's library refuses clients with Ed25519 keys, and Dapr's sidecars have no others. So Python's ssl (OpenSSL) does the
-handshakes: `TlsTerminator` passes the bytes of each connection on to the gRPC server, which listens on a Unix socket in
-a directory that only this user can open, and remembers whom the client's certificate speaks for.
+gRPC's library refuses clients with Ed25519 keys, and sidecars of Dapr 1.18 have no others. So Python's ssl (OpenSSL)
+does the handshakes: `TlsTerminator` passes the bytes of each connection on to the gRPC server, which listens on a Unix
+socket in a directory that only this user can open, and remembers whom the client's certificate speaks for.
 
 asyncio's own TLS would give each connection a buffer of 256 KiB, and take more time for it.
 """

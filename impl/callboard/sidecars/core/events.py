@@ -75,9 +75,9 @@ class BarrierSettings:
     time after the last member that has.
     `retry_ms`: pause after a batch that failed.
     `repeat_push_ms`: so long after it was admitted, or after a later round if one comes before that, an old sidecar
-    (one that never set an operation) gets the tables once more; 0 for never. A sidecar of 1.16 that lost its former
-    stream in mid-round counts one lock too many, stays locked after its next triples, and 15 s after the last of them
-    forgets its tables; only a later triple brings them back.
+    (one that never set an operation) gets the tables once more; 0 for never. This is a precaution: a sidecar of 1.16
+    forgets its tables when one of its locks has had no unlock for 15 s, and only a later lock, update and unlock
+    bring them back.
     `batch_items_max`, `batch_bytes_max`: how many hosts and removals one batch has, and what they take in a log entry;
     more changes make several batches before one round.
     `streams_max`: open streams of the namespace.
