@@ -32,7 +32,8 @@ metadata:
 spec:
   serviceName: callboard-a
   replicas: 3
-  # The first start needs all replicas at once: none is ready before. Updates still go from one ready pod to the next.
+  # The first start needs all replicas at once: none is ready before. An update still replaces one pod at a time,
+  # but may begin while another pod is down.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {group: callboard-a}
