@@ -51,6 +51,10 @@ BENCHMARKS = (
     ),
 )
 _SIMULATED = "{clusters:,} clusters, {faults with an effect:,} faults with an effect, {violations:,} violations"
+_ORIGINS = (
+    "A number names the issue of another project that gave the idea. The words after it describe the idea, "
+    "not that issue: its cause was often another."
+)
 
 PARTS = (
     Part(
@@ -76,8 +80,8 @@ PARTS = (
         lambda _: live.pieces(24),
         35,
         "{passed} of {clusters} clusters passed, {faults with an effect} faults with an effect",
-        "Real processes run under faults ([how](../../harness/README.md)): in the situations of this table, most of "
-        "which other systems failed in, and in schedules that are drawn from seeds.",
+        "Real processes run under faults ([how](../../harness/README.md)): in the situations of this table, and in "
+        f"schedules that are drawn from seeds. {_ORIGINS}",
         ("situation", "callboard"),
     ),
     Part(
@@ -156,7 +160,8 @@ PARTS = (
         90,
         "{found} of {bugs} found without the controls",
         "Each row is callboard, broken in one place, and what each [finder](../README.md#seeded-bugs) needed to find "
-        'that. "no" means not within the limit in brackets, "-" that the finder does not look for this bug.',
+        'that. "no" means not within the limit in brackets, "-" that the finder does not look for this bug. '
+        f"{_ORIGINS}",
         ("bug", "breaks", *FINDERS),
     ),
     Part(
