@@ -10,6 +10,7 @@ import pytest
 from callboard.core.log.commands import CommitNativeBatch
 from callboard.core.log.slot_records import HandoffSettings, HostMark, NativeHostRecord
 from callboard.host import NotServedError, OutcomeUnknownError
+from callboard.host.app import TableWatch
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin_service import SERVICE
 from callboard.testing import ActorTestCluster, settle
@@ -43,6 +44,25 @@ async def test_a_leader_that_dies_or_freezes_ends_no_stream_of_hosts_that_others
             for runner in relayed
         ]
         assert after == before
+
+
+async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_go_on() -> None:
+    """Calls are tried again more often than a replica can answer, and each attempt looks for a silent replica."""
+    async with ActorTestCluster([Cart], hosts=2, replicas=3, latency_ms=(100, 100)) as cluster:
+        cart, watch = cluster.client.actor(Cart, "alice"), cluster.client.tables
+        await cart.add(1)
+        assert isinstance(watch, TableWatch)
+        assert watch.watched is not None
+        await cluster.kill(cluster.owner(Cart, "alice"))
+        cluster.processes[watch.watched.replica.split(":")[0]].freeze()
+        calls = []
+        for _ in range(2 * HANDOFF.failure_timeout_ms // 83):
+            calls.append(asyncio.ensure_future(cart.add(1)))
+            await cluster.advance(83)  # not in step with the latency
+            if is_served := any(each.done() and not each.exception() for each in calls):
+                break
+        await asyncio.gather(*calls, return_exceptions=True)
+        assert is_served
 
 
 async def test_a_leader_that_stood_still_hears_its_hosts_before_it_takes_them_for_dead() -> None:
