@@ -76,7 +76,7 @@ class ForgetsToAdvanceWhenTypelessHostDies(BarrierNamespace):
             self._round.waiting.add(stream_id)
 
 
-@instead("timeout_cuts_everyone", "SlowHostIsolation", origin="Dapr #9770: one slow host breaks the round for all")
+@instead("timeout_cuts_everyone", "SlowHostIsolation")
 @define(eq=False)
 class CutsEveryone(BarrierNamespace):
     """The round timeout closes all streams of the round (upstream before 1.17.3)."""
@@ -190,7 +190,7 @@ class NeverEndsGrace(BarrierNamespace):
         self._unseen = unseen
 
 
-@instead("no_timeout", "SlowHostIsolation", origin="Dapr #1914: one silent host blocks dissemination")
+@instead("no_timeout", "SlowHostIsolation")
 @define(eq=False)
 class NeverTimesOut(BarrierNamespace):
     """A silent host holds a round up for ever."""

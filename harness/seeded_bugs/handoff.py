@@ -79,7 +79,7 @@ def release_of_any_version_counts(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(KnownHost, "has_released", has_released)
 
 
-@bug(SINGLE, origin="Proto.Actor .NET #1355: not every member is waited for")
+@bug(SINGLE)
 def one_release_is_enough(patched: pytest.MonkeyPatch) -> None:
     """The leader confirms a slot as soon as one of the pending earlier owners released it."""
     patched.setattr(Releases, "_retained", lambda self, givers, kind, slot, since: NO_ACTORS)
@@ -125,13 +125,13 @@ def answer_not_stamped(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Liveness, "wait_over_ms", wait_over_ms)
 
 
-@bug(SHUT, SINGLE, origin="etcd #20418: a leader that was paused serves under a stale lease")
+@bug(SHUT, SINGLE)
 def round_of_an_old_epoch_counts(patched: pytest.MonkeyPatch) -> None:
     """A round that failed confirms the leader."""
     patched.setattr(NativeLeader, "_leadership_not_confirmed", NativeLeader._leadership_confirmed)
 
 
-@bug(SHUT, SINGLE, origin="Dapr #7311: a leader without followers goes on")
+@bug(SHUT, SINGLE)
 def answered_without_a_round(patched: pytest.MonkeyPatch) -> None:
     """Renewals are answered without asking the quorum."""
     original = NativeLeader._begin_check

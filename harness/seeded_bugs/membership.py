@@ -114,7 +114,7 @@ def any_epoch_may_write(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(membership, "_refuse_epoch", lambda _state, _epoch: None)
 
 
-@bug("LinearizableMembership", origin="Dapr #3023: a late removal hits the restarted host")
+@bug("LinearizableMembership")
 def removal_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
     """A late removal hits a newer incarnation."""
     original = sidecars.commit_batch
@@ -168,7 +168,7 @@ def snapshot_loses_sessions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(snapshot, "encode_state", lambda state: original(evolve(state, sessions={})))
 
 
-@bug("ReplicaAgreement", origin="Orleans #9855: nodes compute different hash codes")
+@bug("ReplicaAgreement")
 def state_depends_on_the_replica(patch: pytest.MonkeyPatch) -> None:
     """What a command does depends on when the replica last started from a snapshot."""
     started: list[int] = []

@@ -102,7 +102,7 @@ def reads_ask_no_quorum(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(AdminService, "_confirm", confirm)
 
 
-@bug("OwnerAgreement", origin="Orleans #9855: nodes compute different hash codes")
+@bug("OwnerAgreement")
 def lookups_count_slots_wrongly(patched: pytest.MonkeyPatch) -> None:
     """A replica that is asked for an actor's owner takes each namespace for one with the default number of slots."""
     patched.setattr(native_views, "slot_of", lambda kind, name, bits: slot_of(kind, name, bits - 1))

@@ -69,7 +69,7 @@ def ties_go_to_the_younger(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(slot_assignment, "_hand_out", hand_out)
 
 
-@bug("MinimalMovement", "OwnerAgreement", origin="Akka #22289: everything is placed anew after a restart")
+@bug("MinimalMovement", "OwnerAgreement")
 def restarts_deal_anew(patched: pytest.MonkeyPatch) -> None:
     """A host that restarts under its name does not get its slots back."""
     _assign_with(patched, successors={})
@@ -191,7 +191,7 @@ def cordoned_hosts_receive(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Candidate, "receives", property(lambda self: not self.draining))
 
 
-@bug("ReplicaAgreement", origin="Orleans #9855: nodes compute different hash codes", needs=Needs.CLUSTER)
+@bug("ReplicaAgreement", needs=Needs.CLUSTER)
 def replicas_deal_differently(patched: pytest.MonkeyPatch) -> None:
     """Free slots are dealt in an order of which no other replica knows."""
     calls = count(hash("callboard"))  # another number in each process

@@ -113,7 +113,7 @@ def leases_of_the_other_cluster_are_forgotten(patched: pytest.MonkeyPatch) -> No
     patched.setattr(slot_membership, "_moved", moved)
 
 
-@bug("DefiniteOrUnknown", origin="etcd #18667: reads from a member that lags", needs=Needs.CLUSTER)
+@bug("DefiniteOrUnknown", needs=Needs.CLUSTER)
 def the_store_reads_from_a_lagging_copy(patched: pytest.MonkeyPatch) -> None:
     """An actor that is activated within a second after a write does not see that write."""
     original, former = MemoryStore.save, dict[ActorKey, tuple[float, Stored]]()
