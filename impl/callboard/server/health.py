@@ -93,7 +93,7 @@ def awaited(settings: ServerSettings, status: EngineStatus) -> str:
     reasons = "; ".join(f"{peer}: {reason}" for peer, reason in status.troubles if peer in missing)
     known = f" ({reasons})" if reasons else ""
     if status.never_met:
-        return f"a new group begins when all its replicas have met; missing: {', '.join(status.never_met)}{known}"
+        return f"no link to {', '.join(status.never_met)}{known}; a replica without data waits until it has met all"
     majority = (len(peers) + 1) // 2 + 1
     if len(peers) - len(missing) + 1 >= majority:
         return "an election"
