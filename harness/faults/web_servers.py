@@ -25,7 +25,7 @@ PATIENCE_S = 20
 SERVERS = {
     "uvicorn": "--port={port} --no-access-log --timeout-worker-healthcheck={patience}",
     "gunicorn": "--bind=127.0.0.1:{port} --worker-class=asgi --timeout={patience} --graceful-timeout=60 "
-    "--no-control-socket",
+    "--asgi-lifespan=on --no-control-socket",
 }
 """The options of each server. spec/guide/web.md explains the times."""
 WARN = {"PYTHONWARNINGS": "default,ignore:unclosed <socket.socket fd=3:ResourceWarning"}

@@ -24,6 +24,8 @@ from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
 from harness.faults.link_faults import links_of
 from harness.faults.pages.run import PAGE
 from harness.faults.pages.terminal import told
+from harness.faults.pages.timeline import states
+from harness.faults.pages.view import View
 from harness.faults.runner import HISTORY, SCHEDULE, RunReport, _Run, gates_of
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, FaultSpec, Schedule, check, draw, load
@@ -35,6 +37,12 @@ from harness.seeded_bugs import BUGS, Needs
 from tests.faults.histories import MS, history, note, operation, turn
 
 PAUSE = Fault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
+
+
+def test_the_timeline_shows_a_leader_only_between_polls_that_saw_it_lead() -> None:
+    epochs = {0: 0, 500: 0, 1000: 2, 1500: 2, 2000: 0}
+    polls = (note("replica", ms, replica="r1", alive=True, leads=bool(each), epoch=each) for ms, each in epochs.items())
+    assert states(View(history(*polls))) == {"r1": [(0, 1, 0), (1, 1.5, 2), (1.5, 2, 0)]}
 
 
 def test_seeds_are_given_as_ranges() -> None:

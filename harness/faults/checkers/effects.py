@@ -23,11 +23,11 @@ def check_fences(history: History) -> CheckResult:
     Turns count as well: each has read its actor's state under its fence, and nothing older is accepted after that."""
     ended = _turns_by_end(history)
     accepted: dict[str, int] = {}
-    figures = {"writes": 0, "refused": 0}
+    figures = {"accesses": 0, "refused": 0}
     for note in history.notes_of(STORE):
         actor, fence = note.fields["actor"], note.fields["fence"]
         newest = accepted.get(actor, 0)
-        figures["writes"] += 1
+        figures["accesses"] += 1
         if note.fields["accepted"]:
             since = _newest_turn(ended.get(actor, []), note.at_ns - STORE_TIMES_NS)
             if fence < max(newest, since):
@@ -42,7 +42,7 @@ def check_fences(history: History) -> CheckResult:
                     f"actor {actor}: a write under fence {fence} was refused although none above {newest} was accepted"
                 )
                 return CheckResult("fence_monotonic", Verdict.INVALID, (text,), figures)
-    return looked_at("fence_monotonic", "writes", figures, "no writes at the store")
+    return looked_at("fence_monotonic", "accesses", figures, "no accesses at the store")
 
 
 def _turns_by_end(history: History) -> dict[str, list[tuple[int, int]]]:

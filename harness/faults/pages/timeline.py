@@ -48,11 +48,11 @@ def states(view: View) -> dict[str, list[tuple[float, float, int]]]:
         spans, at_s = found.setdefault(note.fields["replica"], []), view.seconds(note.at_ns)
         epoch = note.fields["epoch"] if note.fields["alive"] and note.fields["leads"] else 0
         state = epoch if note.fields["alive"] else -1
-        if spans and spans[-1][2] == state and at_s - spans[-1][1] < POLLED_S:
-            spans[-1] = (spans[-1][0], at_s, state)
-        else:
-            follows = bool(spans) and at_s - spans[-1][1] < POLLED_S
-            spans.append((spans[-1][1] if follows else at_s, at_s, state))
+        follows = bool(spans) and at_s - spans[-1][1] < POLLED_S
+        if follows and (spans[-1][2] == state or spans[-1][2] <= 0 < state):
+            spans[-1] = (spans[-1][0], at_s, spans[-1][2])
+        if not follows or spans[-1][2] != state:  # a replica leads only between polls that have seen it lead
+            spans.append((spans[-1][1] if follows and state <= 0 else at_s, at_s, state))
     return found
 
 
