@@ -65,6 +65,16 @@ async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_go_on() -> 
         assert is_served
 
 
+async def test_a_router_follows_the_tables_again_after_more_than_a_thousand_attempts_in_vain() -> None:
+    async with ActorTestCluster([Cart], hosts=1) as cluster:
+        await cluster.kill("host-1")
+        await cluster.kill("replica-1")
+        await cluster.advance(1_100_000)
+        await cluster.start_replica("replica-1")
+        await cluster.add_host()
+        assert await cluster.client.actor(Cart, "alice", timeout_ms=60_000).add(1) == 1
+
+
 async def test_a_leader_that_stood_still_hears_its_hosts_before_it_takes_them_for_dead() -> None:
     """It would move all slots otherwise, in the moment at which it has the most to do."""
     async with ActorTestCluster([Cart], hosts=3) as cluster:
