@@ -110,13 +110,17 @@ async def test_a_call_that_is_given_up_cancels_its_turn(session: Session) -> Non
     assert await session.pass_on([]), "the actor serves others"
 
 
-async def test_calls_to_a_silent_host_are_definite_from_the_second_on() -> None:
+@pytest.mark.parametrize(("patience_s", "error"), [(None, OutcomeUnknownError), (1.5, TimeoutError)])
+async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
+    patience_s: float | None, error: type[Exception]
+) -> None:
+    """A silent connection is not used again, also if its callers never wait until their deadlines."""
     async with ActorTestCluster(actors=[Session], calls=CallSettings(timeout_ms=2_000)) as cluster:
         session = cluster.client.actor(Session, "a")
         assert await session.pass_on([]) == ["a"]
         cluster.network.cut("client", "host-1")
-        with pytest.raises(OutcomeUnknownError):
-            await session.pass_on([])
+        with pytest.raises(error):
+            await asyncio.wait_for(session.pass_on([]), patience_s)
         with pytest.raises(NotServedError, match="accepts no connection"):
             await session.pass_on([])
         cluster.network.heal("client", "host-1")
