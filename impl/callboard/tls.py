@@ -96,12 +96,15 @@ class RenewedCertificates:
         self._looked = time.monotonic()
         self._stamps = _stamps(files)
         self._current = _read(files)
+        self._logged: _Stamps | None = None
+        """Of the last files that could not be used."""
 
     def current(self) -> Certificates:
         """For connections made now: the same object until the files change.
 
         Files that cannot be used, because one is half written or the certificate is of another authority for instance,
-        are logged once. The former ones stay in force until the files change again.
+        are logged once, and tried again at each look: the reason may pass while they stay the same, as when the process
+        is out of open files or the certificate is not valid yet. The former ones stay in force meanwhile.
         """
         with self._lock:
             if time.monotonic() - self._looked >= LOOK_S:
@@ -134,11 +137,11 @@ class RenewedCertificates:
             found = error
         if _stamps(self.files) != stamps:
             return  # somebody writes them at this moment
-        self._stamps = stamps
         if isinstance(found, Certificates):
-            self._current = found
+            self._stamps, self._current = stamps, found
             logger.info("renewed TLS files are used for new connections: %s", self.files.certificate or self.files.ca)
-        else:
+        elif stamps != self._logged:
+            self._logged = stamps
             logger.error("renewed TLS files are not used, the former ones stay in force: %s", found)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import ssl
 from contextlib import suppress
 from pathlib import Path
@@ -130,3 +131,18 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
                 await all_answer(everybody)
                 after = [host.runner.connection.streams_ended for host in (one, two)]
                 assert after == streams, "a stream from before ended"
+
+
+def test_renewed_files_are_used_once_they_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def out_of_files(_path: Path) -> bytes:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    authority = Authority()
+    certificates = RenewedCertificates(authority.write(tmp_path, SHOP))
+    former = certificates.current()
+    files = authority.write(tmp_path, *REPLICA)
+    with monkeypatch.context() as meanwhile:
+        meanwhile.setattr(Path, "read_bytes", out_of_files)
+        assert certificates.current() is former
+    assert certificates.current().certificate == files.certificate.read_bytes()
