@@ -85,6 +85,28 @@ async def test_a_host_whose_name_another_process_took_joins_again_when_the_name_
         await serves_all(cluster, host)
 
 
+async def test_a_host_whose_name_is_taken_a_second_time_waits_again() -> None:
+    async with ActorTestCluster([Cart], hosts=2) as cluster:
+        host = cluster.hosts[OUT]
+        for name in ("twin", "triplet"):
+            process = cluster._start_process(name)
+            other = Host(
+                listen=f"{name}:7301",
+                cluster=cluster._cluster,
+                actors=[Cart],
+                name=OUT,
+                namespace=NAMESPACE,
+                store=host.store,
+                system=cluster._system(name),
+            )
+            await cluster.run(process.start(other.start()))
+            await cluster.advance(10_000)
+            assert other.runner.connection.over is None
+            assert host.runner.connection.over is not None
+            process.kill()
+            await cluster.until(cluster.settled, "the host has its name again")
+
+
 @pytest.mark.parametrize("awaits", [False, True])
 async def test_a_host_that_every_replica_refuses_ends_its_process_or_tells_the_program_that_waits(
     awaits: bool, caplog: pytest.LogCaptureFixture
