@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -147,6 +148,25 @@ async def test_snapshots_that_are_asked_for_at_once_do_not_delete_each_other(
         await asyncio.wait({second}, timeout=0.5)  # it waits for the first one; or it would be complete by now
         may_go_on.set()
         assert all(await asyncio.gather(first, second))
+        await cluster.stop("a")
+        await cluster.start("a")
+        assert await settled(cluster) == [b"one", b"two"]
+
+
+async def test_requests_of_an_earlier_snapshot_that_arrive_late_do_not_harm_a_later_one(
+    etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with EtcdReplicas(["a"], etcd1, tmp_path, lease_ms=60_000) as cluster:
+        await cluster.append(b"one")
+        engine = cluster.engine("a")
+        sent = AsyncMock(wraps=engine._snapshots._fenced)
+        with monkeypatch.context() as patch:
+            patch.setattr(engine._snapshots, "_fenced", sent)
+            assert await engine.write_snapshot()
+        await cluster.append(b"two")
+        assert await engine.write_snapshot()
+        for call in sent.call_args_list:  # first attempts, which the network or a member of etcd has held up
+            await engine._snapshots._fenced(*call.args)
         await cluster.stop("a")
         await cluster.start("a")
         assert await settled(cluster) == [b"one", b"two"]

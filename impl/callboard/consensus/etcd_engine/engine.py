@@ -106,7 +106,7 @@ class EtcdEngine:
             timeout_ms=CALL_TIMEOUT_MS,
         )
         self._writing_snapshot = asyncio.Lock()
-        """Each snapshot deletes the parts of all others, also of one that is being written."""
+        """Each snapshot deletes the parts of earlier ones, also of one that is being written."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._term_task: asyncio.Task[None] | None = None
         self._led_term: int | None = None

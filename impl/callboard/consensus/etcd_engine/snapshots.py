@@ -8,7 +8,7 @@ from attrs import frozen
 
 from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, compare_modified, delete, put
 from callboard.consensus.etcd_engine.errors import EtcdRefused
-from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, Manifest, checksum, decode, encode, end_of
+from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, Manifest, checksum, decode, encode
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
 
 logger = logging.getLogger(__name__)
@@ -116,10 +116,8 @@ class SnapshotWriter:
             stop = min(start + DELETE_POSITIONS, manifest.index)
             if not await self._fenced(fence, delete(self._keys.entry(0), self._keys.entry(stop + 1))):
                 return False
-        kept = self._keys.snapshot_chunks(manifest.name)
-        older = delete(self._keys.chunks, kept)
-        younger = delete(end_of(kept), end_of(self._keys.chunks))
-        if not (await self._fenced(fence, older) and await self._fenced(fence, younger)):
+        # Only what sorts before this snapshot: an attempt that was given up may reach etcd after the next snapshot.
+        if not await self._fenced(fence, delete(self._keys.chunks, self._keys.snapshot_chunks(manifest.name))):
             return False
         if self._compact and previous is not None:
             try:
