@@ -255,6 +255,21 @@ async def test_last_turns_end_before_the_gate() -> None:
     assert not host.holds(), "the slot is not let go in time"
 
 
+async def test_a_lease_that_once_nearly_ended_does_not_cut_a_later_on_deactivate_short() -> None:
+    host = host_of()
+    await host.actor(Worker).quick()
+    host.answers = False
+    await advance(host.leased_ms + SETTINGS.lease_ms - SETTINGS.margin_ms // 2 - host.clock.now_ms())
+    host.answers = True
+    host.renew()
+    await advance(LATE_MS)
+    Worker.slow_ends = True
+    host.take_away()
+    await advance(10)
+    await open_door("end")
+    assert Worker.told == ["moved begins", "moved"]
+
+
 async def test_calls_that_wait_go_to_the_next_owner_before_the_running_turn_ends() -> None:
     host = host_of()
     running = await host.begin(host.actor(Worker).work("one"))

@@ -686,12 +686,13 @@ class Runtime:
             self.figures.cancelled += activation.cancel()
 
     def cancel(self, effect: CancelTurns) -> None:
-        """Cancel the turns that still run in these slots. `on_deactivate` then has half of the time until the gate
-        shuts."""
+        """Cancel the turns that still run in these slots. In activations that are ending, `on_deactivate` then has half
+        of the time until the gate shuts."""
         now, activations = self.clock.now_ms(), self._in(effect.spans, effect.turns_of)
         turns = _turns_of(activations)
         for activation in activations:
-            activation.last_turn_ends_ms = now + (effect.gate_shuts_at_ms - now) // 2
+            if activation.closing is not None:  # the others live on if the lease is renewed after all
+                activation.last_turn_ends_ms = now + (effect.gate_shuts_at_ms - now) // 2
             for turn in (*activation.turns, *activation.beside):
                 turn.lease_ends = effect.turns_of is TurnsOf.ALL
             self.figures.cancelled += activation.cancel()
