@@ -169,3 +169,15 @@ async def test_a_host_that_streams_more_than_was_asked_for_is_refused() -> None:
         results.arrived(b"")
     with pytest.raises(StatusError, match="more than 32 results"):
         results.arrived(b"")
+
+
+async def test_a_first_call_gets_room_beside_small_ones_whatever_its_caller_accepts(
+    caller: Caller, actors: Actors
+) -> None:
+    served = ServedCalls(caller, actors.answer, MB, REPLY_BYTES_MAX, {("A", "waits"): 10})
+    serving = asyncio.ensure_future(served.serve())
+    caller.reads.set()
+    caller.call(["waits", "small"])
+    await advance(1000)
+    assert caller.answered == 1
+    serving.cancel()
