@@ -10,6 +10,7 @@ from typing import ClassVar
 import pytest
 from attrs import evolve
 
+from callboard.core.native.messages import Held
 from callboard.host import Actor, ActorFailedError, ActorKey, MemoryStore, Reminder, ReminderQuery, method
 from callboard.host.calendar_times import next_time_ms
 from callboard.host.limits import ReminderSettings, RuntimeLimits
@@ -531,3 +532,12 @@ async def test_mistakes_are_named(hosts: Hosts) -> None:
     ):
         with pytest.raises(ActorFailedError, match=f"ValueError: reminder 'r' of default/Sleeper/a: .*{text}"):
             await host.actor(Sleeper).plan("r", schedule)
+
+
+async def test_slots_that_come_again_and_again_do_not_put_off_the_scan_of_the_others(hosts: Hosts) -> None:
+    host = hosts.add()
+    await host.actor(Sleeper).remind("far", 5 * MINUTE_MS)
+    for _ in range(11):
+        await advance(MINUTE_MS / 2)
+        host.runtime.reminders.granted([Held("Stuck", 0, 1, host.version, host.fence)])
+    assert Sleeper.woken == [("a", "far", b"")]

@@ -265,9 +265,16 @@ class Reminders:
                 log.warning("reminders are looked through again")
             delay_ms = self._scan_again_ms
             self._scan_again_ms = min(2 * delay_ms, SCAN_MAX_MS)
+        loop = asyncio.get_running_loop()
         if self._scan_timer is not None:
+            if self._scan_timer.when() <= loop.time() + delay_ms / 1000:
+                return  # scans of new slots must not put off that of all slots
             self._scan_timer.cancel()
-        self._scan_timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._scan_all)
+        self._scan_timer = loop.call_later(delay_ms / 1000, self._scan_is_due)
+
+    def _scan_is_due(self) -> None:
+        self._scan_timer = None
+        self._scan_all()
 
     def _scan_all(self) -> None:
         self._to_scan |= self._held
