@@ -541,3 +541,17 @@ async def test_slots_that_come_again_and_again_do_not_put_off_the_scan_of_the_ot
         await advance(MINUTE_MS / 2)
         host.runtime.reminders.granted([Held("Stuck", 0, 1, host.version, host.fence)])
     assert Sleeper.woken == [("a", "far", b"")]
+
+
+async def test_a_reminder_that_waits_for_a_place_outlasts_a_small_step_back_of_the_clock(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = hosts.add(deliveries_max=1)
+    await host.actor(Sleeper, "a").remind("again", 1000)  # its handler takes a second
+    await host.actor(Sleeper, "b").remind("waits", 1500)
+    await advance(1600)
+    clock = type(host.runtime.clock)
+    right = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda self: right(self) - 1000)
+    await advance(2000)
+    assert ("b", "waits", b"") in Sleeper.woken

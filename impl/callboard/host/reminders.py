@@ -351,7 +351,11 @@ class Reminders:
         while self._ready and self._may_deliver() and not self._closed:
             name = self._ready.popleft()
             entry = self._entries.get(name)
-            if entry is None or entry.due_ms > self._clock.wall_ms():
+            if entry is None:
+                continue
+            if entry.due_ms > self._clock.wall_ms():  # it was set anew, or the clock has stepped back
+                heapq.heappush(self._queue, (entry.due_ms, name))
+                self._arm()
                 continue
             del self._entries[name]
             self._take_place(entry)
