@@ -555,3 +555,13 @@ async def test_a_reminder_that_waits_for_a_place_outlasts_a_small_step_back_of_t
     monkeypatch.setattr(clock, "wall_ms", lambda self: right(self) - 1000)
     await advance(2000)
     assert ("b", "waits", b"") in Sleeper.woken
+
+
+async def test_former_times_of_a_reminder_do_not_pile_up(hosts: Hosts) -> None:
+    host = hosts.add()
+    await host.actor(Sleeper).remind("first", 1000)
+    for number in range(50):
+        await host.actor(Sleeper).remind("put off", 2000 + number)
+    assert len(host.runtime.reminders._queue) <= 4
+    await advance(2049)
+    assert [name for _, name, _ in Sleeper.woken] == ["first", "put off"]

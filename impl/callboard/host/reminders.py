@@ -318,6 +318,8 @@ class Reminders:
             return
         self._entries[name] = _Entry(name, due_ms, slot, failures, lost, anew)
         heapq.heappush(self._queue, (due_ms, name))
+        if len(self._queue) > 2 * len(self._entries):  # most are former times, which may lie hours ahead
+            self._queue = sorted({each for each in self._queue if not self._is_outdated(*each)})
         if self._queue[0] == (due_ms, name):
             self._arm()
 
