@@ -138,7 +138,8 @@ async def test_in_sqlite(tmp_path: Path) -> None:
 
 async def test_a_pooler_that_ignores_settings_is_noticed(database_server: PostgresServer) -> None:
     """Statements that asyncpg had prepared in one session would be missing in the next one."""
-    with PgBouncer(database_server, "ignore_startup_parameters = lock_timeout, callboard.session") as pooler:
+    ignored = "lock_timeout, idle_in_transaction_session_timeout, callboard.session"
+    with PgBouncer(database_server, f"ignore_startup_parameters = {ignored}") as pooler:
         store = PostgresStore(pooler.dsn(database_server.new_database()), timeout_ms=60_000)
         await store.open()
 

@@ -344,3 +344,15 @@ async def test_a_host_that_starts_before_its_database_waits_for_it(
     assert not starting.done()
     starting.cancel()
     await asyncio.wait([starting])
+
+
+async def test_postgres_ends_the_transaction_of_a_silent_host(
+    database_server: PostgresServer, pooler: PgBouncer, handles: list[StateStore]
+) -> None:
+    dsn = database_server.new_database()
+    for address in (dsn, pooler.dsn(dsn)):
+        store = PostgresStore(address, timeout_ms=60_000)
+        handles.append(store)
+        await store.open()
+        async with store._transaction() as connection:
+            assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"

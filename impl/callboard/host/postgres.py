@@ -266,6 +266,8 @@ class PostgresStore(StateStore):
         self._timeout_ms = timeout_ms
         self._lock_timeout_ms = timeout_ms - timeout_ms // 10
         """Shorter, so that the database names the cause, and the connection lives on."""
+        self._limits_ms = {"lock_timeout": self._lock_timeout_ms, "idle_in_transaction_session_timeout": timeout_ms}
+        """Settings of the server. Without the second, a host that freezes or vanishes would keep its rows locked."""
         self._pool: Any = None
         self._pooler = False
         """Whether each transaction may have another session."""
@@ -322,7 +324,7 @@ class PostgresStore(StateStore):
         import asyncpg
 
         name = {"application_name": "callboard"}
-        settings = {**name, "lock_timeout": str(self._lock_timeout_ms), _MARK: "direct"}
+        settings = {**name, **{limit: str(ms) for limit, ms in self._limits_ms.items()}, _MARK: "direct"}
         not_yet = (asyncpg.CannotConnectNowError, asyncpg.TooManyConnectionsError)
         try:
             with suppress(asyncpg.ProtocolViolationError):
@@ -567,7 +569,8 @@ class PostgresStore(StateStore):
                     yield session
                 else:
                     async with session.transaction():
-                        await session.execute(f"SET LOCAL lock_timeout = {self._lock_timeout_ms:d}")
+                        limits = (f"SET LOCAL {limit} = {ms:d}" for limit, ms in self._limits_ms.items())
+                        await session.execute("; ".join(limits))
                         yield session
             self._answered_s = loop.time()
         except (StaleFenceError, VersionConflictError):
