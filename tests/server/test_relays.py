@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from attrs import evolve
@@ -14,6 +14,7 @@ from callboard.core.native.messages import Hello, Renewal
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server import native_service
+from callboard.server.host_stream import RelayedRoute, ToHost
 from callboard.server.native_runner import NativeRunner
 from callboard.server.relay_call import RELAY, Relay
 from callboard.server.settings import NativeSettings
@@ -129,3 +130,29 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
             await cluster.stop(name)
         service._send_hosts_on()
         assert {name for _, name in service._sent_on} <= set(cluster.hosts), "hosts that have left are forgotten"
+
+
+async def test_a_relay_dials_again_when_its_connection_to_the_leader_has_fallen_silent() -> None:
+    async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
+        leader = cluster.log.leader or ""
+        service = next(each._native for name, each in cluster.replicas.items() if name != leader)
+        assert service is not None
+
+        async def is_answered() -> bool:
+            """Whether the leader answers a host that waits for 2 s, here by a refusal."""
+            to_host, said = ToHost(cast("Any", None)), host_pb2.Hello(namespace="default")
+            route = await service._attach(said, to_host)
+            assert isinstance(route, RelayedRoute)
+            route.send(host_pb2.HostMessage(hello=said), by_relay=False)
+            await asyncio.sleep(2)
+            route.close()
+            return to_host._status.done()
+
+        assert await is_answered()
+        (relay,) = service._leaders.values()
+        connection = cast("Any", relay._channel)._connection
+        connection.line.drop()  # as when a firewall forgets it, or the leader's name gets another address
+        connection.server_end.line.drop()
+        answered = [await is_answered() for _ in range(10)]
+        assert not answered[0]
+        assert all(answered[4:])

@@ -99,7 +99,7 @@ class NativeService:
     async def close(self) -> None:
         if self._sending_on is not None:
             self._sending_on.cancel()
-        for leader in self._leaders.values():
+        for leader in list(self._leaders.values()):
             await leader.close()
 
     # -- host streams ------------------------------------------------------------------------------------
@@ -200,6 +200,9 @@ class NativeService:
             expects = ReplicaIdentity(frozenset({leader}))
             channel = self._wire.dial(address, message_bytes=message_bytes, certificates=self._tls, expects=expects)
             self._leaders[leader, address] = Relay(channel)
+        elif self._leaders[leader, address].is_silent():
+            await self._leaders.pop((leader, address)).close()
+            return f"the leader {leader} does not answer at {address}"
         namespace = self._replica.state.native.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
         return RelayedRoute(self._leaders[leader, address], leader, to_host, tick_ms * GATHERED_PART_OF_TICK / 1000)

@@ -30,6 +30,8 @@ PART_BYTES = 64
 """An estimate of the bytes that a part adds to its message."""
 WAITING_BYTES = 1 << 28
 """Bytes that may wait for a replica that does not read. Beyond them the call ends, with all host streams in it."""
+SILENT_S = 5.0
+"""A connection counts as lost if the leader has sent nothing for so long after a hello."""
 
 
 async def first_status(*steps: Coroutine[Any, Any, Status]) -> Status:
@@ -123,12 +125,20 @@ class Relay:
         self._newest = 0
         self._writer = _Writer()
         self._running: asyncio.Task[None] | None = None
+        self._asked_at_s: float | None = None
+        """When the first stream began since the leader was last heard of. It outlasts calls that hosts give up."""
+
+    def is_silent(self) -> bool:
+        """Whether the connection seems lost. gRPC would go on using it for as long as the kernel does."""
+        return self._asked_at_s is not None and asyncio.get_running_loop().time() - self._asked_at_s > SILENT_S
 
     def open(self, link: Link) -> int:
         """Begin a stream. Its first message has to follow at once, because the leader expects numbers to ascend."""
         if self._running is None:
             self._newest, self._writer = 0, _Writer()
             self._running = asyncio.ensure_future(self._run(self._writer))
+        if self._asked_at_s is None:
+            self._asked_at_s = asyncio.get_running_loop().time()
         self._newest += 1
         self._links[self._newest] = link
         return self._newest
@@ -154,10 +164,13 @@ class Relay:
                 self._running = None
 
     async def close(self) -> None:
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.gather(self._running, return_exceptions=True)
-        await self._channel.close()
+        self._end_links(Status(Code.UNAVAILABLE, "the connection to the leader was closed"))
+        try:
+            if self._running is not None:
+                self._running.cancel()
+                await asyncio.gather(self._running, return_exceptions=True)
+        finally:
+            await self._channel.close()
 
     async def _run(self, writer: _Writer) -> None:
         try:
@@ -169,12 +182,17 @@ class Relay:
         except StatusError as error:
             status = error.status
         self._running = None
+        self._end_links(status)
+
+    def _end_links(self, status: Status) -> None:
+        self._asked_at_s = None
         links, self._links = self._links, {}
         for link in links.values():
             link.end(status)
 
     async def _read(self, read: Callable[[], Awaitable[bytes | None]]) -> Status:
         while (payload := await read()) is not None:
+            self._asked_at_s = None
             for part in _parts(payload).parts:
                 link = self._links.get(part.stream)
                 if link is None:
