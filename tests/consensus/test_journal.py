@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 
 import pytest
@@ -141,3 +142,14 @@ def test_a_vote_is_told_once_it_is_durable() -> None:
     seen.append(journal.durable_vote)
     journal.sync()
     assert [*seen, journal.durable_vote] == [(0, None), None, (3, "r2")]
+
+
+def test_a_snapshot_that_found_no_descriptor_leaves_a_journal_that_can_be_opened() -> None:
+    disk = SimDisk()
+    journal = Journal.create(disk, "d1")
+    disk.fail_next("create", errno.EMFILE)
+    with pytest.raises(OSError, match="open files"):
+        journal.install(Base(100, 6), [(b"\x01", 99, 6), (b"\x00x", 100, 6)])
+    journal.setCurrentTerm(7, "r2")
+    journal.sync()
+    assert Journal.open(disk, "d1").getRaftCommitIndex() == 1

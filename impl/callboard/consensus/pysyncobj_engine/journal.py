@@ -26,7 +26,7 @@ import msgspec
 from attrs import define, frozen
 from pysyncobj.journal import Journal as LibraryJournal
 
-from callboard.consensus.disk import Disk, Handle, replace_file
+from callboard.consensus.disk import Disk, Handle, NoDescriptorError, replace_file
 from callboard.consensus.interface import EngineStartError
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS, KIND_NOTHING
 from callboard.consensus.pysyncobj_engine.tracing import TraceSink, entry_name
@@ -346,8 +346,12 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
 
     def install(self, base: Base, entries: list[LogEntry]) -> None:
         """Replace the whole log by `entries`, which end with the last one in the snapshot `base`, durably."""
-        self._commit_index = base.index
-        self._rewrite(base, list(entries))
+        former, self._commit_index = self._commit_index, base.index
+        try:
+            self._rewrite(base, list(entries))
+        except NoDescriptorError:
+            self._commit_index = former  # the log stays, and is refused at a start if it ends before its commit index
+            raise
 
     # The library's interface.
 
