@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 
 import msgspec
@@ -139,3 +140,15 @@ def test_a_power_cut_at_any_write_while_forming_is_survived() -> None:
         assert all(introduce(group[one], group[other]) == (True, True) for one, other in (("a", "b"), ("b", "c")))
         assert Journal.open(disks["a"], group["a"].identity.directory_id).last_index == 1
     assert write > 10
+
+
+def test_a_directory_that_could_not_create_its_journal_is_formed_at_the_next_hello() -> None:
+    disk = SimDisk()
+    a, b, c = fresh("a", disk), fresh("b"), fresh("c")
+    a.meet(b.hello())
+    disk.fault = lambda _operation, name: errno.EMFILE if name.startswith(JOURNAL_FILE) else None
+    with pytest.raises(OSError, match="open files"):
+        a.meet(c.hello())
+    disk.fault = lambda _operation, _name: None
+    a.meet(c.hello())
+    assert a.identity.formed

@@ -213,7 +213,7 @@ class Directory:
             self._save(
                 msgspec.structs.replace(own, directories={**own.directories, hello.replica_id: hello.directory_id})
             )
-            self._form_if_complete()
+        self._form_if_complete()  # also if the disk failed at that before
         return own.formed and bool(hello.cluster_id)
 
     def heard_from(self, peer_id: str) -> bool:
