@@ -10,7 +10,7 @@ import pytest
 from callboard.certificates import Identity
 from callboard.host import call_stream
 from callboard.host.call_stream import REPLY_BYTES_MAX, UNREAD_MS, ServedCalls
-from callboard.host.results import Results, Sink
+from callboard.host.results import AHEAD_MAX, Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance
 from callboard.wire import Code, Status, StatusError
@@ -180,4 +180,17 @@ async def test_a_first_call_gets_room_beside_small_ones_whatever_its_caller_acce
     caller.call(["waits", "small"])
     await advance(1000)
     assert caller.answered == 1
+    serving.cancel()
+
+
+async def test_a_turn_streams_its_results_while_calls_that_wait_for_it_hold_all_room(
+    caller: Caller, actors: Actors
+) -> None:
+    served = ServedCalls(caller, actors.answer, MB, 2 * MB, {("A", "waits"): MB})
+    serving = asyncio.ensure_future(served.serve())
+    caller.reads.set()
+    caller.call(["slow stream"], results_wait_ms=600_000)
+    caller.call(["waits"] * 20, 2)
+    await advance(2000)
+    assert caller.answered == AHEAD_MAX
     serving.cancel()
