@@ -160,6 +160,30 @@ def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(mo
     assert len(driver.proposed(CommitNativeBatch)[0].upserts) == 2, "batches are whole again"
 
 
+def test_refused_hosts_that_come_again_and_again_keep_no_silent_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("callboard.core.log.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 1)
+    driver = LeaderDriver()
+    driver.join(1, record("a"))
+    driver.now_ms += SETTINGS.failure_timeout_ms
+    driver.hello(2, record("b", "order"))
+    assert driver.commit().code is AnswerCode.LIMIT
+    assert driver.closed() == [(2, "RESOURCE_EXHAUSTED")]
+    driver.hello(3, record("b", "order"), connection=2)
+    driver.at(driver.now_ms + TICK_MS)
+    assert driver.commit().succeeded
+    assert not driver.namespace.members
+
+
+def test_after_a_refused_batch_the_removals_go_alone_once() -> None:
+    made, removed = joins("a"), {("z", "p")}
+    assert names(made.next_batch(Room(1 << 20), removed)) == "a"
+    for end in (made.done, made.refused):
+        assert made.refused() == 1
+        assert names(made.next_batch(Room(1 << 20), removed)) == ""
+        end()
+        assert names(made.next_batch(Room(1 << 20), removed)) == "a"
+
+
 def test_the_refusal_of_a_host_that_has_gone_closes_no_stream() -> None:
     driver = LeaderDriver()
     driver.hello(1, record("a"))
