@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any
 
 import attrs
@@ -202,6 +203,31 @@ async def test_earlier_versions_are_upgraded_and_later_ones_refused() -> None:
             await cluster.client.actor(Priced, "odd").cents()
         upgraded = (await store.load(ActorKey("test", "Priced", "old"), 0)).value
         assert upgraded == MARK + msgspec.msgpack.encode((2, {"cents": 300}))
+
+
+async def test_an_added_field_keeps_the_first_value_that_was_made_for_it() -> None:
+    @dataclass
+    class Account:
+        cents: int = 0
+        number: int = field(default_factory=count().__next__)  # as `uuid4`
+        currency: str = "EUR"
+
+    class Customer(Actor):
+        account = persistent(Account)
+
+        @method
+        async def number(self) -> int:
+            self.context.deactivate()
+            return self.account.number
+
+    store, complete = MemoryStore(), MARK + msgspec.msgpack.encode((1, {"number": 7}))
+    for actor_id, value in (("a", MARK + msgspec.msgpack.encode((1, {"cents": 3}))), ("b", complete)):
+        await store.save(ActorKey("test", "Customer", actor_id), value, expected_version=0, fence=0)
+    async with ActorTestCluster(actors=[Customer], store=store) as cluster:
+        customer = cluster.client.actor(Customer, "a")
+        assert await customer.number() == await customer.number()
+        assert await cluster.client.actor(Customer, "b").number() == 7
+        assert (await store.load(ActorKey("test", "Customer", "b"), 0)).value == complete, "constants cause no save"
 
 
 @dataclass

@@ -133,11 +133,14 @@ class Persistent:
         """Return the encoding that a loaded value keeps until somebody changes it.
 
         This is not always the stored one, because sets have no order. Values that an earlier version stored count as
-        changed, and so does a new actor's value if it has an id or a time that another new value would not have.
+        changed, and so does a value with an id or a time that it would not have if it were loaded again: that of a new
+        actor, or the default of a field that was added to the class.
         """
         if stored is None:
             return self.encode(self.decode(None))
-        return self.encode(value) if stored.startswith(self._begin) else stored
+        if not stored.startswith(self._begin) or self.encode(value) == stored:
+            return stored
+        return self.encode(self.decode(stored))
 
     def unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:
         """The fields that this release does not know in the value that was just loaded. None if there are none."""
