@@ -25,7 +25,7 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.actors import ActorType
-from callboard.host.typed_state import MARK
+from callboard.host.typed_state import MARK, Persistent
 from callboard.testing import ActorTestCluster
 
 
@@ -271,6 +271,34 @@ async def test_fields_that_a_reload_would_lose_are_refused() -> None:
         ):
             await customer.overwrite()
         assert await customer.add("") == 2
+
+
+class Uniform(pydantic.BaseModel):
+    values: list[int] | list[str] = []
+
+
+class Draft(msgspec.Struct, tag=True):
+    lines: list[str]
+
+
+class Order(msgspec.Struct, tag=True):
+    lines: list[int]
+
+
+class Purchase(msgspec.Struct):
+    stage: Draft | Order | None = None
+
+
+def test_unchanged_items_are_checked_against_another_member_of_a_union() -> None:
+    """Else the state is saved, and no host can load it."""
+    texts: Any = ["tea"]
+    for former, value in (
+        (Uniform(values=[1]), Uniform.model_construct(values=[1, *texts])),
+        (Purchase(Draft(texts)), Purchase(Order(texts))),
+    ):
+        declared = Persistent(type(value), 1, None)
+        with pytest.raises((ValueError, msgspec.ValidationError), match="int"):
+            declared.check(value, declared.encode(value), declared.encode(former))
 
 
 def test_mistakes_are_named_where_they_are_made() -> None:

@@ -16,7 +16,7 @@ from decimal import Decimal
 from functools import cache
 from itertools import compress, count, islice
 from operator import getitem, ne, setitem
-from typing import Any
+from typing import Any, Union
 
 import attrs
 import msgspec
@@ -233,6 +233,8 @@ def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any
     outer, shape, kind, form = shape, shape.member(value), type(value), _header(payload)[0]
     if outer.metadata or shape.metadata or form is None or form is not _header(former)[0]:
         return value  # a constraint, such as a least length, is about the whole value
+    if _members(outer, form) > 1:
+        return value  # what has not changed may have passed the check as a part of another member
     if not shape.has_fields and (shape.kind is Any or is_a(kind, shape.kind)):
         if kind is list or kind is dict:
             return _changed_items(value, shape, payload, former)
@@ -252,6 +254,13 @@ def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any
         if key in fields and key in before:
             set_field(reduced, name, _changed(get_field(value, name), shape.part(name), fields[key], before[key]))
     return reduced
+
+
+def _members(shape: Shape, form: type) -> int:
+    """How many members of a union may be encoded as a `list`, or as a `dict`. At most 1 for what is no union."""
+    if shape.kind is Union:
+        return sum(_members(each, form) for each in shape.parts.values())
+    return bool(shape.parts) and shape.kind is not (dict if form is list else list)
 
 
 def _changed_items(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
