@@ -153,6 +153,32 @@ async def test_a_turn_that_is_cancelled_changes_nothing_but_what_others_share() 
         assert await adding == 201
 
 
+class FarStore(MemoryStore):
+    """Takes 150 ms for each access."""
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        await asyncio.sleep(0.15)
+        return await super().load(key, fence)
+
+    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+        await asyncio.sleep(0.15)
+        return await super().save(key, value, expected_version=expected_version, fence=fence)
+
+
+async def test_an_actor_whose_calls_ran_into_their_deadlines_catches_up_under_steady_load() -> None:
+    """A cancelled save costs the next turn a load, so that it would be cancelled in its save too, and so on."""
+    async with ActorTestCluster(actors=[Cart], store=FarStore()) as cluster:
+        cart = cluster.client.actor(Cart, "a", timeout_ms=1000)
+        await cart.add("tea")
+        calls = [asyncio.ensure_future(cart.add("tea")) for _ in range(10)]
+        for _ in range(40):
+            calls.append(asyncio.ensure_future(cart.add("tea")))
+            await cluster.advance(200)
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert isinstance(outcomes[9], CallError)
+        assert [each for each in outcomes[-20:] if not isinstance(each, int)] == []
+
+
 async def test_a_deleted_actor_begins_anew() -> None:
     async with ActorTestCluster(actors=[Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")

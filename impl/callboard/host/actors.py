@@ -434,6 +434,11 @@ class Chain:
 NO_CHAIN = Chain()
 
 
+SAVE_GRACE_MS = 1_000
+"""How long the save at the end of a turn goes on when its caller waits no more. A cancelled save makes the next one
+slower: under steady load each waiting call would then be cancelled in its save, for as long as the load lasts."""
+
+
 @define(eq=False)
 class Turn:
     """One turn of an actor, for a call, timer or reminder. Calls made in it continue its chain and end at its deadline.
@@ -509,11 +514,14 @@ class Turn:
 
     def give_up(self) -> None:
         """The caller waits no more: cancel the method, or do not begin it. `on_activate` goes on, since the actor's
-        next call needs it as well."""
-        if self.began:
-            self.cancel()
-        else:
+        next call needs it as well. The save after the method has SAVE_GRACE_MS more."""
+        if not self.began:
             self.over = True
+        elif self.task is not None and self.attribute is not None and self.task in self.attribute.ending:
+            self.stop_timer()
+            self.timer = self.task.get_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
+        else:
+            self.cancel()
 
     def extend(self, deadline_ms: int) -> bool:
         """Move the deadline, when the turn streams a result. Returns whether the caller still waits."""

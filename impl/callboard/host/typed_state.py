@@ -203,6 +203,8 @@ class PersistentAttribute:
     """Whether other turns than the present one run in the activation."""
     undone: int = field(init=False, default=0)
     """How often changes were undone."""
+    ending: set[asyncio.Task[Any] | None] = field(init=False, factory=set)
+    """The tasks of turns that only have to save any more."""
     _saved: bytes | None = field(init=False, default=None)
     """The value in the store, encoded."""
     _unchanged: bytes = field(init=False, default=b"")
@@ -357,6 +359,7 @@ class PersistentAttribute:
             self._received[turn] = received
         try:
             result = await work
+            self.ending.add(turn)
             await self.save()
         except BaseException:
             try:
@@ -366,6 +369,7 @@ class PersistentAttribute:
                 self.undo()
             raise
         finally:
+            self.ending.discard(turn)
             if turn is not None:
                 self._received.pop(turn, None)
         return result
