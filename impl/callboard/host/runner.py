@@ -52,7 +52,7 @@ from callboard.host.blocking import LateTimers
 from callboard.host.client import Changes
 from callboard.host.logs import library_logger
 from callboard.host.store_floors import check_floor, find_floor, set_floor
-from callboard.host.stores import StateStore, StoreError
+from callboard.host.stores import StateStore
 from callboard.lasting_trouble import LastingTrouble
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
@@ -363,7 +363,7 @@ class HostRunner:
         while self.protocol.policy is Policy.EXCLUSIVE:
             await asyncio.sleep(FAILOVER_CHECK_S)
             incarnation = self.protocol.incarnation
-            with suppress(StoreError):  # the accesses of actors report a store that does not answer
+            with suppress(Exception):  # a store may raise what it likes, and the accesses of actors report that
                 if incarnation != NO_INCARNATION and FAILOVER in (await store.floor(self.protocol.namespace)).owner:
                     gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
                     self.handle(GoneReceived(self.connection.streams_ended + 1, gone))
