@@ -517,9 +517,9 @@ class Turn:
         next call needs it as well. The save after the method has SAVE_GRACE_MS more."""
         if not self.began:
             self.over = True
-        elif self.task is not None and self.attribute is not None and self.task in self.attribute.ending:
+        elif self.attribute is not None and self.task in self.attribute.ending:
             self.stop_timer()
-            self.timer = self.task.get_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
+            self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
         else:
             self.cancel()
 
