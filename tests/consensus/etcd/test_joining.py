@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import grpc
 import pytest
 
 from callboard.consensus.etcd_engine.client import EtcdClient
@@ -134,6 +136,32 @@ async def test_user_and_password(tmp_path: Path) -> None:
             assert "user name is empty" in await refusal(engine_on(etcd, tmp_path / "n", "n", prefix=cluster.prefix))
             elsewhere = engine_on(etcd, tmp_path / "e", "e", prefix="/elsewhere", user="keeper", password_file=known)
             assert "permission denied" in await refusal(elsewhere)
+
+
+async def test_the_password_is_used_once_etcd_begins_to_ask_for_users() -> None:
+    asks = False
+
+    def refused(code: grpc.StatusCode, text: str) -> Exception:
+        return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), f"etcdserver: {text}")
+
+    def unary(path: str, answer: Any) -> Any:
+        async def call(_request: object, *, metadata: object = (), **_: object) -> Any:
+            if path.endswith("Authenticate"):
+                if not asks:
+                    raise refused(grpc.StatusCode.FAILED_PRECONDITION, "authentication is not enabled")
+                return answer(token="given")
+            if metadata != ((("token", "given"),) if asks else ()):
+                raise refused(grpc.StatusCode.INVALID_ARGUMENT, "user name is empty")
+            return answer()
+
+        return call
+
+    client = EtcdClient(["a:1"], user="keeper", password="s3cret")
+    endpoint: Any = SimpleNamespace(address="a:1", unary=unary)
+    client._endpoints = [endpoint]
+    await client.range(b"x", timeout_ms=TIMEOUT_MS)
+    asks = True
+    await client.range(b"x", timeout_ms=TIMEOUT_MS)
 
 
 def certified(folder: Path) -> ClientTlsFiles:

@@ -354,7 +354,7 @@ class EtcdClient:
             self._current = (self._current + 1) % len(self._endpoints)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        return () if self._token is None else (("token", self._token),)
+        return (("token", self._token),) if self._token else ()
 
     def _forget_token(self, token: str | None) -> None:
         if self._token == token:
@@ -388,7 +388,7 @@ class EtcdClient:
             if "authentication is not enabled" not in (error.details() or ""):
                 raise
             logger.warning("etcd does not ask for users; going on without %s's password", self._user)
-            self._user = None
+            self._token = ""  # which is stale like any other once etcd asks for users
             return
         self._token = answer.token
 
