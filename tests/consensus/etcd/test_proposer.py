@@ -289,3 +289,23 @@ async def test_a_transaction_of_a_deposed_leader_changes_nothing_unless_it_forge
     assert leader.proposer.is_open is not refused
     assert store.log() == ([] if refused else [b"late"])
     run.cancel()
+
+
+async def test_a_command_that_etcd_writes_as_its_space_runs_out_is_applied() -> None:
+    store = Store()
+    store.put(KEYS.head, encode(Head(index=0, token=b"")))
+
+    def without_space(request: rpc.TxnRequest) -> None:
+        if any(step.HasField("request_put") for step in request.success):
+            if not store.log():
+                store.txn(request)
+            raise EtcdRefused("etcdserver: mvcc: database space exceeded")
+
+    leader = Leader("a", store, random.Random(0), without_space)
+    leader.client.calm = True
+    await leader.start_term()
+    running = asyncio.ensure_future(leader.proposer.run())
+    ends = [await outcome(leader.proposer.propose(each, timeout_ms=5000)) for each in (b"written", b"refused")]
+    running.cancel()
+    assert store.log() == [b"written"]
+    assert [type(each) for each in ends] == [Applied, NotApplied]

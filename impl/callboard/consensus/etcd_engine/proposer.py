@@ -212,12 +212,21 @@ class EtcdProposer:
     async def _send(self, batch: _Batch) -> rpc.TxnResponse:
         entry, leader_term = batch.entry, batch.leader_term
         entry_key, head = self._keys.entry(entry.first_index), Head(index=entry.last_index, token=entry.token)
-        return await self._client.txn(
-            [leader_term.fence.compare(), compare_modified(self._keys.head, leader_term.head_revision)],
-            [put(entry_key, encode(entry)), put(self._keys.head, encode(head))],
-            [read(entry_key), read(self._keys.head)],
-            timeout_ms=2000,
-        )
+        reads = [read(entry_key), read(self._keys.head)]
+        try:
+            return await self._client.txn(
+                [leader_term.fence.compare(), compare_modified(self._keys.head, leader_term.head_revision)],
+                [put(entry_key, encode(entry)), put(self._keys.head, encode(head))],
+                reads,
+                timeout_ms=2000,
+            )
+        except EtcdRefused as error:
+            if "database space exceeded" in str(error):  # etcd also says so after it has applied the transaction
+                never = compare_modified(self._keys.head, -1)
+                answer = await self._client.txn([never], [], reads, timeout_ms=2000)
+                if self._judge(batch, answer).committed:
+                    return answer
+            raise
 
     def _judge(self, batch: _Batch, answer: rpc.TxnResponse) -> _Verdict:
         """Find the outcome of a batch in etcd's answer to its last attempt."""
