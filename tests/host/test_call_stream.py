@@ -194,3 +194,24 @@ async def test_a_turn_streams_its_results_while_calls_that_wait_for_it_hold_all_
     await advance(2000)
     assert caller.answered == AHEAD_MAX
     serving.cancel()
+
+
+async def test_a_turn_streams_its_results_while_large_replies_keep_the_caller_busy(
+    caller: Caller, actors: Actors, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    streamed: list[bool] = []
+
+    async def read_slowly(message: bytes) -> None:
+        streamed.extend(
+            InvokeReply.FromString(each).streamed != b"" for each in HostMessage.FromString(message).replies
+        )
+        await asyncio.sleep(0.1)
+
+    monkeypatch.setattr(caller, "write", read_slowly)
+    served = ServedCalls(caller, actors.answer, MB, 2 * MB, {("A", "large"): MB})
+    serving = asyncio.ensure_future(served.serve())
+    caller.call(["slow stream"], results_wait_ms=600_000)
+    caller.call(["large"] * CALLS, 2)
+    await advance(5000)
+    assert any(streamed)
+    serving.cancel()
