@@ -16,6 +16,7 @@ from attrs import define, evolve, field
 
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import Applied, Engine, Leadership, NotApplied, OutcomeUnknown, ReadFailed
+from callboard.futures import shielded
 from callboard.host import MemoryStore
 from callboard.host.stores import StoreUnavailableError
 from callboard.wire import ServerCall, Service, Status, StreamMethod, Wire
@@ -89,7 +90,7 @@ class Gate:
         finally:
             with suppress(ValueError):
                 self.waiting.remove(access)
-        return await (work() if access.outcome is None else asyncio.shield(access.outcome))
+        return await (work() if access.outcome is None else shielded(access.outcome))
 
     def answer(self, access: Access) -> None:
         """Let an access go on."""

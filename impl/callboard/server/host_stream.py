@@ -15,6 +15,7 @@ from typing import TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from callboard.futures import shielded
 from callboard.lasting_trouble import LastingTrouble
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.logs import server_logger
@@ -66,7 +67,7 @@ class ToHost:
 
     async def ended(self) -> Status:
         """The status with which the route ended. Cancel-safe."""
-        return await asyncio.shield(self._status)
+        return await shielded(self._status)
 
 
 class LocalRoute:

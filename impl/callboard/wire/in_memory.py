@@ -181,6 +181,8 @@ class _Server:
             f"/{each.name}/{name}": (each, call) for each in services for name, call in each.streams.items()
         }
         self.connections: dict[_ServerEnd, None] = {}
+        self.tasks: set[asyncio.Task[None]] = set()
+        """Of its methods, which may still clean up when their calls have ended."""
         self.stopping = False
         self._started = False
         self._network = wire.network
@@ -211,13 +213,12 @@ class _Server:
         running = [call.task for connection in self.connections for call in connection.calls]
         if running:
             await asyncio.wait(running, timeout=grace_ms / 1000)
-        cut_off = [call for connection in self.connections for call in connection.calls]
-        for call in cut_off:
+        for call in [call for connection in self.connections for call in connection.calls]:
             call.abort(Status(Code.UNAVAILABLE, "Cancelling all calls"))
         for connection in list(self.connections):
             connection.close("Socket closed")
-        if cut_off:
-            await asyncio.wait([call.task for call in cut_off], timeout=0.01)
+        if self.tasks:
+            await asyncio.wait(self.tasks, timeout=0.01)
 
 
 def _refusal(identity: Identity, expected: Identity) -> str:
@@ -693,6 +694,8 @@ class _ServerCall(_Call):
             if timeout_s is not None:
                 self._timer = loop.call_later(timeout_s, self.abort, OUT_OF_TIME)
             self.task = loop.create_task(self._run(method, request), context=self._server.context.copy())
+            self._server.tasks.add(self.task)
+            self.task.add_done_callback(self._server.tasks.discard)
 
     async def _run(self, method: str, request: bytes | None) -> None:
         status, answer = OK, None

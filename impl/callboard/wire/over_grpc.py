@@ -18,6 +18,7 @@ from attrs import define
 from callboard.addresses import joined, parse_host_port
 from callboard.certificates import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check, peer_identity
 from callboard.forks import grpc_begins
+from callboard.futures import shielded
 from callboard.listening import AddressNotYetError, check_can_bind
 from callboard.tls import Certificates, RenewedCertificates
 from callboard.wire import (
@@ -241,7 +242,7 @@ class _ServerCall:
             self._headers = asyncio.ensure_future(self._send_headers())
         try:
             if not self._headers.done():
-                await asyncio.shield(self._headers)
+                await shielded(self._headers)
             await self._context.write(message)
         except grpc.aio.InternalError:
             raise StatusError(Code.CANCELLED, "the client is gone") from None
@@ -350,7 +351,7 @@ class GrpcChannel:
         """
         try:
             async with asyncio.timeout(min(CONNECT_MS / 1000, max(0.0, ends - asyncio.get_running_loop().time()))):
-                grpc_channel = await asyncio.shield(connection.dialled)
+                grpc_channel = await shielded(connection.dialled)
                 while not self._closed:
                     state = grpc_channel.get_state(try_to_connect=True)
                     if state not in CONNECTING:
@@ -488,7 +489,7 @@ class _StreamCall:
             return self._call
         if self._connection is not None:
             try:
-                grpc_channel = await asyncio.shield(self._connection.dialled)
+                grpc_channel = await shielded(self._connection.dialled)
             except asyncio.CancelledError:
                 if _task_is_cancelled():
                     raise

@@ -32,6 +32,7 @@ from callboard.consensus.interface import (
     ReadFailed,
     StateMachine,
 )
+from callboard.futures import shielded
 from callboard.tls import TlsFileError
 
 logger = logging.getLogger(__name__)
@@ -176,7 +177,7 @@ class EtcdEngine:
 
     async def wait_failed(self) -> EngineFailed:
         assert self._failure is not None, "start the engine first"
-        return await asyncio.shield(self._failure)
+        return await shielded(self._failure)
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
         if self._state != "started":

@@ -13,7 +13,7 @@ from callboard.consensus.etcd_engine.errors import WENT_BACK, EtcdRefused, EtcdU
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, decode, end_of
 from callboard.consensus.interface import ReadFailed
-from callboard.futures import fail
+from callboard.futures import fail, shielded
 
 RETRY_PAUSE_S = 0.05
 
@@ -39,7 +39,7 @@ class ConfirmedReads:
                     if self._closed is not None:
                         raise ReadFailed(self._closed)
                     try:
-                        await self._follower.catch_up(await asyncio.shield(self._join_next()))
+                        await self._follower.catch_up(await shielded(self._join_next()))
                     except (EtcdUnreachable, EtcdRefused) as error:
                         failure = str(error)
                         await asyncio.sleep(RETRY_PAUSE_S)

@@ -31,6 +31,7 @@ from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
+from callboard.futures import shielded
 
 logger = logging.getLogger(__name__)
 
@@ -144,7 +145,7 @@ class PysyncobjEngine:
     async def wait_failed(self) -> EngineFailed:
         if self._failed is None:
             self._failed = asyncio.get_running_loop().create_future()
-        return await asyncio.shield(self._failed)
+        return await shielded(self._failed)
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
         core = self._core
