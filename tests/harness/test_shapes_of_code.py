@@ -152,6 +152,20 @@ def retries_without_a_pause(function: Function) -> Iterator[str]:
             yield function.name
 
 
+def endless_powers(function: Function) -> Iterator[str]:
+    """An exponent is a constant or has a limit: after 1,024 failures, a doubled pause fits no float."""
+    for node in function.nodes:
+        exponent = node.right if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Pow) else None
+        if exponent is not None and not re.match(r"min\(|[A-Z_\d]+$", ast.unparse(exponent)):
+            yield function.name
+
+
+def noisy_shields(function: Function) -> Iterator[str]:
+    """Code uses `futures.shielded`: since Python 3.14, `asyncio.shield` logs errors that nobody waits for."""
+    if any(isinstance(node, ast.Attribute) and node.attr == "shield" for node in function.nodes):
+        yield function.name
+
+
 def broken(law: Callable[[Function], Iterator[str]]) -> list[str]:
     return [place for function in all_functions() for place in law(function)]
 
@@ -162,7 +176,7 @@ def test_code_keeps_the_laws() -> None:
     found = Counter(broken(wide_catches))
     assert not found - listed, f"catch less, or say in {WIDE_CATCHES.name} why all these errors are treated alike"
     assert not listed - found, f"{WIDE_CATCHES.name} has places that the code has not"
-    for law in (hidden_clauses, unowned_tasks, retries_without_a_pause):
+    for law in (hidden_clauses, unowned_tasks, retries_without_a_pause, endless_powers, noisy_shields):
         assert broken(law) == (AT_ONCE if law is retries_without_a_pause else []), law.__doc__
 
 
@@ -174,6 +188,8 @@ def test_code_keeps_the_laws() -> None:
         (hidden_clauses, "try: a()\n except LookupError: b()\n except KeyError: c()"),
         (unowned_tasks, "task = asyncio.ensure_future(a())\n await b()\n task.cancel()"),
         (retries_without_a_pause, "while True:\n  try: return await a()\n  except KeyError: pass"),
+        (endless_powers, "await asyncio.sleep(min(0.05 * 2**failures, 1))"),
+        (noisy_shields, "await asyncio.shield(a)"),
     ],
 )
 def test_a_law_finds_a_seeded_bug(law: Callable[[Function], Iterator[str]], body: str) -> None:
