@@ -422,6 +422,33 @@ async def test_a_follower_that_hears_nothing_costs_a_bounded_buffer_and_catches_
         assert await settled(cluster) == commands
 
 
+async def test_a_follower_gets_a_snapshot_whose_chunk_is_under_way_for_longer_than_a_link_may_be_silent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with EngineCluster(silence_ms=1000) as cluster:
+        leader = await cluster.leader()
+        slow = cluster.others(leader)[0]
+        await cluster.kill(slow)
+        commands = [b"%d".ljust(4000) % number for number in range(10)]
+        for command in commands:
+            await cluster.append(command, [leader])
+        await cluster.compact(leader)
+        loop, end_class = asyncio.get_running_loop(), type(next(iter(cluster.tcp.ends)))
+        write = end_class.write
+        free_at: dict[object, float] = {}
+
+        def write_20_kb_a_second(end: Any, data: bytes) -> None:
+            for start in range(0, len(data), 1000):
+                piece = data[start : start + 1000]
+                free_at[end] = max(free_at.get(end, 0), loop.time()) + len(piece) / 20_000
+                loop.call_at(free_at[end], write, end, piece)
+
+        monkeypatch.setattr(end_class, "write", write_20_kb_a_second)
+        await cluster.start(slow)
+        assert await settled(cluster) == commands
+        assert cluster.view(slow).snapshot_index
+
+
 async def test_many_proposals_share_few_syncs() -> None:
     async with EngineCluster() as cluster:
         leader = await cluster.leader()

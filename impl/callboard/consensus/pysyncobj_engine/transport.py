@@ -295,7 +295,7 @@ class RaftLinks:
         self._events.link_up(peer_id)
         try:
             while self._links.get(peer_id) is link:
-                payload = await self._read_frame(reader, self._frame_limit)
+                payload = await self._read_frame(reader, self._frame_limit, link)
                 link.heard_at = asyncio.get_running_loop().time()
                 if self._directory.heard_from(peer_id) and payload and self._links.get(peer_id) is link:
                     self._events.received(peer_id, payload)
@@ -317,11 +317,21 @@ class RaftLinks:
         except BadMessage:
             raise PeerRefused("another program than callboard speaks there: its first message is no hello") from None
 
-    async def _read_frame(self, reader: asyncio.StreamReader, limit: int) -> bytes:
+    async def _read_frame(self, reader: asyncio.StreamReader, limit: int, link: _Link | None = None) -> bytes:
+        """Each piece is a sign of life of `link`: on a slow network a whole frame may take longer than `silence_ms`."""
         length, checksum = _FRAME.unpack(await reader.readexactly(_FRAME.size))
         if length > limit:
             raise BadMessage(f"a frame of {length} bytes, the limit is {limit}")
-        payload = await reader.readexactly(length)
+        pieces: list[bytes] = []
+        while length:
+            piece = await reader.read(length)
+            if not piece:
+                raise asyncio.IncompleteReadError(b"", length)
+            pieces.append(piece)
+            length -= len(piece)
+            if link is not None:
+                link.heard_at = asyncio.get_running_loop().time()
+        payload = b"".join(pieces)
         if zlib.crc32(payload) != checksum:
             raise BadMessage("a frame with a wrong checksum")
         return payload
