@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import socket
 import ssl
@@ -139,6 +140,22 @@ async def test_a_sentry_that_says_nothing_is_given_up(tmp_path: Path, monkeypatc
         anchors = Authority().write(tmp_path, "x").ca
         settings = SentrySettings("127.0.0.1", silent.getsockname()[1], anchors)
         assert (await refusal(settings)).endswith("gives no certificate: it does not answer")
+
+
+async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_path: Path) -> None:
+    """As when it restarts. Any error but SentryError would end renewing for good."""
+
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.transport.abort()
+
+    files = Authority().write(tmp_path, SENTRY)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.certificate, files.key)
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0, ssl=context) as server:
+        port = server.sockets[0].getsockname()[1]
+        settings = SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system")
+        assert "gives no certificate: UNAVAILABLE" in await refusal(settings)
 
 
 async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:

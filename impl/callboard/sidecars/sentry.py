@@ -9,6 +9,7 @@ import asyncio
 import os
 import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
@@ -174,7 +175,8 @@ class SentryIdentity:
                 tunnel.close()
                 await channel.close()
         finally:
-            outward.transport.abort()
+            with suppress(AttributeError):  # early Python 3.11 raises it if both ends have closed the connection
+                outward.transport.abort()
             for each in passing:
                 each.cancel()
             await asyncio.gather(*passing, return_exceptions=True)
