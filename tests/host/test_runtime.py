@@ -95,6 +95,11 @@ class Worker(Actor):
         self.context.start_timer("t", tick, due_ms=period_ms, period_ms=period_ms)
 
     @method
+    async def put_off_ticks(self, after_ms: int, period_ms: int) -> None:
+        await asyncio.sleep(after_ms / 1000)
+        await self.tick_every(period_ms)
+
+    @method
     async def stop_ticking(self) -> None:
         self.context.cancel_timer("t")
 
@@ -331,6 +336,17 @@ async def test_timers_are_turns() -> None:
     host.take_away()
     await advance(1000)
     assert Worker.told == [*["tick"] * 3, "moved begins", "moved"]
+
+
+async def test_a_timer_that_is_replaced_just_as_it_is_due_does_not_fire() -> None:
+    host = host_of()
+    await host.actor(Worker).tick_every(100)
+    await host.begin(host.actor(Worker).put_off_ticks(50, 1000))
+    compute(100)  # the busy loop finds both due at once
+    await advance(500)
+    assert Worker.told == []
+    await advance(600)
+    assert Worker.told == ["tick"]
 
 
 async def test_timers_need_a_right() -> None:

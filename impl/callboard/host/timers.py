@@ -47,7 +47,7 @@ class Timers:
             raise ValueError(f"{activation.key} has {len(activation.timers)} timers, the most allowed")
 
         async def fire() -> None:
-            await self._fire(activation, name, callback)
+            await self._fire(activation, name, timer, callback)
             if activation.timers.get(name) is timer:  # neither cancelled nor started anew meanwhile
                 del activation.timers[name]
                 if period_ms is not None:
@@ -60,12 +60,14 @@ class Timers:
 
         timer = activation.timers[name] = asyncio.get_running_loop().call_later(due_ms / 1000, due)
 
-    async def _fire(self, activation: Activation, name: str, callback: Callable[[], Any]) -> None:
-        timer, last_used_ms = activation.timers.get(name), activation.last_used_ms
+    async def _fire(
+        self, activation: Activation, name: str, timer: asyncio.TimerHandle, callback: Callable[[], Any]
+    ) -> None:
+        last_used_ms = activation.last_used_ms
 
         async def body() -> None:
             activation.last_used_ms = last_used_ms  # timers do not keep an activation alive
-            if timer is None or activation.timers.get(name) is not timer:
+            if activation.timers.get(name) is not timer:
                 return
             result = callback()
             if asyncio.iscoroutine(result):
