@@ -209,7 +209,8 @@ class StateStore(Protocol):
 
     async def delete(self, key: ActorKey, *, fence: int) -> None:
         """Delete the value and all reminders of an actor, under `fence`. The version rises, and stays with the fence:
-        what a former owner still writes is refused."""
+        what a former owner still writes is refused. A deletion that was given up must not take effect after a later
+        save of the actor."""
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         """One page of the ids of actors that have a value, in their order; shorter than the limit only if it is the
