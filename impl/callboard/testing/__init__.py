@@ -27,6 +27,7 @@ and pytest-asyncio. On other event loops than asyncio's own (uvloop), run the te
 
 Actors may use threads and real sockets, for example a store in PostgreSQL. While a function runs in a thread, or a
 socket waits for an answer (for a second at most), the clock runs no faster than outside, so that calls do not time out.
+The clock does not wait for asyncio's subprocesses: run a subprocess in a thread.
 """
 
 from callboard.core.log.slot_records import HandoffSettings
