@@ -215,6 +215,18 @@ async def test_leases_in_an_sqlite_file_count_while_somebody_has_it_open(tmp_pat
         await asyncio.gather(first.close(), second.close())
 
 
+async def test_a_host_waits_for_another_one_that_creates_the_same_sqlite_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "state.db"
+    with closing(sqlite3.connect(path, isolation_level=None, check_same_thread=False)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        assert await opening(SqliteStore(path, timeout_ms=20)) == f"store {path}: database is locked"
+        monkeypatch.setattr(sqlite, "sleep", lambda _: other.rollback())
+        await (store := SqliteStore(path, timeout_ms=60_000)).open()
+        await store.close()
+
+
 async def test_sqlite_that_is_locked_or_damaged(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     store = SqliteStore(path, timeout_ms=20)

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
+from time import monotonic, sleep
 from typing import LiteralString, TypeVar
 
 from callboard.core.log.slot_records import StoreFloor
@@ -176,12 +177,25 @@ class SqliteStore(StateStore):
                 return
         raise StoreUnavailableError(f"store {path} was deleted or replaced while hosts use it: start them again")
 
+    def _use_wal(self, connection: sqlite3.Connection) -> None:
+        """Switch a new file to a write-ahead log. SQLite does not wait for another host that does so at this moment."""
+        ends_s = monotonic() + self._timeout_ms / 1000
+        while True:
+            try:
+                connection.execute("PRAGMA journal_mode = WAL")
+            except sqlite3.OperationalError as error:
+                if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or monotonic() >= ends_s:
+                    raise
+                sleep(0.01)
+            else:
+                return
+
     def _ready(self, connection: sqlite3.Connection) -> str:
         found = _format(connection)
         if found > FORMAT:
             text = f"store {self.path} has format {found}; this callboard knows formats up to {FORMAT}"
             raise StoreUnavailableError(text)
-        connection.execute("PRAGMA journal_mode = WAL")
+        self._use_wal(connection)
         connection.execute("PRAGMA synchronous = FULL")
         connection.executescript(_SCHEMA)
         connection.execute("BEGIN IMMEDIATE")
