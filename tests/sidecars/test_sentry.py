@@ -95,6 +95,8 @@ async def test_a_certificate_is_renewed_before_it_ends(tmp_path: Path, monkeypat
         await until(lambda: len(service.asked) > asked + 2, "Sentry is asked again after nonsense")
         certificates.append(files.certificate.read_bytes())
         assert RenewedCertificates(files).current().certificate == certificates[-1], "the last good one stays"
+        # The next renewal is the last: if `close` cancelled one as it connects, a socket could stay open.
+        monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.5)
         service.spoil = lambda _answer: None
         await until(lambda: files.certificate.read_bytes() not in certificates, "it is replaced again")
         await identity.close()
