@@ -97,7 +97,7 @@ class RenewedCertificates:
         self._stamps = _stamps(files)
         self._current = _read(files)
         self._logged: _Stamps | None = None
-        """Of the last files that could not be used."""
+        """The stamps of the last files that could not be used, so that their error is logged once."""
 
     def current(self) -> Certificates:
         """For connections made now: the same object until the files change.

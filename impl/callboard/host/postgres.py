@@ -267,7 +267,7 @@ class PostgresStore(StateStore):
         self._lock_timeout_ms = timeout_ms - timeout_ms // 10
         """Shorter, so that the database names the cause, and the connection lives on."""
         self._limits_ms = {"lock_timeout": self._lock_timeout_ms, "idle_in_transaction_session_timeout": timeout_ms}
-        """Settings of the server. Without the second, a host that freezes or vanishes would keep its rows locked."""
+        """Settings of PostgreSQL. The limit on idle transactions unlocks the rows of a host that has frozen or died."""
         self._pool: Any = None
         self._pooler = False
         """Whether each transaction may have another session."""

@@ -268,7 +268,7 @@ class Reminders:
         loop = asyncio.get_running_loop()
         if self._scan_timer is not None:
             if self._scan_timer.when() <= loop.time() + delay_ms / 1000:
-                return  # scans of new slots must not put off that of all slots
+                return  # a scan of newly granted slots must not delay the next scan of all slots
             self._scan_timer.cancel()
         self._scan_timer = loop.call_later(delay_ms / 1000, self._scan_is_due)
 
@@ -318,7 +318,7 @@ class Reminders:
             return
         self._entries[name] = _Entry(name, due_ms, slot, failures, lost, anew)
         heapq.heappush(self._queue, (due_ms, name))
-        if len(self._queue) > 2 * len(self._entries):  # most are former times, which may lie hours ahead
+        if len(self._queue) > 2 * len(self._entries):  # most items are outdated due times, up to hours ahead
             self._queue = sorted({each for each in self._queue if not self._is_outdated(*each)})
         if self._queue[0] == (due_ms, name):
             self._arm()

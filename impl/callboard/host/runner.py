@@ -363,7 +363,7 @@ class HostRunner:
         while self.protocol.policy is Policy.EXCLUSIVE:
             await asyncio.sleep(FAILOVER_CHECK_S)
             incarnation = self.protocol.incarnation
-            with suppress(Exception):  # a store may raise what it likes, and the accesses of actors report that
+            with suppress(Exception):  # a custom store may raise anything; actors' own accesses report a failed store
                 if incarnation != NO_INCARNATION and FAILOVER in (await store.floor(self.protocol.namespace)).owner:
                     gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
                     self.handle(GoneReceived(self.connection.streams_ended + 1, gone))

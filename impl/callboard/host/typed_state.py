@@ -204,7 +204,7 @@ class PersistentAttribute:
     undone: int = field(init=False, default=0)
     """How often changes were undone."""
     ending: set[asyncio.Task[Any] | None] = field(init=False, factory=set)
-    """The tasks of turns that only have to save any more."""
+    """The tasks of turns whose methods have returned, and that now save the attribute."""
     _saved: bytes | None = field(init=False, default=None)
     """The value in the store, encoded."""
     _unchanged: bytes = field(init=False, default=b"")

@@ -182,7 +182,7 @@ class _Server:
         }
         self.connections: dict[_ServerEnd, None] = {}
         self.tasks: set[asyncio.Task[None]] = set()
-        """Of its methods, which may still clean up when their calls have ended."""
+        """The tasks that serve calls. A task may still clean up after its call has ended."""
         self.stopping = False
         self._started = False
         self._network = wire.network

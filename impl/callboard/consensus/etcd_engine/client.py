@@ -388,7 +388,7 @@ class EtcdClient:
             if "authentication is not enabled" not in (error.details() or ""):
                 raise
             logger.warning("etcd does not ask for users; going on without %s's password", self._user)
-            self._token = ""  # which is stale like any other once etcd asks for users
+            self._token = ""  # etcd refuses the empty token once it asks for users, and the client then logs in
             return
         self._token = answer.token
 

@@ -213,7 +213,7 @@ class Directory:
             self._save(
                 msgspec.structs.replace(own, directories={**own.directories, hello.replica_id: hello.directory_id})
             )
-        self._form_if_complete()  # also if the disk failed at that before
+        self._form_if_complete()  # at each hello, because an earlier attempt may have failed at the disk
         return own.formed and bool(hello.cluster_id)
 
     def heard_from(self, peer_id: str) -> bool:
