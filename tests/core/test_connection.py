@@ -212,6 +212,19 @@ def test_a_dead_replica_of_the_new_group_hides_no_other_while_former_ones_answer
         assert dialled == set(new)
 
 
+def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
+    """Seed 2097 of the simulator: the new group was not ready yet, and the pauses grew at the former replicas."""
+    driver, dials = Driver(), []
+    driver.dial()
+    driver.end(moved_text(("m1:1", "m2:1")))
+    for _ in range(8):
+        ended_ms = driver.now_ms
+        dials.append((driver.dial().address, (driver.now_ms - ended_ms) / FIRST_PAUSE_MS))
+        driver.end("refused")
+    assert [address for address, _ in dials] == ["m1:1", "m2:1", *REPLICAS, "m1:1", "m2:1", REPLICAS[0]]
+    assert [pause for _, pause in dials] == [1, 2, 4, 1, 1, 1, 8, 16]
+
+
 def test_hosts_go_round_the_replicas_in_both_directions() -> None:
     for first, order in ((0, "abc"), (1 << 15, "cab"), (1 << 16, "bac"), (1 << 17, "cab")):
         replicas = ReplicaAddresses(("a:1", "b:1", "c:1"), first)
@@ -223,7 +236,7 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
     replicas, text = ReplicaAddresses(("a:1", "m:1"), first), moved_text(("m:1", "n:1", "o:1"))
     assert replicas.follow("overloaded") is False
     assert replicas.follow(text) is True
-    assert replicas.addresses == ("m:1", "n:1", "o:1", "a:1")
+    assert (replicas.addresses, replicas.former) == (("m:1", "n:1", "o:1", "a:1"), {"a:1"})
     assert replicas.next() == begins
     assert replicas.follow(text) is False
     assert replicas.next() == again

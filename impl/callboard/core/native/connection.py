@@ -321,10 +321,12 @@ class Connection:
         self.streams_ended += 1
         self._tell_host(end, now_ms)
         lasted = stream.is_welcomed and now_ms - stream.dialled_ms > LONGEST_PAUSE_MS
+        was_former = self.address in self.replicas.former
         if self.replicas.follow(end.reason) or lasted:
             self._pause_ms = FIRST_PAUSE_MS
-        self._dial_ms = now_ms + round(self._pause_ms * (1 - self.random() / 2))
-        self._pause_ms = max(FIRST_PAUSE_MS, min(2 * self._pause_ms, LONGEST_PAUSE_MS))
+        self._dial_ms = now_ms + round((FIRST_PAUSE_MS if was_former else self._pause_ms) * (1 - self.random() / 2))
+        if not was_former:
+            self._pause_ms = max(FIRST_PAUSE_MS, min(2 * self._pause_ms, LONGEST_PAUSE_MS))
         if not stream.is_welcomed:
             self._unwelcome = [*self._unwelcome, end][-len(self.replicas) :]
         if self.joins and self.is_unwelcome and all(each.is_refusal for each in self._unwelcome):

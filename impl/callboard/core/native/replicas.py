@@ -22,6 +22,8 @@ class ReplicaAddresses:
         self._first = first
         self.addresses = tuple(configured)
         """All of them, those of the newest group first."""
+        self.former: frozenset[str] = frozenset()
+        """Those that the newest group does not have. Only the shortest pause follows an attempt there."""
         self._next = first
         self._step = -1 if first >> 16 & 1 else 1
 
@@ -44,5 +46,6 @@ class ReplicaAddresses:
             self._next = 0 if self._step > 0 else len(moved) - 1
             return False
         self.addresses = (*moved, *(each for each in self._configured if each not in moved))
+        self.former = frozenset(self.addresses[len(moved) :])
         self._next = self._first % len(moved)
         return True
