@@ -5,6 +5,8 @@ Exit codes: 0 done, 1 refused, 2 wrong usage, 3 unknown.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
 import itertools
 import json
 import os
@@ -15,6 +17,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import click
 import pytest
 from attrs import evolve
 from click.testing import CliRunner
@@ -153,6 +156,26 @@ def test_a_written_file_keeps_its_links_and_its_mode(mode: int | None, linked: b
     write_durably(link if linked else file, b"new")
     assert (file.read_bytes(), file.stat().st_mode & 0o777, link.is_symlink()) == (b"new", mode or 0o600, True)
     assert sorted(tmp_path.iterdir()) == [file, link]
+
+
+def test_content_and_name_of_a_written_file_are_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, synced = tmp_path / "file", []
+    monkeypatch.setattr("os.fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, file.exists())))
+    write_durably(file, b"new")
+    assert synced == [(file.stat().st_ino, False), (tmp_path.stat().st_ino, True)]
+
+
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.EIO])
+def test_a_folder_that_cannot_be_synced_is_an_error_only_if_its_disk_fails(
+    number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sync(descriptor: int) -> None:
+        if os.fstat(descriptor).st_ino == tmp_path.stat().st_ino:
+            raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr("os.fsync", sync)
+    with pytest.raises(click.UsageError, match="Input/output") if number == errno.EIO else contextlib.nullcontext():
+        write_durably(tmp_path / "file", b"new")
 
 
 @pytest.mark.parametrize(("arguments", "text"), WRONG_USAGE, ids=lambda value: " ".join(value)[:40])
