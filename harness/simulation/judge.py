@@ -45,7 +45,7 @@ def judge(history: History, plan: Plan) -> Iterator[tuple[str, CheckResult]]:
         phases = {Phase.DURING, Phase.AFTER} if planned else {Phase.AFTER}
         # A host goes on admitting calls for so long without a leader, even if its last renewal was nearly due again.
         serves_ms = (plan.handoff.lease_ms - plan.handoff.leave_ms) // 3
-        yield "PlannedChanges", check_planned(history, phases, serves_ms)
+        yield "PlannedChanges", check_planned(history, phases, serves_ms, plan.handoff.failure_timeout_ms)
 
 
 def _without_unseen_appends(history: History) -> History:
@@ -93,17 +93,22 @@ RECOVERY_NS = 3_000_000_000
 leader, and hosts have reached it and been granted slots."""
 
 
-def check_planned(history: History, phases: set[Phase], serves_ms: int) -> CheckResult:
+def check_planned(history: History, phases: set[Phase], serves_ms: int, failure_timeout_ms: int) -> CheckResult:
     """`PlannedChanges`: while nothing but planned changes happens, and while hosts join after the last fault, callers
     notice no error, if turns are short, and a host that is asked to leave gives its actors away.
 
     (Turns that wait for other actors may be cancelled.) A call may fail, and surely did not run, if its deadline comes
-    while no host can take slots, or when for `serves_ms` or longer fewer than most replicas have run.
+    while no host can take slots, when for `serves_ms` or longer fewer than most replicas have run, or before a leader
+    has removed a host that stopped unheard while most replicas were down.
     """
     calls = [
         each for each in history.operations if each.function in {"append", "read"} and each.key.startswith("list/")
     ]
-    excused = [*_without(history, "a_host_takes_slots", 0), *_without(history, "most_replicas_run", serves_ms)]
+    excused = [
+        *_without(history, "a_host_takes_slots", 0),
+        *_without(history, "most_replicas_run", serves_ms),
+        *_after_unheard_farewells(history, failure_timeout_ms),
+    ]
     for operation in calls:
         if operation.phase not in phases or EXPECTED.search(operation.error):
             continue
@@ -128,6 +133,17 @@ def _without(history: History, condition: str, least_ms: int) -> list[tuple[floa
         if not note.fields["holds"]
     ]
     return [(first, end + RECOVERY_NS) for first, end in spans if first <= end]
+
+
+def _after_unheard_farewells(history: History, failure_timeout_ms: int) -> list[tuple[float, float]]:
+    """From when to when calls may fail because a host stopped unheard while most replicas were down. The next leader
+    takes this host for a failed one."""
+    return [
+        (note.at_ns, last + failure_timeout_ms * 1_000_000)
+        for first, last in _without(history, "most_replicas_run", 0)
+        for note in history.notes_of("left_unheard")
+        if first <= note.at_ns <= last - RECOVERY_NS
+    ]
 
 
 def check_reminders(history: History) -> CheckResult:

@@ -46,6 +46,7 @@ async def check_nothing_left(world: World) -> None:
     }
     left = {process: process.call(_taken_in, world, root) for process, root in roots.items()}
     out = {each.node for each in world.living_hosts() if not each.may_serve()}  # these watch the tables besides
+    out |= {each.node for each in world.lives if each.frozen}  # a process that hangs for good closes nothing
     twice = [nodes for nodes in world.network.connected_twice() if nodes[0] not in out]
     for _ in range(LOOKS):
         left = {process: taken for process, taken in left.items() if taken and process.alive}

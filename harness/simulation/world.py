@@ -531,6 +531,8 @@ class World:
             process.leaving = True
             if not await host.leave():
                 process.note("cut_turns_off")
+            if not host.runner.farewell_confirmed:
+                process.note("left_unheard")
             calling.cancel()
 
     def _host_ended(self, process: HostProcess) -> None:

@@ -1,4 +1,4 @@
-"""The judge of planned changes excuses one kind of error only."""
+"""The judge of planned changes excuses only the errors that spec/README.md names."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def judged(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verdi
         recorder.note(condition, holds=holds)
     number = recorder.invoke(1, "append", "list/1", 1)
     recorder.complete(number, outcome, error="NotServedError: no host has actor type Ledger")
-    return check_planned(recorder.history(), {Phase.DURING}, serves_ms=1000).verdict
+    return check_planned(recorder.history(), {Phase.DURING}, serves_ms=1000, failure_timeout_ms=5000).verdict
 
 
 @pytest.mark.parametrize(("condition", "serves_ns"), [("a_host_takes_slots", 0), ("most_replicas_run", SECOND_NS)])
@@ -35,3 +35,26 @@ def test_calls_may_fail_only_while_nobody_can_serve_them(condition: str, serves_
 
 def test_leases_outlast_a_short_time_without_most_replicas() -> None:
     assert judged("most_replicas_run", SECOND_NS - 1, Outcome.FAIL, ENDS_NS) is Verdict.INVALID
+
+
+@pytest.mark.parametrize(
+    ("left_ns", "failed_ns", "verdict"),
+    [
+        (ENDS_NS, ENDS_NS + 5 * SECOND_NS + RECOVERY_NS, Verdict.VALID),
+        (ENDS_NS, ENDS_NS + 5 * SECOND_NS + RECOVERY_NS + 1, Verdict.INVALID),
+        (ENDS_NS, ENDS_NS - 1, Verdict.INVALID),
+        (ENDS_NS - 3, ENDS_NS, Verdict.INVALID),
+        (ENDS_NS + 1, ENDS_NS + 2, Verdict.INVALID),
+    ],
+)
+def test_a_host_that_stops_unheard_while_most_replicas_are_down_counts_as_failed(
+    left_ns: int, failed_ns: int, verdict: Verdict
+) -> None:
+    moments = iter((ENDS_NS - 2, ENDS_NS, left_ns, 1, failed_ns))
+    recorder = Recorder(lambda: next(moments), Phase.DURING)
+    for holds in (False, True):
+        recorder.note("most_replicas_run", holds=holds)
+    recorder.note("left_unheard")
+    number = recorder.invoke(1, "append", "list/1", 1)
+    recorder.complete(number, Outcome.FAIL, error="NotServedError: host h1 at h1:7301 cannot be reached")
+    assert check_planned(recorder.history(), {Phase.DURING}, serves_ms=1000, failure_timeout_ms=5000).verdict is verdict
