@@ -153,14 +153,18 @@ class FaultCluster:
         return replica.data_dir.with_name("synced")
 
     async def wait_members(self) -> None:
-        """Wait until all hosts are members, and nobody else."""
+        """Wait until all hosts are members, and nobody else: nor the incarnation of a process that was killed, which
+        has the name of its successor."""
 
         async def joined() -> bool:
             assert all(host.pid for host in self.hosts.values())
             with suppress(Exception):
                 members = await (await self.group.leader(deadline_s=2)).members(NAMESPACE)
                 wanted = {name for host in self.hosts.values() for name in host.members()}
-                return {member.name for member in members} == wanted
+                if {member.name for member in members} == wanted:
+                    lines = (line for host in self.hosts.values() for line in host.trace(host.started_ns))
+                    running = {line["incarnation"] for line in lines if line["kind"] == "table"}
+                    return all(member.incarnation in running for member in members)
             return False
 
         await wait_until(joined, what=f"members {', '.join(self.hosts)}")

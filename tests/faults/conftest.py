@@ -12,4 +12,4 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     schedule = item.callspec.params.get("schedule") if hasattr(item, "callspec") else None
     if isinstance(schedule, Schedule):
         kinds = {fault.kind for fault in schedule.faults}
-        item.extra_keyword_matches |= {schedule.engine, f"{schedule.replicas}-replicas", *kinds}
+        item.extra_keyword_matches |= {f"{schedule.engine}-engine", f"{schedule.replicas}-replicas", *kinds}

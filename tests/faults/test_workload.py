@@ -49,6 +49,19 @@ async def test_the_first_actors_of_a_run_are_dealt_to_all_hosts(tmp_path: Path) 
     assert [owner and owner.name for owner in owners[:10]] == ["h1", "h2"] * 5
 
 
+@pytest.mark.process
+async def test_a_killed_host_that_is_still_a_member_does_not_count_as_its_successor(tmp_path: Path) -> None:
+    """Else a run counts as settled before the successor takes its actors back, and `exactly_one` sees two places."""
+    async with FaultCluster(tmp_path, Schedule("short", 1, 1, (), replicas=1, hosts=1)) as cluster:
+        host, incarnations = cluster.hosts["h1"], []
+        for _ in range(2):
+            host.start()
+            await cluster.wait_members()
+            incarnations += [each.incarnation for each in await (await cluster.group.leader()).members()]
+            host.kill()
+    assert incarnations[0] < incarnations[1]
+
+
 async def test_an_operation_has_failed_only_if_it_surely_did_not_happen() -> None:
     recorder = Recorder()
     caller = Caller(recorder)
