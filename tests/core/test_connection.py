@@ -236,7 +236,8 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
     replicas, text = ReplicaAddresses(("a:1", "m:1"), first), moved_text(("m:1", "n:1", "o:1"))
     assert replicas.follow("overloaded") is False
     assert replicas.follow(text) is True
-    assert (replicas.addresses, replicas.former) == (("m:1", "n:1", "o:1", "a:1"), {"a:1"})
+    assert replicas.addresses == ("m:1", "n:1", "o:1", "a:1")
+    assert replicas.former == {"a:1"}
     assert replicas.next() == begins
     assert replicas.follow(text) is False
     assert replicas.next() == again
