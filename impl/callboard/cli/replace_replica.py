@@ -75,9 +75,8 @@ def _survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     empty = sorted(name for name, reply in found.items() if reply.health.never_met)
     missing = sorted(peers - found.keys() - {replica_id})
     if empty or missing:
-        cause = (
-            f"{', '.join(empty)} started with an empty directory" if empty else f"{', '.join(missing)} did not answer"
-        )
+        how = "started with an empty directory" if empty else "did not answer, or is missing from --address"
+        cause = f"{', '.join(empty or missing)} {how}"
         raise RefusedError(
             f"all other replicas have to accept the change, and {cause}. If several disks are lost, "
             "`callboard resize` moves a cluster that has a quorum; `callboard doctor` says how to save one without"
