@@ -97,6 +97,7 @@ SOME = ("one", "one", "majority", "all")
 ENGINES = ("pysyncobj", "pysyncobj", "etcd")
 SIZES = ((3, 3), (5, 4), (3, 4), (1, 3))
 """Replicas and hosts. The lengths of these cycles have no common divisor, so that all combinations come."""
+OF_LINKS = ("partition", "resets")
 BY_LANE = ("kill", "pause", "restart")
 """Kinds whose lane says which processes they hit."""
 DRAWN: Sequence[tuple[str, str, Sequence[str], Mapping[str, Sequence[Value]]]] = (
@@ -141,8 +142,8 @@ def draw(seed: int) -> Schedule:
 
 
 def check(schedule: Schedule, kinds: Collection[str]) -> None:
-    """Raise ValueError if a schedule names an engine, web server, kind, target or parameter that does not exist: the
-    run would try something other than it says."""
+    """Raise ValueError if a schedule names an engine, web server, kind, target or parameter that does not exist, or
+    if its lanes can undo each other's faults: the run would try something other than it says."""
     if schedule.engine not in ENGINES:
         raise ValueError(f"{schedule.name}: engine {schedule.engine!r} is none of: pysyncobj, etcd")
     if schedule.web_server not in {"", "uvicorn", "gunicorn"}:
@@ -171,6 +172,19 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
         for name, values in choices.items():
             if isinstance(values[0], int) and not isinstance(fault.parameters.get(name), int):
                 raise ValueError(f"{where}: parameter {name!r} must be a number, like {values[0]}")
+    _check_lanes(schedule)
+
+
+def _check_lanes(schedule: Schedule) -> None:
+    """The end of a fault heals every link, or lets its processes run, whatever another lane does to them."""
+    lanes: dict[str, str] = {}
+    for fault in (each for each in schedule.faults if each.kind in (*OF_LINKS, *BY_LANE)):
+        names, drawn = _targets(schedule, fault)
+        hit = ["every link"] if fault.kind in OF_LINKS else names if fault.target in drawn else fault.target.split(",")
+        for name in hit:
+            if lanes.setdefault(name, fault.lane) != fault.lane:
+                text = f"the end of a fault in lane {lanes[name]!r} or {fault.lane!r} can heal {name} for both"
+                raise ValueError(f"{schedule.name}: {text}: put these faults into one lane")
 
 
 def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str, ...]]:
@@ -178,7 +192,7 @@ def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str
     hosts = [f"h{number}" for number in range(1, schedule.hosts + 1)]
     replicas = [f"replica-{number}" for number in range(1, schedule.replicas + 1)]
     some = ("one",) if fault.kind in ON_ONE else ("one", "majority", "all")
-    if fault.kind in {"partition", "resets"}:
+    if fault.kind in OF_LINKS:
         return [*replicas, *hosts, "c1", "c2"], (*some, "leader", "follower", "host", "half")
     by_lane = fault.kind in BY_LANE
     if fault.kind in ON_OWN_DISK or (by_lane and fault.lane == "replicas"):

@@ -112,7 +112,9 @@ def _one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
         smaller = shrink(plan)
         numbers = [str(plan.faults.index(fault)) for fault in smaller.faults if fault in plan.faults]
         if len(numbers) == len(smaller.faults):
-            click.echo(f"about: --seed {plan.seed} --faults {','.join(numbers) or '-'}")
+            click.echo(
+                f"nearly this plan, with your other options: --seed {plan.seed} --faults {','.join(numbers) or '-'}"
+            )
         plan = smaller
     for name, value in asdict(plan, recurse=False).items():
         if name != "faults":
