@@ -15,6 +15,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from callboard.addresses import moved_text
 from callboard.cli import dev_server, logs, query, replace_replica, resize
 from callboard.cli.dependent import dependent
 from callboard.cli.main import main
@@ -35,6 +36,25 @@ def test_a_command_asks_again_until_the_group_answers(module: Any, wait: Any, mo
     monkeypatch.setattr(time, "sleep", Mock())
     wait()
     assert ask.call_count == 3
+
+
+@pytest.mark.parametrize(
+    ("first", "said"),
+    [
+        (query.UnknownError("no quorum"), "no quorum"),
+        (admin_pb2.StatusReply(), "it has no leader yet"),
+        (admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited="a restore goes on"), "a restore goes on"),
+    ],
+)
+def test_resize_says_once_why_it_waits_and_does_not_wait_for_a_group_that_has_ended(
+    first: object, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ended = admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited=moved_text(("b:1",)))
+    monkeypatch.setattr(resize, "ask", Mock(side_effect=[first, first, ended]))
+    monkeypatch.setattr(time, "sleep", Mock())
+    with pytest.raises(query.RefusedError, match="the group at a:1 has ended"):
+        resize._awaiting({"timeout_ms": 1000, "addresses": ("a:1",)})
+    assert capsys.readouterr().out == f"Waiting for the new group: {said}\n"
 
 
 async def test_a_command_takes_all_replies_of_a_stream() -> None:
