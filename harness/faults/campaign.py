@@ -7,7 +7,6 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import nullcontext
 from itertools import chain, zip_longest
 from math import ceil, isinf
 from pathlib import Path
@@ -22,7 +21,7 @@ from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
 from harness.faults.scenarios import SCENARIOS
 from harness.faults.schedules import DURATION_S, Schedule, again, check, draw, load
 from harness.faults.world import KINDS
-from harness.seeded_bugs import BUGS, put_in
+from harness.seeded_bugs import BUGS
 
 LINE_MAX = 240
 LINES_MAX = 12
@@ -121,8 +120,7 @@ async def find(control: Schedule, folder: Path, say: Say) -> list[RunReport]:
     bug = BUGS.get(control.bug)
     say(f"callboard is broken on purpose here, and a checker has to notice: {bug.what if bug else control.name}")
     for seed in range(1, RUNS_MAX + 1):
-        with put_in(bug) if bug and bug.part == "client" else nullcontext():  # callers live in this process
-            reports.append(await run(folder / f"run-{seed}", evolve(control, seed=seed), say))
+        reports.append(await run(folder / f"run-{seed}", evolve(control, seed=seed), say))
         if reports[-1].passed:
             break
         say(f"run {seed} of at most {RUNS_MAX}: not found{', another seed follows' if seed < RUNS_MAX else ''}")

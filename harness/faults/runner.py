@@ -15,7 +15,7 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Self
@@ -39,6 +39,7 @@ from harness.faults.verdicts import judge
 from harness.faults.world import KINDS, NoEffectError, World
 from harness.missing import MissingError
 from harness.processes import DEADLINE_S, ProcessError, kill_all
+from harness.seeded_bugs import BUGS, put_in
 
 MODULES = (disk_faults, link_faults, process_faults, worker_faults)
 """Their import registers the kinds of faults."""
@@ -173,10 +174,11 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
         f"again: {again(directory / SCHEDULE)}",
     )
     say("\n  ".join(filter(None, about)))
-    recorder = Recorder()
+    recorder, bug = Recorder(), BUGS.get(schedule.bug)
     try:
-        async with asyncio.timeout(schedule.duration_s + PATIENCE_S):
-            await _Run(directory, schedule, recorder, say).go()
+        with put_in(bug) if bug and bug.part == "client" else nullcontext():  # callers live in this process
+            async with asyncio.timeout(schedule.duration_s + PATIENCE_S):
+                await _Run(directory, schedule, recorder, say).go()
     except Exception as error:
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]

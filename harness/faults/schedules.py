@@ -164,6 +164,8 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
             raise ValueError(f"{where}: at_s and duration_s ({fault.duration_s:g}) must not be negative")
         if fault.kind in OF_WORKERS and not schedule.web_server:
             raise ValueError(f"{where}: this fault needs a web_server")
+        if fault.kind in ON_OWN_DISK and schedule.engine == "etcd":
+            raise ValueError(f"{where}: this fault needs the engine pysyncobj")
         for what, value, allowed in given:
             if value not in allowed:
                 by_lane = what == "target" and fault.kind in BY_LANE
@@ -176,15 +178,9 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
 
 
 def _check_lanes(schedule: Schedule) -> None:
-    """The end of a fault heals every link, or lets its processes run, whatever another lane does to them."""
-    lanes: dict[str, str] = {}
-    for fault in (each for each in schedule.faults if each.kind in (*OF_LINKS, *BY_LANE)):
-        names, drawn = _targets(schedule, fault)
-        hit = ["every link"] if fault.kind in OF_LINKS else names if fault.target in drawn else fault.target.split(",")
-        for name in hit:
-            if lanes.setdefault(name, fault.lane) != fault.lane:
-                text = f"the end of a fault in lane {lanes[name]!r} or {fault.lane!r} can heal {name} for both"
-                raise ValueError(f"{schedule.name}: {text}: put these faults into one lane")
+    if len(lanes := {fault.lane for fault in schedule.faults if fault.kind in OF_LINKS}) > 1:
+        text = f"partition and resets need one lane, not {', '.join(sorted(lanes))}: the end of one heals every link"
+        raise ValueError(f"{schedule.name}: {text}")
 
 
 def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str, ...]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack
 from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
@@ -109,20 +109,13 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
         schedules_of(options)
 
 
-@pytest.mark.parametrize(
-    ("one", "other", "healed"),
-    [
-        (("partition", "h1"), ("partition", "follower"), "every link"),
-        (("pause", "h1,h2"), ("kill", "h2"), "h2"),
-        (("pause", "h3"), ("restart", "one"), "h3"),
-        (("pause", "h1"), ("pause", "h2"), ""),
-        (("pause", "h1"), ("partition", "h1"), ""),
-    ],
-)
-def test_lanes_must_not_undo_each_others_faults(one: tuple[str, str], other: tuple[str, str], healed: str) -> None:
-    faults = (FaultSpec(one[0], 1, 9, "a", one[1]), FaultSpec(other[0], 2, 1, "b", other[1]))
-    with pytest.raises(ValueError, match=f"lane 'a' or 'b' can heal {healed} for") if healed else nullcontext():
-        check(Schedule("two", 1, 10, faults), KINDS)
+def test_faults_of_links_need_one_lane_and_faults_of_disks_the_embedded_engine() -> None:
+    cut = FaultSpec("partition", 1, 9, "a", "h1")
+    check(Schedule("two", 1, 10, (cut, cut, evolve(cut, kind="pause", lane="b"))), KINDS)
+    with pytest.raises(ValueError, match="need one lane, not a, b"):
+        check(Schedule("two", 1, 10, (cut, evolve(cut, lane="b"))), KINDS)
+    with pytest.raises(ValueError, match="needs the engine pysyncobj"):
+        check(Schedule("disk", 1, 10, (evolve(cut, kind="tail_loss", target="one"),), engine="etcd"), KINDS)
 
 
 def test_replicas_hosts_and_callers_can_be_cut_off_from_the_replicas_alone() -> None:
