@@ -8,6 +8,7 @@ later ones. Functions `main` run against a real server until they wait for a sig
 from __future__ import annotations
 
 import asyncio
+import inspect
 import re
 import shlex
 import sys
@@ -147,3 +148,10 @@ async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_
             for scheme in ("default", "slate"):  # the theme's names of light and dark
                 await page.evaluate("(scheme) => (document.body.dataset.mdColorScheme = scheme)", scheme)
                 assert (name, scheme, await hard_to_read(page)) == (name, scheme, [])
+
+
+def test_sentences_await_the_coroutines_of_the_test_cluster() -> None:
+    """A reader who copies `cluster.isolate(host)` gets a test that passes without any fault."""
+    called = {name for page in PAGES for name in re.findall(r"`cluster\.(\w+)\(", page.read_text())}
+    members = inspect.getmembers(callboard.testing.ActorTestCluster, inspect.iscoroutinefunction)
+    assert not called & {name for name, _ in members}

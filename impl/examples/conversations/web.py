@@ -94,7 +94,7 @@ def conversation(connection: Request | WebSocket) -> Conversation:
 async def ask(request: Request) -> Response:
     """Stream the answer. If the browser leaves, the actor stops answering."""
     words = conversation(request).ask((await request.body()).decode())
-    first = await anext(words)  # an error until here still gets a status of its own
+    first = await anext(words, "")  # an error until here still gets a status of its own
 
     async def answer() -> AsyncIterator[str]:
         yield first
