@@ -37,6 +37,8 @@ def schedules_of(options: argparse.Namespace) -> list[Schedule]:
     stored = [load(Path(path)) for path in options.fault_schedule]
     for schedule in stored or SCENARIOS:
         check(schedule, KINDS)
+        if schedule.bug and schedule.bug not in BUGS:
+            raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is none of harness/seeded_bugs")
     if stored:
         return stored
     seeds = seeds_of(options.fault_seeds, time_of(options))

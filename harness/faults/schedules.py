@@ -74,7 +74,8 @@ def load(path: Path) -> Schedule:
         schedule = msgspec.convert(stored, Schedule)
     except (OSError, msgspec.DecodeError) as error:
         raise ValueError(f"{path} is no schedule: {error}") from None
-    for given, record in ((stored, Schedule), *((fault, FaultSpec) for fault in stored["faults"])):
+    faults = ((fault, FaultSpec) for fault in stored["faults"])
+    for given, record in ((stored, Schedule), (stored.get("times", {}), HandoffSettings), *faults):
         if unknown := given.keys() - fields_dict(record):
             raise ValueError(f"{path} is no schedule: {min(unknown)!r} is none of {', '.join(fields_dict(record))}")
     return schedule

@@ -29,7 +29,7 @@ from harness.simulation.shrink import shrink
 @click.command(help=__doc__)
 @click.option("--seeds", default="1-100", show_default=True, help="First and last seed.")
 @click.option("--seed", type=int, help="One seed only.")
-@click.option("--jobs", default=1, show_default=True, help="Processes.")
+@click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Processes.")
 @click.option(
     "--bug",
     type=click.Choice([name for name, each in BUGS.items() if each.needs is not Needs.PROCESSES]),

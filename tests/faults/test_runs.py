@@ -94,6 +94,8 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"kind": "full_disk", "target": "all"}, "target 'all' is none of"),
         ({"kind": "host_removed", "target": "h1,h2"}, "target 'h1,h2' is none of: h1, h2, h3, one$"),
         ({"kind": "hung"}, "this fault needs a web_server"),
+        ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
+        ({"bug": "gaet"}, "bug 'gaet' is none of"),
         ({"engine": "etdc"}, "engine 'etdc' is none of"),
         ({"web_server": "unicorn"}, "web_server 'unicorn' is none of"),
     ],
@@ -103,7 +105,7 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     assert len(schedules_of(options)) == 1
-    (example if changes.keys() & {"engine", "web_server"} else example["faults"][0]).update(changes)
+    (example if changes.keys() & {"engine", "web_server", "times", "bug"} else example["faults"][0]).update(changes)
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     with pytest.raises(ValueError, match=complaint):
         schedules_of(options)
