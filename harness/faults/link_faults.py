@@ -78,7 +78,7 @@ async def partition(spec: FaultSpec, world: World) -> Course:
 async def resets(spec: FaultSpec, world: World) -> Course:
     """Connections are reset again and again, at any moment."""
     hit = await picked(spec, world)
-    yield ",".join(hit)
+    yield ",".join(hit) if spec.target != "all" else "every link"
     links = links_of(hit, world) if spec.target != "all" else list(world.cluster.links.values())
     asked = await wait_answering(links)
 

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from random import Random
+from typing import Annotated
 
 import msgspec
 from attrs import Factory, fields_dict, frozen
@@ -46,8 +47,8 @@ class Schedule:
     finding: str = ""
     """Words that such a checker must say, if other errors would alarm it too."""
     engine: str = "pysyncobj"
-    replicas: int = 3
-    hosts: int = 3
+    replicas: Annotated[int, msgspec.Meta(ge=1)] = 3
+    hosts: Annotated[int, msgspec.Meta(ge=1)] = 3
     web_server: str = ""
     """uvicorn or gunicorn: each of the `hosts` is such a server, with a host in each of its workers."""
     times: HandoffSettings = SHORT

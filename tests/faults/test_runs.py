@@ -96,6 +96,7 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"kind": "hung"}, "this fault needs a web_server"),
         ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
         ({"bug": "gaet"}, "bug 'gaet' is none of"),
+        ({"replicas": 0}, ">= 1 - at `..replicas`"),
         ({"engine": "etdc"}, "engine 'etdc' is none of"),
         ({"web_server": "unicorn"}, "web_server 'unicorn' is none of"),
     ],
@@ -105,7 +106,9 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     assert len(schedules_of(options)) == 1
-    (example if changes.keys() & {"engine", "web_server", "times", "bug"} else example["faults"][0]).update(changes)
+    (example if changes.keys() & {"engine", "web_server", "times", "bug", "replicas"} else example["faults"][0]).update(
+        changes
+    )
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     with pytest.raises(ValueError, match=complaint):
         schedules_of(options)
