@@ -20,6 +20,7 @@ from harness.faults.pages.run import PAGE
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
 from harness.faults.scenarios import SCENARIOS
 from harness.faults.schedules import DURATION_S, Schedule, again, check, draw, load
+from harness.faults.verdicts import MEANING
 from harness.faults.world import KINDS
 from harness.seeded_bugs import BUGS
 
@@ -39,6 +40,8 @@ def schedules_of(options: argparse.Namespace) -> list[Schedule]:
         check(schedule, KINDS)
         if schedule.bug and schedule.bug not in BUGS:
             raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is none of harness/seeded_bugs")
+        if unknown := set(schedule.expect) - MEANING.keys():
+            raise ValueError(f"{schedule.name}: expect {min(unknown)!r} is none of: {', '.join(MEANING)}")
     if stored:
         return stored
     seeds = seeds_of(options.fault_seeds, time_of(options))

@@ -111,7 +111,9 @@ def _one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
     if shrinks:
         smaller = shrink(plan)
         numbers = [str(plan.faults.index(fault)) for fault in smaller.faults if fault in plan.faults]
-        if len(numbers) == len(smaller.faults):
+        if smaller is plan:
+            click.echo("no smaller plan was found that breaks a property")
+        elif len(numbers) == len(smaller.faults):
             click.echo(
                 f"nearly this plan, with your other options: --seed {plan.seed} --faults {','.join(numbers) or '-'}"
             )

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from attrs import evolve
+from attrs import evolve, fields_dict
 
 from harness.faults.__main__ import main
 from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
@@ -97,6 +97,7 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
         ({"bug": "gaet"}, "bug 'gaet' is none of"),
         ({"replicas": 0}, ">= 1 - at `..replicas`"),
+        ({"expect": ["save"]}, "expect 'save' is none of: turn_based, "),
         ({"engine": "etdc"}, "engine 'etdc' is none of"),
         ({"web_server": "unicorn"}, "web_server 'unicorn' is none of"),
     ],
@@ -106,7 +107,7 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     assert len(schedules_of(options)) == 1
-    (example if changes.keys() & {"engine", "web_server", "times", "bug", "replicas"} else example["faults"][0]).update(
+    (example if changes.keys() & (fields_dict(Schedule).keys() - {"duration_s"}) else example["faults"][0]).update(
         changes
     )
     (tmp_path / SCHEDULE).write_text(json.dumps(example))

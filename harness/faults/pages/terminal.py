@@ -34,7 +34,7 @@ def told(run: Path) -> Iterator[str]:
     ended = Counter(operation.outcome for operation in history.operations)
     yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {len(history.operations):,} calls were answered.")
     yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
-    yield f"  Nobody waited for an actor for more than {waited_s(history):.1f} s."
+    yield f"  No actor took more than {waited_s(history):.1f} s to answer at least one of its callers."
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
     yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
     yield from ("", "Verdicts:", *(f"  {each['verdict']:8} {MEANING[each['checker']]}" for each in results["results"]))
