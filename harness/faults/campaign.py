@@ -87,7 +87,7 @@ def summary_of(directory: Path) -> dict[str, Any]:
 
 def explained(folder: Path, results: Mapping[str, Any]) -> str:
     """Why a run failed, where everything about it is, and how to run it again."""
-    lines = [f"{'; '.join(results['problems'])[:LINE_MAX]}", f"see {folder / PAGE}"]
+    lines = [*(line[:LINE_MAX] for line in "; ".join(results["problems"]).splitlines()), f"see {folder / PAGE}"]
     for result in results["results"]:
         if result["verdict"] == "invalid" or result["checker"] in results["problems"]:
             lines.append(f"{result['checker']} is {result['verdict']}:")
