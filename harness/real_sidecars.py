@@ -39,6 +39,8 @@ SCRAPE_PAUSE_S = 0.3
 CALL_TIMEOUT_S = 60.0
 DEADLINE_S = 120.0
 CONTROL = "control: a sidecar is frozen"
+FLAGS_FOR_1_16 = ("--disseminate-timeout", "6s", "--member-grace-period", "60s")
+"""spec/guide/dapr.md asks for them while sidecars of 1.16 run."""
 RESOURCES = {
     # Calls to actors need no name resolver. This one asks nobody, whereas the default would announce itself by mDNS.
     "config.yaml": {"kind": "Configuration", "spec": {"nameResolution": {"component": "kubernetes"}}},
@@ -216,6 +218,9 @@ async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: 
         lease = PortLease(4 * SIDECARS + 2)
         stack.callback(lease.release)
         cluster = Cluster(directory=directory)
+        if any(version(binary).startswith("1.16.") for binary in binaries):
+            for server in cluster.servers:
+                server.command += FLAGS_FOR_1_16
         trial = Trial(cluster, None)
         (directory / "resources").mkdir()
         for name, resource in RESOURCES.items():
