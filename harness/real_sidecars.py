@@ -40,7 +40,7 @@ CALL_TIMEOUT_S = 60.0
 DEADLINE_S = 120.0
 CONTROL = "control: a sidecar is frozen"
 FLAGS_FOR_1_16 = ("--disseminate-timeout", "6s", "--member-grace-period", "60s")
-"""spec/guide/dapr.md asks for them while sidecars of 1.16 run."""
+"""Replicas need these flags while sidecars of 1.16 run (spec/guide/dapr.md)."""
 RESOURCES = {
     # Calls to actors need no name resolver. This one asks nobody, whereas the default would announce itself by mDNS.
     "config.yaml": {"kind": "Configuration", "spec": {"nameResolution": {"component": "kubernetes"}}},

@@ -153,8 +153,8 @@ class FaultCluster:
         return replica.data_dir.with_name("synced")
 
     async def wait_members(self) -> None:
-        """Wait until all hosts are members, and nobody else: nor the incarnation of a process that was killed, which
-        has the name of its successor."""
+        """Wait until the members are exactly the running hosts. Names do not suffice: a killed host stays a member for
+        a while, under the name of its successor."""
 
         async def joined() -> bool:
             assert all(host.pid for host in self.hosts.values())

@@ -180,6 +180,7 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
 
 
 def _check_lanes(schedule: Schedule) -> None:
+    """Raise ValueError if faults of links are in several lanes."""
     if len(lanes := {fault.lane for fault in schedule.faults if fault.kind in OF_LINKS}) > 1:
         text = f"partition and resets need one lane, not {', '.join(sorted(lanes))}: the end of one heals every link"
         raise ValueError(f"{schedule.name}: {text}")

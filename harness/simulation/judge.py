@@ -136,8 +136,8 @@ def _without(history: History, condition: str, least_ms: int) -> list[tuple[floa
 
 
 def _after_unheard_farewells(history: History, failure_timeout_ms: int) -> list[tuple[float, float]]:
-    """From when to when calls may fail because a host stopped unheard while most replicas were down. The next leader
-    takes this host for a failed one."""
+    """Return the spans, in ns, in which calls may fail because a host stopped while most replicas were down. No
+    leader got the host's farewell, so the next leader waits for the failure timeout."""
     return [
         (note.at_ns, last + failure_timeout_ms * 1_000_000)
         for first, last in _without(history, "most_replicas_run", 0)

@@ -77,7 +77,7 @@ def picture(view: View) -> Iterator[str]:
         name = f"{fault.kind} {fault.target}".partition(" (")[0]
         yield row(name, [(view.seconds(fault.begun_ns), view.seconds(fault.ended_ns), "▒" if fault.effect else "·")])
     for replica, spans in states(view).items():
-        spans.sort(key=lambda span: span[2] not in STATES)  # leading is drawn last, so that a short one shows too
+        spans.sort(key=lambda span: span[2] not in STATES)  # a leadership is drawn last, so that a short one shows
         yield row(replica, ((first_s, last_s, STATES.get(state, "█")) for first_s, last_s, state in spans))
     turns = Counter(
         (note.fields["host"], cell(view.seconds(note.fields["begun_ns"]))) for note in view.history.notes_of(TURN)

@@ -53,7 +53,7 @@ def _replace(file: Path, content: bytes) -> None:
 
 
 def _sync_folder(folder: Path) -> None:
-    """Without this, a loss of power can undo the new name of a file after the command has reported success."""
+    """Write the folder's entries to disk, so that a loss of power cannot undo a rename. Raises OSError."""
     try:
         descriptor = os.open(folder, os.O_RDONLY)
         try:

@@ -23,7 +23,7 @@ class ReplicaAddresses:
         self.addresses = tuple(configured)
         """All of them, those of the newest group first."""
         self.former: frozenset[str] = frozenset()
-        """Those that the newest group does not have. Only the shortest pause follows an attempt there."""
+        """The configured addresses outside the newest group. Hosts and routers pause only briefly after these."""
         self._next = first
         self._step = -1 if first >> 16 & 1 else 1
 
