@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -102,6 +103,19 @@ async def test_an_answer_ends_when_somebody_stops_it_or_the_browser_leaves(servi
 async def test_a_request_that_can_never_succeed_gets_status_400(service: Service) -> None:
     async with service.browser.get(f"{service.urls[0]}/{'a' * 2000}") as response:
         assert response.status == 400
+
+
+async def test_an_answer_that_is_stopped_before_its_first_word_is_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    web = example("conversations/web.py")
+    monkeypatch.setattr(web, "WORD_SECONDS", 2)
+    async with ActorTestCluster(actors=[web.Conversation]) as cluster:
+        conversation = cluster.client.actor(web.Conversation, "a")
+        monkeypatch.setattr(web, "conversation", lambda _: conversation)
+        await conversation.history()
+        asking = asyncio.ensure_future(web.ask(SimpleNamespace(body=lambda: asyncio.sleep(0, b"why?"))))
+        await cluster.advance(1_000)
+        await conversation.stop()
+        assert [word async for word in (await asking).body_iterator] == [""]
 
 
 async def test_answers_of_minutes_go_on_through_two_deploys(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from attrs import evolve, fields_dict
 
+from callboard.host import Client
 from harness.faults.__main__ import main
 from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
 from harness.faults.checkers.verdict import CheckResult, Verdict
@@ -23,10 +24,10 @@ from harness.faults.cluster import ETCD, RAFT, FaultCluster
 from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
 from harness.faults.link_faults import links_of
 from harness.faults.pages.run import PAGE
-from harness.faults.pages.terminal import told
+from harness.faults.pages.terminal import picture, told
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
-from harness.faults.runner import HISTORY, SCHEDULE, RunReport, _Run, gates_of
+from harness.faults.runner import HISTORY, SCHEDULE, RunReport, _Run, gates_of, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, FaultSpec, Schedule, check, draw, load
 from harness.faults.schedules import save as save_schedule
@@ -43,6 +44,25 @@ def test_the_timeline_shows_a_leader_only_between_polls_that_saw_it_lead() -> No
     epochs = {0: 0, 500: 0, 1000: 2, 1500: 2, 2000: 0}
     polls = (note("replica", ms, replica="r1", alive=True, leads=bool(each), epoch=each) for ms, each in epochs.items())
     assert states(View(history(*polls))) == {"r1": [(0, 1, 0), (1, 1.5, 2), (1.5, 2, 0)]}
+
+
+def test_the_terminal_shows_a_leadership_that_is_shorter_than_one_character() -> None:
+    epochs = {0: 0, 30_100: 2, 30_200: 2, 30_300: 0, 59_000: 0}
+    polls = (note("replica", ms, replica="r1", alive=True, leads=bool(each), epoch=each) for ms, each in epochs.items())
+    (row,) = (line for line in picture(View(history(*polls))) if line.split()[0] == "r1")
+    assert row.count("█") == 1
+
+
+async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command that a control prints would repeat the run without the bug otherwise."""
+    correct, used = Client._attempt, []
+
+    async def go(_: _Run) -> None:
+        used.append(Client._attempt)
+
+    monkeypatch.setattr(_Run, "go", go)
+    await run(tmp_path, Schedule("again", 1, 0, (), bug="unknown_outcomes_retried"), lambda _: None)
+    assert (used[0] is correct, Client._attempt is correct) == (False, True)
 
 
 def test_seeds_are_given_as_ranges() -> None:

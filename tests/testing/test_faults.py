@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from itertools import pairwise
 
 import pytest
 
+from callboard.addresses import moved_text
 from callboard.core.log.commands import CommitNativeBatch
 from callboard.core.log.slot_records import HandoffSettings, HostMark, NativeHostRecord
 from callboard.host import NotServedError, OutcomeUnknownError
@@ -73,6 +75,26 @@ async def test_a_router_follows_the_tables_again_after_more_than_a_thousand_atte
         await cluster.start_replica("replica-1")
         await cluster.add_host()
         assert await cluster.client.actor(Cart, "alice", timeout_ms=60_000).add(1) == 1
+
+
+async def test_former_replicas_do_not_keep_a_router_from_the_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new group is not ready yet. The router's pauses grow there, and stay short at the former replicas."""
+    dials: list[tuple[str, float]] = []
+
+    async def refused(_: TableWatch, address: str) -> None:
+        dials.append((address, asyncio.get_running_loop().time()))
+        raise StatusError("UNAVAILABLE", "not ready" if address == "new:1" else moved_text(("new:1",)))
+
+    async with ActorTestCluster([Cart], replicas=3) as cluster:
+        watch = cluster.client.tables
+        assert isinstance(watch, TableWatch)
+        await watch.stop()
+        monkeypatch.setattr(TableWatch, "_watch_at", refused)
+        watch.start()
+        await cluster.advance(5_000)
+    pauses_s = [(address, round(next_s - at_s, 2)) for (address, at_s), (_, next_s) in pairwise(dials)]
+    assert {pause_s for address, pause_s in pauses_s if address != "new:1"} == {0.05}
+    assert max(pause_s for address, pause_s in pauses_s if address == "new:1") == 1
 
 
 async def test_a_leader_that_stood_still_hears_its_hosts_before_it_takes_them_for_dead() -> None:
