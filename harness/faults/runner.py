@@ -175,9 +175,11 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     )
     say("\n  ".join(filter(None, about)))
     recorder, bug = Recorder(), BUGS.get(schedule.bug)
+    # Faults can outlast the schedule's duration: at worst, all of them wait for each other after the latest start.
+    faults_s = max([0, *(each.at_s for each in schedule.faults)]) + sum(each.duration_s for each in schedule.faults)
     try:
         with put_in(bug) if bug and bug.part == "client" else nullcontext():  # callers live in this process
-            async with asyncio.timeout(schedule.duration_s + PATIENCE_S):
+            async with asyncio.timeout(max(schedule.duration_s, faults_s) + PATIENCE_S):
                 await _Run(directory, schedule, recorder, say).go()
     except Exception as error:
         while isinstance(error, ExceptionGroup):
@@ -299,7 +301,7 @@ class _Run:
         begun_ns, target, effect, problem = time.monotonic_ns(), "", "", ""
         async with aclosing(KINDS[spec.kind](spec, world)) as course:
             try:
-                async with asyncio.timeout(DEADLINE_S):
+                async with asyncio.timeout(spec.duration_s + DEADLINE_S):
                     target = await anext(course)
                     begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
                     target += label if target else ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import time
 from contextlib import AsyncExitStack
 from html.parser import HTMLParser
 from itertools import pairwise
@@ -24,7 +25,7 @@ from harness.faults.cluster import ETCD, RAFT, FaultCluster
 from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
 from harness.faults.link_faults import links_of
 from harness.faults.pages.run import PAGE
-from harness.faults.pages.terminal import picture, told
+from harness.faults.pages.terminal import picture, told, waited_s
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
 from harness.faults.runner import HISTORY, SCHEDULE, RunReport, _Run, gates_of, run
@@ -63,6 +64,31 @@ async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, m
     monkeypatch.setattr(_Run, "go", go)
     await run(tmp_path, Schedule("again", 1, 0, (), bug="unknown_outcomes_retried"), lambda _: None)
     assert (used[0] is correct, Client._attempt is correct) == (False, True)
+
+
+def test_the_longest_wait_counts_also_if_callers_gave_up_on_the_actor() -> None:
+    answered = [operation("read", at * MS, (at + 10) * MS, key="list/k1") for at in (1, 500_000)]
+    failed = [operation("read", at * MS, (at + 2_000) * MS, outcome=Outcome.FAIL, key="list/k1") for at in (99, 90_099)]
+    assert waited_s(history(operations=(answered[0], *failed, answered[1]))) == 92
+
+
+@pytest.mark.virtual_time
+async def test_no_deadline_of_the_suite_ends_a_long_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The deadlines are for starting and settling. On virtual time, two faults of hours outlast a run of seconds."""
+
+    async def long(_: FaultSpec, __: World) -> Course:
+        yield "h1"
+        yield "an effect"
+
+    async def go(self: _Run) -> None:
+        nothing: Any = None
+        await self._lane(self.schedule.faults, nothing, time.monotonic())
+
+    monkeypatch.setitem(KINDS, "long", long)
+    monkeypatch.setattr(_Run, "go", go)
+    fault = FaultSpec("long", 0, 10_000, "hosts", "h1")
+    recorded = (await run(tmp_path, Schedule("long", 1, 1, (fault, fault)), lambda _: None)).history
+    assert [(each.effect, each.problem) for each in recorded.faults] == [("an effect", "")] * 2
 
 
 def test_seeds_are_given_as_ranges() -> None:

@@ -34,7 +34,7 @@ def told(run: Path) -> Iterator[str]:
     ended = Counter(operation.outcome for operation in history.operations)
     yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {len(history.operations):,} calls were answered.")
     yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
-    yield f"  No actor took more than {waited_s(history):.1f} s to answer at least one of its callers."
+    yield f"  The longest wait of an actor's callers for any answer: {waited_s(history):.1f} s."
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
     yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
     yield from ("", "Verdicts:", *(f"  {each['verdict']:8} {MEANING[each['checker']]}" for each in results["results"]))
@@ -44,15 +44,16 @@ def told(run: Path) -> Iterator[str]:
 
 
 def waited_s(history: History) -> float:
-    """The longest time from a call of an actor to its next answer, whoever got that. The last reads, at the end of the
-    run, do not count: callers may have left the actor for a fresh one long before."""
+    """The longest time from a call of an actor until any of its callers got an answer, or until the last of them gave
+    up. The last reads, at the end of the run, do not count: callers may have left the actor for a fresh one before."""
     longest_ns = 0
     for operations in history.by_key(["append", "read"], "list/").values():
         since_ns = 0
         for one in operations[:-1]:
             since_ns = since_ns or one.called_ns
+            longest_ns = max(longest_ns, (one.returned_ns or one.called_ns) - since_ns)
             if one.outcome is Outcome.OK:
-                longest_ns, since_ns = max(longest_ns, (one.returned_ns or 0) - since_ns), 0
+                since_ns = 0
     return longest_ns / 1e9
 
 
