@@ -20,7 +20,9 @@ from harness.checking.proof.shapes import Shape
 from harness.checking.proof.symbols import Formula, Value, both, negated, supposed, term
 
 EFFORT = 50_000_000
-"""So much work is spent on one formula at most, in z3's units: the same on each computer, however busy."""
+"""So much work is spent on one attempt at most, in z3's units: the same on each computer, however busy."""
+SEEDS = 5
+"""z3 gets so many attempts at a formula if it gives up on quantifiers: whether it does depends on its seed."""
 PROVED, REFUTED, UNKNOWN = "proved", "refuted", "unknown"
 START = "the start"
 _ACTION = re.compile(r"^\\\* @actor: (?!everybody).*\n(\w+)", re.MULTILINE)
@@ -68,10 +70,13 @@ class Obligation:
 
     def result(self, effort: int = EFFORT) -> str:
         """PROVED if no state has the premises without the goal, REFUTED if some state does."""
-        solver = z3.Solver()
-        solver.set("rlimit", effort)
-        solver.add(term(self.premises), term(negated(False if self.formula is None else self.formula)))
-        found = solver.check()
+        for seed in range(SEEDS):
+            solver = z3.Solver()
+            solver.set(rlimit=effort, random_seed=seed)
+            solver.add(term(self.premises), term(negated(False if self.formula is None else self.formula)))
+            found = solver.check()
+            if found != z3.unknown or "incomplete" not in solver.reason_unknown():
+                break
         return PROVED if found == z3.unsat else REFUTED if found == z3.sat else UNKNOWN
 
 
