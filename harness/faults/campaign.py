@@ -37,6 +37,10 @@ def schedules_of(options: argparse.Namespace) -> list[Schedule]:
     the first seed decides. Raises ValueError."""
     stored = [load(Path(path)) for path in options.fault_schedule]
     for schedule in stored or SCENARIOS:
+        if not re.fullmatch(r"\w[\w. -]*", schedule.name):
+            raise ValueError(f"name {schedule.name!r} cannot be the name of the run's folder")
+        if [each.name for each in stored].count(schedule.name) > 1:
+            raise ValueError(f"two schedules have the name {schedule.name!r}, and would share one folder")
         check(schedule, KINDS)
         if schedule.bug and schedule.bug not in BUGS:
             raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is none of harness/seeded_bugs")

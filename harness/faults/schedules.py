@@ -156,7 +156,8 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
         given: list[tuple[str, Value, Collection[Value]]] = [("kind", fault.kind, sorted(kinds))]
         if fault.target not in drawn:
             named = [fault.target] if fault.kind in ON_ONE else fault.target.split(",")
-            given += [("target", name, [*names, *drawn]) for name in named]
+            # A word such as "leader" draws only if it is the whole target.
+            given += [("target", name, names if len(named) > 1 else [*names, *drawn]) for name in named]
         for name, value in fault.parameters.items():
             given.append(("parameter", name, list(choices)))
             if name in choices and isinstance(choices[name][0], str):

@@ -27,11 +27,18 @@ def campaign(pytestconfig: pytest.Config) -> Path:
     return Path(pytestconfig.option.fault_dir)
 
 
+def unused(folder: Path) -> Path:
+    """Return the folder of a run. Fail if it exists: the run would start on the data and logs of an earlier one."""
+    if folder.exists():
+        pytest.fail(f"{folder} has an earlier run: remove it, or choose another --fault-dir", pytrace=False)
+    return folder
+
+
 @pytest.mark.live
 async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest.Config) -> None:
     if summary_of(campaign).get("live_s", 0) >= time_of(pytestconfig.option):
         pytest.skip("the campaign's time is over")
-    report = await run(campaign / schedule.name, schedule, print)
+    report = await run(unused(campaign / schedule.name), schedule, print)
     if not report.passed:
         pytest.fail(explained(report.directory, report.write()), pytrace=False)
 
@@ -39,5 +46,5 @@ async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest
 @pytest.mark.control
 @pytest.mark.parametrize("control", CONTROLS, ids=lambda control: control.name)
 async def test_control_is_caught(control: Schedule, campaign: Path) -> None:
-    reports = await find(control, campaign / "controls" / control.name, print)
+    reports = await find(control, unused(campaign / "controls" / control.name), print)
     assert reports[-1].passed, reports[-1].problems

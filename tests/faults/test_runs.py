@@ -129,7 +129,9 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
     [
         ({"kind": "kil"}, "kind 'kil' is none of: blocked, "),
         ({"targt": "h2"}, "'targt' is none of kind, "),
-        ({"target": "h1,h4"}, "target 'h4' is none of: h1, h2, h3, one"),
+        ({"target": "h1,h4"}, "target 'h4' is none of: h1, h2, h3 "),
+        ({"target": "one,h1"}, "target 'one' is none of: h1, h2, h3 "),
+        ({"name": "../mine"}, "name '../mine' cannot be the name of the run's folder"),
         ({"target": "leader"}, "in lane 'hosts': target 'leader' is none of"),
         ({"lane": "replica", "target": "leader"}, "in lanes other than 'replicas' and 'etcd' this fault hits hosts"),
         ({"duration_s": -2}, "must not be negative"),
@@ -159,6 +161,14 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     with pytest.raises(ValueError, match=complaint):
         schedules_of(options)
+
+
+def test_two_schedules_of_one_name_are_refused(tmp_path: Path) -> None:
+    paths = [tmp_path / "a.json", tmp_path / "b.json"]
+    for path in paths:
+        save_schedule(draw(1), path)
+    with pytest.raises(ValueError, match="two schedules have the name 'seed-1-pysyncobj'"):
+        schedules_of(argparse.Namespace(fault_schedule=paths))
 
 
 def test_faults_of_links_need_one_lane_and_faults_of_disks_the_embedded_engine() -> None:
