@@ -109,6 +109,9 @@ def test_tls_files_select_tls_and_all_addresses(started: list[ServerSettings]) -
     assert started[0].tls is not None
     assert started[0].listen_address == ""
     assert started[0].engine.tls == started[0].tls
+    on_etcd = ("--engine=etcd", "--etcd-endpoints=[::1]:1", "--id=a", "--initial-cluster=a=10.0.0.1:8201")
+    assert invoke("--tls-enabled", *files, *on_etcd).exit_code == 0
+    assert own_address(started[1], 50005) == "10.0.0.1:50005", "followers relay hosts to this address"
 
 
 def test_the_arguments_of_daprs_chart_ask_sentry_for_a_certificate(started: list[ServerSettings]) -> None:
@@ -147,7 +150,7 @@ def test_durable_by_default_and_memory_only_when_asked(started: list[ServerSetti
         (("--advertise-address=example.org:7",), "example.org:7"),
         (("--advertise-address=[fd00::1]:9",), "[fd00::1]:9"),
         (("--engine=etcd", "--etcd-endpoints=[::1]:1", "--listen-address=10.0.0.9"), "10.0.0.9:50005"),
-        (("--engine=etcd", "--etcd-endpoints=[::1]:1", "--listen-address=0.0.0.0"), ""),
+        (("--engine=etcd", "--etcd-endpoints=[::1]:1", "--listen-address=0.0.0.0"), "10.0.0.1:50005"),
     ],
 )
 def test_where_a_replica_says_that_it_is_reached(

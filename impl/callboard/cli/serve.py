@@ -159,7 +159,7 @@ LISTEN_FLAGS = stacked(
         "--advertise-address",
         type=HostPort(),
         help="Where other replicas reach this one's gRPC services.  [default: --port at this replica's host in "
-        "--initial-cluster; with --engine etcd at --listen-address]",
+        "--initial-cluster; with --engine etcd at --listen-address, unless that is all addresses]",
     ),
     click.option(
         "--healthz-port", default=8080, show_default=True, type=_PORT, help="Port of the console, /healthz and /readyz."
@@ -255,7 +255,7 @@ def settings_from_flags(context: click.Context, flags: dict[str, Any]) -> Server
     if not source and not is_loopback(address):
         log.warning("without TLS anyone who reaches the port can change the cluster", listen_address=address)
     engine = _engine_settings(context, flags, tls)
-    advertise_host, advertise_port = flags["advertise_address"] or (_own_host(engine, flags), 0)
+    advertise_host, advertise_port = flags["advertise_address"] or (_own_host(engine, address, flags), 0)
     if not source:
         _refuse_open_plaintext(engine, flags["replica_id"])
     settings = ServerSettings(
@@ -311,9 +311,10 @@ def _refuse_open_plaintext(engine: EngineSettings, replica_id: str) -> None:
         raise click.UsageError(f"replicas would talk over {exposed} without TLS: --raft-allow-plaintext allows that")
 
 
-def _own_host(engine: EngineSettings, flags: dict[str, Any]) -> str:
-    """Return this replica's host in --initial-cluster; empty if replicas of this engine do not dial each other."""
-    if not engine.links:
+def _own_host(engine: EngineSettings, listen_address: str, flags: dict[str, Any]) -> str:
+    """Return this replica's host in --initial-cluster. Return nothing if the engine does not dial that host, and
+    `listen_address` is a single address, which says better where the replica is reached."""
+    if not engine.links and listen_address and not is_unspecified(listen_address):
         return ""
     return next((host for name, host, _ in flags["initial_cluster"] if name == flags["replica_id"]), "")
 
