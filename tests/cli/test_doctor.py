@@ -104,6 +104,8 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         await second.suspend()
         frozen = r"at \S+ accepts connections, but says nothing: it is frozen or overloaded, or waits to start\."
         await says(cluster.addresses, 3, frozen, r"does not run: nothing listens there")
+        for addresses, begin in ((cluster.addresses, "The cluster does not serve"), (one_known, "No quorum answered")):
+            assert (await run("doctor", f"--address={','.join(addresses)}")).stdout.startswith(begin)
         without_quorum = {"CallboardNoLeader", "CallboardReplicaDown", "CallboardReplicaIsolated"}
         assert await firing(cluster.servers) == without_quorum
         second.resume()
@@ -289,6 +291,29 @@ async def test_commands_wait_for_a_slow_connection_as_long_as_their_timeout(monk
         assert member["host"]["callboard_version"] == VERSION
         hurried = await run("namespace", "create", "x", f"--address=127.0.0.1:{replica.grpc_port}", "--timeout=2s")
         assert (hurried.exit_code, NO_CONNECTION in hurried.output) == (3, True)
+
+
+@pytest.mark.parametrize(
+    ("size", "engine_needs", "answering", "down", "is_known"),
+    [
+        (3, "", 1, 0, False),
+        (3, "", 1, 1, True),
+        (3, "", 2, 0, True),
+        (5, "", 2, 0, False),
+        (5, "", 2, 1, True),
+        (3, "etcd has to run", 2, 0, False),
+        (3, "etcd has to run", 2, 1, True),
+    ],
+)
+def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_cannot_serve(
+    *, size: int, engine_needs: str, answering: int, down: int, is_known: bool
+) -> None:
+    health = admin_pb2.Health(peers=[admin_pb2.Peer(replica_id=f"r{number}") for number in range(size)])
+    replies = [admin_pb2.StatusReply(replica_id=f"r{n}", health=health, engine_needs=engine_needs) for n in range(size)]
+    reports = [ReplicaReport("h:1", reply) for reply in replies[:answering]]
+    reports += [ReplicaReport("h:2", is_down=number < down) for number in range(size - answering)]
+    said = verdict(Examination(reports, "no quorum"))
+    assert said.startswith("The cluster does not serve: " if is_known else "No quorum answered: ")
 
 
 def test_doctor_says_what_it_has_seen_and_no_more() -> None:

@@ -127,6 +127,11 @@ def verdict(found: Examination) -> str:
             needed = f"it is new, and begins when all {size} replicas run and are connected. Later a majority is enough"
         else:
             needed = next(iter(replies.values())).engine_needs or needed
+        if _others_may_serve(found):
+            return (
+                f"No quorum answered: {needed}. Whether the cluster serves is not known: other replicas may serve "
+                f"without {', '.join(sorted(replies))}. Run `callboard doctor` on their computers.{_salvage(found)}"
+            )
         effect = "Without it hosts lose their leases, and calls to actors fail."
         return f"The cluster does not serve: {needed}. {effect}{_salvage(found)}"
     if any(reply.restore_awaited for reply in replies.values()):
@@ -142,6 +147,14 @@ def verdict(found: Examination) -> str:
         asked = f"{len(found.reports)} of {size} replicas{hosts}"
         return f"The cluster serves: {leader} leads. Asked: {asked}; --address names more.{lost}"
     return f"The cluster serves: {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
+
+
+def _others_may_serve(found: Examination) -> bool:
+    """Return whether the replicas that this computer has not heard could serve alone, as beyond a partition."""
+    size = _group_size(found)
+    unheard = size - len(found.replies) - sum(report.is_down for report in found.reports)
+    one_is_enough = any(reply.engine_needs for reply in found.replies.values())  # the quorum is etcd's
+    return unheard > (0 if one_is_enough else size // 2)
 
 
 def _salvage(found: Examination) -> str:
@@ -337,7 +350,8 @@ def _certificates(found: Examination) -> Iterator[Finding]:
             for problem in certificate.problems:
                 yield Finding(
                     f"The certificate of replica {name} for {certificate.use}, {certificate.file}, {problem}.",
-                    "Write a new certificate and its key to the same files. The replica uses them without a restart.",
+                    "Write a new certificate and its key to the same files, or repair a file that cannot be read. "
+                    "The replica uses them without a restart.",
                 )
 
 

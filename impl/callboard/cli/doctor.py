@@ -55,8 +55,8 @@ def doctor(context: click.Context, /, output: str, **options: Any) -> None:
     Name one replica or more with --address. The others are asked on their computers in --initial-cluster, at the same
     port. Each host is called at the address that it advertises.
 
-    Exit codes: 0 nothing is wrong, 1 something is wrong and the cluster serves, 3 the cluster does not serve or no
-    replica answered.
+    Exit codes: 0 nothing is wrong, 1 something is wrong and the cluster serves, 3 the cluster does not serve, or no
+    quorum answered.
     """
     found = asyncio.run(examine(options))
     findings = diagnose(found)
@@ -192,7 +192,7 @@ async def _unanswered(address: str, error: StatusError, options: dict[str, Any])
     if isinstance(failure, ConnectionRefusedError):
         command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
         remedy = f"Start it ({command}). If it ends again, the last lines of its log say why."
-        return ReplicaReport(address, problem="does not run: nothing listens there", remedy=remedy)
+        return ReplicaReport(address, problem="does not run: nothing listens there", remedy=remedy, is_down=True)
     if failure is not None:
         reason = "no connection came about" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
         remedy = "See whether its computer runs, and whether the network lets this one through."
@@ -241,7 +241,8 @@ async def _listens_without_answer(address: str, text: str, options: dict[str, An
     if with_tls and "certificate" in text:
         remedy = (
             "See that --tls-ca-file has the authority of the replica's certificate, that the replica's file of "
-            "authorities has that of --tls-cert-file, and that neither certificate has expired."
+            "authorities has that of --tls-cert-file, and that no certificate has expired, "
+            "including the authority's."
         )
     return ReplicaReport(address, problem=f"does not answer: {text}", remedy=remedy)
 

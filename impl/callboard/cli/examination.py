@@ -32,6 +32,8 @@ class ReplicaReport:
     remedy: str = ""
     clock_ms: tuple[int, int] = (0, 0)
     """How much the replica's clock is ahead of this computer's: at least, at most."""
+    is_down: bool = False
+    """Whether nothing listens at its address. A replica that is silent for another reason may still serve hosts."""
 
 
 class Unanswered(Enum):

@@ -29,7 +29,10 @@ FAILED_MIN = 3
 REFUSED_WITHIN_S = 60
 REFUSED_MIN = 3
 """Fewer refusals are a slip of somebody who has seen the error."""
-RENEW = "Write a new certificate and its key to the same files. The host uses them without a restart."
+RENEW = (
+    "Write a new certificate and its key to the same files, or repair a file that cannot be read. "
+    "The host uses them without a restart."
+)
 FAILURES = {
     "exception": ("actors raised exceptions", "Its log has their tracebacks."),
     "activation": ("actors could not be activated", "Look at their `on_activate` and their stored state."),
