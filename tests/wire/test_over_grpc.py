@@ -43,6 +43,30 @@ async def test_connections_ignore_proxies_and_name_a_server_without_tls(
     await server.stop(0)
 
 
+async def test_a_server_has_stopped_only_when_the_methods_of_its_cancelled_calls_have_ended() -> None:
+    """gRPC logs a traceback for a method that outlasts the event loop, as when a replica stops while cut off."""
+    running = asyncio.Queue[asyncio.Task[object] | None]()
+
+    async def endless(_: ServerCall) -> Status:
+        running.put_nowait(asyncio.current_task())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for _step in range(1000):
+                await asyncio.sleep(0)
+        return OK
+
+    async with served(Service("S", streams={"Endless": endless})) as server:
+        channel = GrpcWire().dial(f"127.0.0.1:{server.port}", message_bytes=1000)
+        stream = channel.stream("/S/Endless")
+        task = await running.get()
+        await server.stop(0)
+        has_ended = task is not None and task.done()
+        stream.close()
+        await channel.close()
+    assert has_ended
+
+
 async def test_nothing_is_left_of_a_closed_call_whose_write_failed_and_whose_messages_are_unread() -> None:
     """A host that was frozen for long has such a call when it wakes up."""
     before = asyncio.all_tasks()

@@ -47,6 +47,8 @@ HANDSHAKE_MS = 10_000
 """A connection is closed if its handshakes of TLS and HTTP/2 take longer."""
 IDLE_MS = 60_000
 """A connection without a call is closed after so long."""
+METHODS_END_MS = 1_000
+"""A server that stops waits so long for the methods whose calls it has ended."""
 CONNECT_MS = 1_000
 """The longest wait of a unary call for a connection to its server."""
 NO_CONNECTION = "the server accepts no connection"
@@ -104,7 +106,9 @@ class GrpcServer:
         self._started = False
         self._tls = None if certificates is None else TlsTerminator(certificates, limits.connections, refused)
         self._server = grpc.aio.server(options=_server_options(limits))
-        self._server.add_generic_rpc_handlers(tuple(_handlers(service, self._tls) for service in services))
+        self._running: set[asyncio.Task[Any]] = set()
+        """The tasks in which gRPC runs this server's methods."""
+        self._server.add_generic_rpc_handlers(tuple(_handlers(service, self._begin) for service in services))
         if self._tls is not None:
             self._server.add_insecure_port(self._tls.inner_address)
             self._tls.listen(flag, host, port)
@@ -126,8 +130,20 @@ class GrpcServer:
         if not self._started:  # gRPC gives the port back only after a start
             await self.start()
         await self._server.stop(grace_ms / 1000)
+        # gRPC does not wait for the methods whose calls it has ended. If the event loop closes before these methods
+        # have ended, gRPC logs a traceback.
+        if self._running:
+            await asyncio.wait(self._running, timeout=METHODS_END_MS / 1000)
         if self._tls is not None:
             await self._tls.close()
+
+    def _begin(self, context: Context) -> _ServerCall:
+        """Return the call that the running task answers, and remember that task until it ends."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        return _ServerCall(context, self._tls)
 
 
 def _server_options(limits: ServerLimits) -> Options:
@@ -160,17 +176,17 @@ def _server_options(limits: ServerLimits) -> Options:
     return options
 
 
-def _handlers(service: Service, tls: TlsTerminator | None) -> grpc.GenericRpcHandler:
+def _handlers(service: Service, begin: Callable[[Context], _ServerCall]) -> grpc.GenericRpcHandler:
     methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-        name: grpc.stream_unary_rpc_method_handler(_unary_handler(service, method, tls))
+        name: grpc.stream_unary_rpc_method_handler(_unary_handler(service, method, begin))
         for name, method in service.unary.items()
     }
     for name, method in service.streams.items():
-        methods[name] = grpc.stream_stream_rpc_method_handler(_stream_handler(service, method, tls))
+        methods[name] = grpc.stream_stream_rpc_method_handler(_stream_handler(service, method, begin))
     return grpc.method_handlers_generic_handler(service.name, methods)
 
 
-def _unary_handler(service: Service, method: UnaryMethod, tls: TlsTerminator | None) -> Any:
+def _unary_handler(service: Service, method: UnaryMethod, begin: Callable[[Context], _ServerCall]) -> Any:
     """gRPC's own unary handlers would wait for the message for ever, also of a client that may not call."""
 
     async def read_and_answer(call: _ServerCall) -> bytes:
@@ -180,15 +196,15 @@ def _unary_handler(service: Service, method: UnaryMethod, tls: TlsTerminator | N
         return await method(message, call)
 
     async def answer(_messages: object, context: Context) -> bytes:
-        call = _ServerCall(context, tls)
+        call = begin(context)
         return await _run(service, call, lambda: read_and_answer(call))
 
     return answer
 
 
-def _stream_handler(service: Service, method: StreamMethod, tls: TlsTerminator | None) -> Any:
+def _stream_handler(service: Service, method: StreamMethod, begin: Callable[[Context], _ServerCall]) -> Any:
     async def serve(_messages: object, context: Context) -> None:
-        call = _ServerCall(context, tls)
+        call = begin(context)
         status = await _run(service, call, lambda: method(call))
         if status.code is not Code.OK:
             await call.end(status)
