@@ -164,7 +164,8 @@ main() {
     for need; do
         case $need in
             product) packages callboard ;;
-            package | docs | proofs) packages "$need" ;;
+            package | docs) packages "$need" ;;
+            proofs) packages_for_tlc proofs ;; # TLC's parser reads each module before the prover does
             model) packages_for_tlc ;;
             lint | pytest) packages callboard "$need" ;;
             faults)
