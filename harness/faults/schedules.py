@@ -178,6 +178,16 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
             if isinstance(values[0], int) and not isinstance(fault.parameters.get(name), int):
                 raise ValueError(f"{where}: parameter {name!r} must be a number, like {values[0]}")
     _check_lanes(schedule)
+    _check_web_server(schedule)
+
+
+def _check_web_server(schedule: Schedule) -> None:
+    """Raise ValueError if a fault that is made for the process of one host would hit a web server instead."""
+    for fault in schedule.faults if schedule.web_server else ():
+        pauses_hosts = fault.kind == "pause" and fault.lane not in {"replicas", "etcd"}
+        if pauses_hosts or fault.kind in {"host_removed", "clock_rate"}:
+            text = f"{fault.kind} is not made for the hosts in the workers of a web_server: use {', '.join(OF_WORKERS)}"
+            raise ValueError(f"{schedule.name}: {text}")
 
 
 def _check_lanes(schedule: Schedule) -> None:

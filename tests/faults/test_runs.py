@@ -70,6 +70,8 @@ def test_the_longest_wait_counts_also_if_callers_gave_up_on_the_actor() -> None:
     answered = [operation("read", at * MS, (at + 10) * MS, key="list/k1") for at in (1, 500_000)]
     failed = [operation("read", at * MS, (at + 2_000) * MS, outcome=Outcome.FAIL, key="list/k1") for at in (99, 90_099)]
     assert waited_s(history(operations=(answered[0], *failed, answered[1]))) == 92
+    moved_on = [evolve(each, key="list/k2") for each in (failed[1], answered[1])]
+    assert waited_s(history(operations=(answered[0], failed[0], answered[1], *moved_on))) == 92
 
 
 @pytest.mark.virtual_time
@@ -161,6 +163,14 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     with pytest.raises(ValueError, match=complaint):
         schedules_of(options)
+
+
+@pytest.mark.parametrize("kind", ["pause", "host_removed", "clock_rate"])
+def test_a_fault_of_a_hosts_own_process_is_refused_under_a_web_server(kind: str) -> None:
+    fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 1} if kind == "clock_rate" else {})
+    check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"), KINDS)
+    with pytest.raises(ValueError, match=f"{kind} is not made for the hosts in the workers"):
+        check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"), KINDS)
 
 
 def test_two_schedules_of_one_name_are_refused(tmp_path: Path) -> None:

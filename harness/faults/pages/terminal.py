@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from textwrap import wrap
 
@@ -34,7 +35,7 @@ def told(run: Path) -> Iterator[str]:
     ended = Counter(operation.outcome for operation in history.operations)
     yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {len(history.operations):,} calls were answered.")
     yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
-    yield f"  The longest wait of an actor's callers for any answer: {waited_s(history):.1f} s."
+    yield f"  The longest wait for any answer, from one actor or from all: {waited_s(history):.1f} s."
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
     yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
     yield from ("", "Verdicts:", *(f"  {each['verdict']:8} {MEANING[each['checker']]}" for each in results["results"]))
@@ -44,12 +45,14 @@ def told(run: Path) -> Iterator[str]:
 
 
 def waited_s(history: History) -> float:
-    """The longest time from a call of an actor until any of its callers got an answer, or until the last of them gave
-    up. The last reads, at the end of the run, do not count: callers may have left the actor for a fresh one before."""
+    """The longest time from a call until any caller got an answer, or the last of them gave up: at one actor, or at all
+    actors together, since callers leave an actor that does not answer for a fresh one. The last read of each actor, at
+    the end of the run, does not count: its callers may have left it long before."""
+    by_actor = [operations[:-1] for operations in history.by_key(["append", "read"], "list/").values()]
     longest_ns = 0
-    for operations in history.by_key(["append", "read"], "list/").values():
+    for operations in (*by_actor, sorted(chain(*by_actor), key=lambda one: one.called_ns)):
         since_ns = 0
-        for one in operations[:-1]:
+        for one in operations:
             since_ns = since_ns or one.called_ns
             longest_ns = max(longest_ns, (one.returned_ns or one.called_ns) - since_ns)
             if one.outcome is Outcome.OK:
