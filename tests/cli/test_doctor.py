@@ -14,6 +14,7 @@ import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import permutations
 from pathlib import Path
 
 import psutil
@@ -314,6 +315,16 @@ def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_can
     reports += [ReplicaReport("h:2", is_down=number < down) for number in range(size - answering)]
     said = verdict(Examination(reports, "no quorum"))
     assert said.startswith("The cluster does not serve: " if is_known else "No quorum answered: ")
+
+
+def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> None:
+    replies = [admin_pb2.StatusReply(replica_id=name) for name in ("r1", "r2", "r3")]
+    for reply, other in permutations(replies, 2):
+        name, connected = other.replica_id, "r2" in {reply.replica_id, other.replica_id}
+        reply.health.peers.add(replica_id=name, address=f"{name}:8201", connected=connected)
+    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
+    assert finding.what.startswith("Replicas r1 and r3 both run, but have no link")
+    assert finding.remedy.startswith("r3 dials r1 at r1:8201")
 
 
 def test_doctor_says_what_it_has_seen_and_no_more() -> None:

@@ -248,7 +248,7 @@ def _links(found: Examination) -> Iterator[Finding]:
     for name in cut_off:
         reasons = "; ".join(sorted({peer.trouble for peer in replies[name].health.peers if peer.trouble}))
         yield _without_links(name, reasons, replies[name].health.data_dir)
-    for name, reply in sorted(replies.items()):
+    for name, reply in sorted(replies.items(), reverse=True):  # of two replicas, the one with the greater id dials
         for peer in reply.health.peers:
             pair = frozenset((name, peer.replica_id))
             if peer.connected or peer.replica_id not in replies or pair & {*lost, *refused, *cut_off} or pair in told:
@@ -259,7 +259,7 @@ def _links(found: Examination) -> Iterator[Finding]:
             other = next((each for each in replies[peer.replica_id].health.peers if each.replica_id == name), None)
             reason = peer.trouble or (other.trouble if other is not None else "") or "neither of them knows why"
             yield Finding(
-                f"Replicas {name} and {peer.replica_id} both run, but have no link to each other: {reason}.",
+                f"Replicas {' and '.join(sorted(pair))} both run, but have no link to each other: {reason}.",
                 f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
                 "both have the same --initial-cluster. If one of them has just started, ask again.",
             )

@@ -216,7 +216,7 @@ LOG_FLAGS = stacked(
     click.option(
         "--log-level", default="info", show_default=True, type=click.Choice(LEVELS), help="Lowest level to log."
     ),
-    boolean("--log-as-json", default=False, text="Log one JSON object per line."),
+    boolean("--log-as-json", default=False, text="Log one JSON object per line; a fatal error is plain text."),
 )
 
 
