@@ -124,6 +124,12 @@ class Names:
     items: list[str] = field(default_factory=list)
 
 
+def test_a_release_that_would_look_for_its_state_under_another_name_is_found() -> None:
+    renamed = type("Basket", (release(Counts),), {})
+    with pytest.raises(TypeError, match='Basket would not find the state of Cart: set `type_name = "Cart"`'):
+        check_releases(release(Counts), renamed)
+
+
 def test_releases_that_cannot_read_each_other_are_found() -> None:
     with pytest.raises(AssertionError, match=r"release: Expected `\w+`, got `\w+` - at `Cart\.state\.items\[0\]`"):
         check_releases(release(Counts), release(Names))

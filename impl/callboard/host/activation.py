@@ -331,8 +331,8 @@ class ActorContext:
 
         Calls that a turn makes end at the deadline of the turn's own call at the latest. A call that comes back to an
         actor which waits for it raises ReentrancyError, unless the actor is reentrant. Two turns that call each other's
-        actors wait until their deadline. `timeout_ms`: a shorter deadline. Raises BadCallError: an id that no store can
-        keep.
+        actors wait until their deadline. `timeout_ms`: the deadline of each call, by default 10 s (`CallSettings`) even
+        if the turn has more time. Raises BadCallError: an id that no store can keep.
         """
         return self._runtime.client.actor(actor_class, actor_id, timeout_ms=timeout_ms)
 

@@ -106,6 +106,8 @@ def check_releases(
     first one must find what it would have had if it had made these changes itself. If `newer` has a higher `version`,
     which `older` refuses, only its `upgrade` is tried. `strategies`, `data` and the errors are those of `check_values`.
     """
+    if (name := ActorType.of(older).name) != ActorType.of(newer).name:
+        raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')
     old, new = (ActorType.of(each).persistent for each in (older, newer))
     if old is None or new is None:
         raise TypeError(f"{(older if old is None else newer).__qualname__} has no persistent attribute")
