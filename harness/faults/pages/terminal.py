@@ -45,9 +45,10 @@ def told(run: Path) -> Iterator[str]:
 
 
 def waited_s(history: History) -> float:
-    """The longest time from a call until any caller got an answer, or the last of them gave up: at one actor, or at all
-    actors together, since callers leave an actor that does not answer for a fresh one. The last read of each actor, at
-    the end of the run, does not count: its callers may have left it long before."""
+    """The longest time from a call to its end, or to the end of the last call in a row of unanswered ones: at one
+    actor, or at all actors together, since callers leave an actor that does not answer for a fresh one. A slow call
+    counts in full, even if later calls were answered meanwhile. The last read of each actor, at the end of the run,
+    does not count: its callers may have left it long before."""
     by_actor = [operations[:-1] for operations in history.by_key(["append", "read"], "list/").values()]
     longest_ns = 0
     for operations in (*by_actor, sorted(chain(*by_actor), key=lambda one: one.called_ns)):
