@@ -175,7 +175,7 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     )
     say("\n  ".join(filter(None, about)))
     recorder, bug = Recorder(), BUGS.get(schedule.bug)
-    # Faults can outlast the schedule's duration: at worst, all of them wait for each other after the latest start.
+    # Faults can outlast the schedule's duration. At worst they run one after the other, from the latest `at_s` on.
     faults_s = max([0, *(each.at_s for each in schedule.faults)]) + sum(each.duration_s for each in schedule.faults)
     try:
         with put_in(bug) if bug and bug.part == "client" else nullcontext():  # callers live in this process

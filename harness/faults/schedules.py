@@ -156,7 +156,7 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
         given: list[tuple[str, Value, Collection[Value]]] = [("kind", fault.kind, sorted(kinds))]
         if fault.target not in drawn:
             named = [fault.target] if fault.kind in ON_ONE else fault.target.split(",")
-            # A word such as "leader" draws only if it is the whole target.
+            # `World.pick` understands a word such as "leader" only if the word is the whole target.
             given += [("target", name, names if len(named) > 1 else [*names, *drawn]) for name in named]
         for name, value in fault.parameters.items():
             given.append(("parameter", name, list(choices)))

@@ -20,9 +20,9 @@ from harness.checking.proof.shapes import Shape
 from harness.checking.proof.symbols import Formula, Value, both, negated, supposed, term
 
 EFFORT = 50_000_000
-"""So much work is spent on one attempt at most, in z3's units: the same on each computer, however busy."""
+"""The most work that z3 spends on one attempt, in z3's units: the same on each computer, however busy."""
 SEEDS = 5
-"""z3 gets so many attempts at a formula if it gives up on quantifiers: whether it does depends on its seed."""
+"""The most seeds that the prover tries for one formula: z3 gives up on quantifiers only with some seeds."""
 PROVED, REFUTED, UNKNOWN = "proved", "refuted", "unknown"
 START = "the start"
 _ACTION = re.compile(r"^\\\* @actor: (?!everybody).*\n(\w+)", re.MULTILINE)

@@ -312,8 +312,8 @@ def _refuse_open_plaintext(engine: EngineSettings, replica_id: str) -> None:
 
 
 def _own_host(engine: EngineSettings, listen_address: str, flags: dict[str, Any]) -> str:
-    """Return this replica's host in --initial-cluster. Return nothing if the engine does not dial that host, and
-    `listen_address` is a single address, which says better where the replica is reached."""
+    """Return this replica's host in --initial-cluster. With an engine whose replicas do not dial each other, return
+    an empty string if `listen_address` names one address: the replica then announces that address."""
     if not engine.links and listen_address and not is_unspecified(listen_address):
         return ""
     return next((host for name, host, _ in flags["initial_cluster"] if name == flags["replica_id"]), "")

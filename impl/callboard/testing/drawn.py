@@ -105,6 +105,7 @@ def check_releases(
     One release stores a drawn state. The other one loads it, reorders, removes or copies its parts, and saves it. The
     first one must find what it would have had if it had made these changes itself. If `newer` has a higher `version`,
     which `older` refuses, only its `upgrade` is tried. `strategies`, `data` and the errors are those of `check_values`.
+    Also raises TypeError if the two classes have different type names, or one has no persistent attribute.
     """
     if (name := ActorType.of(older).name) != ActorType.of(newer).name:
         raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')

@@ -48,7 +48,7 @@ HANDSHAKE_MS = 10_000
 IDLE_MS = 60_000
 """A connection without a call is closed after so long."""
 METHODS_END_MS = 1_000
-"""A server that stops waits so long for the methods whose calls it has ended."""
+"""The longest wait of `GrpcServer.stop` for the methods of cancelled calls."""
 CONNECT_MS = 1_000
 """The longest wait of a unary call for a connection to its server."""
 NO_CONNECTION = "the server accepts no connection"
@@ -130,8 +130,8 @@ class GrpcServer:
         if not self._started:  # gRPC gives the port back only after a start
             await self.start()
         await self._server.stop(grace_ms / 1000)
-        # gRPC does not wait for the methods whose calls it has ended. If the event loop closes before these methods
-        # have ended, gRPC logs a traceback.
+        # gRPC cancels the remaining calls, but does not wait for their methods. If the event loop closes while one
+        # still runs, gRPC logs a traceback.
         if self._running:
             await asyncio.wait(self._running, timeout=METHODS_END_MS / 1000)
         if self._tls is not None:
