@@ -14,7 +14,7 @@
     engine      the embedded Raft engine
 
 `python -m harness.seeded_bugs` lets finders look for bugs; `python -m harness.simulation --bug NAME` simulates a
-cluster that has one, and `pytest -m control` starts real processes with each. The package itself knows nothing of them.
+cluster that has one, and `pytest -m control` starts real processes with some. The package knows nothing of them.
 """
 
 from __future__ import annotations

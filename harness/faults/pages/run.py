@@ -21,7 +21,7 @@ SHOWN_FILES = (".json", ".jsonl", ".log", ".txt")
 
 
 def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
-    """The whole page, from what `RunReport.as_json` gives and the history."""
+    """The whole page, from what `RunReport.write` returns and the history."""
     view = View(history)
     schedule = results["schedule"]
     silent = {"valid", "unknown"} if any(history.notes_of(FAILURE)) else {"valid"}

@@ -216,6 +216,8 @@ def replica() -> None:
     2. each other:   callboard replica accept --data-dir ITS ticket
     3. LOST:         callboard replica create --data-dir NEW ticket
     4. Start all replicas. LOST votes again when it has caught up.
+
+    If LOST was the only replica, or most disks are lost, restore a backup instead: `callboard restore --help`.
     """
 
 
