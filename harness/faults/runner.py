@@ -32,7 +32,7 @@ from harness.faults.history import Fault, History, Outcome, Phase, Recorder, loa
 from harness.faults.observers import collect, observe
 from harness.faults.pages.run import PAGE, cluster_of, run_page
 from harness.faults.pages.view import View
-from harness.faults.schedules import FaultSpec, Schedule, again
+from harness.faults.schedules import LASTING, FaultSpec, Schedule, again
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
 from harness.faults.verdicts import judge
@@ -301,7 +301,7 @@ class _Run:
         begun_ns, target, effect, problem = time.monotonic_ns(), "", "", ""
         async with aclosing(KINDS[spec.kind](spec, world)) as course:
             try:
-                async with asyncio.timeout(spec.duration_s + DEADLINE_S):
+                async with asyncio.timeout(spec.duration_s + DEADLINE_S) as limit:
                     target = await anext(course)
                     begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
                     target += label if target else ""
@@ -309,6 +309,9 @@ class _Run:
                     until = time.monotonic() + spec.duration_s
                     if target:
                         effect = await anext(course)
+                        limit.reschedule(None)
+                        if spec.kind in LASTING:
+                            until = time.monotonic() + spec.duration_s
                         await asyncio.sleep(max(0.0, until - time.monotonic()))
             except (NoEffectError, TimeoutError, ProcessError) as error:
                 problem = str(error)[:500] or f"nothing happened for {DEADLINE_S:.0f} s"

@@ -28,7 +28,8 @@ from callboard.cli.diagnosis import _id_of, diagnose, not_examined, verdict
 from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.core.log.host_history import FLAPS
-from callboard.host import Actor, ActorKey, Host, MemoryStore, Reminder
+from callboard.core.log.slot_records import StoreFloor
+from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
 from callboard.host.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.server.replica import Replica
@@ -367,6 +368,20 @@ async def test_reminders_that_end_their_hosts() -> None:
         trouble = (
             "Host h of namespace default: reminder 'build' of Report/r has lost its host 3 times while its handler"
         )
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, trouble)
+
+
+async def test_a_store_that_another_cluster_has_taken() -> None:
+    store = MemoryStore()
+    async with serving() as replica, host_of(replica, "h", Cart, store=store) as host:
+        cart = host.client.actor(Cart, "a")
+        await cart.add()
+        ours = await store.floor("default")
+        await store.set_floor("default", StoreFloor("another", ours.fence + 2**32), replaces=ours.owner)
+        for _ in range(host_diagnosis.FAILED_MIN):
+            with pytest.raises(ActorFailedError, match="StoreTakenError"):
+                await cart.add()
+        trouble = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, trouble)
 
 

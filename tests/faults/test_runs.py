@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import re
 import time
@@ -91,6 +92,31 @@ async def test_no_deadline_of_the_suite_ends_a_long_fault(tmp_path: Path, monkey
     fault = FaultSpec("long", 0, 10_000, "hosts", "h1")
     recorded = (await run(tmp_path, Schedule("long", 1, 1, (fault, fault)), lambda _: None)).history
     assert [(each.effect, each.problem) for each in recorded.faults] == [("an effect", "")] * 2
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kind", ["pause", "partition", "resets"])
+async def test_a_slow_injection_does_not_shorten_a_fault(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lasted_s: list[float] = []
+
+    async def slow(_: FaultSpec, __: World) -> Course:
+        yield "h1"
+        await asyncio.sleep(5)
+        since_s = clock()
+        try:
+            yield "an effect"
+        finally:
+            lasted_s.append(clock() - since_s)
+
+    clock = asyncio.get_running_loop().time
+    nothing: Any = None
+    monkeypatch.setitem(KINDS, kind, slow)
+    monkeypatch.setattr("harness.faults.runner.time", SimpleNamespace(monotonic=clock, monotonic_ns=time.monotonic_ns))
+    fault = FaultSpec(kind, 0, 3, "hosts", "h1")
+    await _Run(tmp_path, Schedule("s", 1, 0, ()), Recorder(), print)._fault(fault, nothing)
+    assert lasted_s == [pytest.approx(3)]
 
 
 def test_seeds_are_given_as_ranges() -> None:

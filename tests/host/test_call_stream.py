@@ -9,7 +9,7 @@ import pytest
 
 from callboard.certificates import Identity
 from callboard.host import call_stream
-from callboard.host.call_stream import REPLY_BYTES_MAX, UNREAD_MS, ServedCalls
+from callboard.host.call_stream import REPLY_BYTES_MAX, UNREAD_MS, ReplySizes, ServedCalls
 from callboard.host.results import AHEAD_MAX, Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance
@@ -30,6 +30,7 @@ class Caller:
         self.messages: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.reads = asyncio.Event()
         self.answered = 0
+        self.failures: list[Failure] = []
 
     async def read(self) -> bytes | None:
         return await self.messages.get()
@@ -39,6 +40,7 @@ class Caller:
         if not read.payload_bytes_max:
             await self.reads.wait()
         self.answered += len(read.replies)
+        self.failures += [each.failure for each in map(InvokeReply.FromString, read.replies) if each.failure.text]
 
     def call(self, methods: Iterable[str], first: int = 1, results_wait_ms: int = 0) -> None:
         """One message with calls."""
@@ -106,6 +108,31 @@ async def test_unread_replies_are_bounded_and_no_call_is_lost(method: str, calle
     caller.reads.set()
     await advance(100_000)
     assert caller.answered == CALLS + 1
+    serving.cancel()
+
+
+@pytest.mark.parametrize("sizes", [{}, {("A", "slow small"): MB}], ids=["a new method", "after a large reply"])
+async def test_calls_that_wait_for_room_all_begin_once_their_replies_prove_small(
+    sizes: ReplySizes, caller: Caller, actors: Actors
+) -> None:
+    serving = asyncio.ensure_future(ServedCalls(caller, actors.answer, MB, MB, dict(sizes)).serve())
+    caller.reads.set()
+    caller.call(["slow small"] * 1000)
+    await advance(2500)
+    assert caller.answered == 1000
+    serving.cancel()
+
+
+async def test_a_call_that_gets_no_room_fails_as_busy_before_its_deadline(caller: Caller, actors: Actors) -> None:
+    serving = asyncio.ensure_future(ServedCalls(caller, actors.answer, MB, MB, {("A", "waits"): MB}).serve())
+    caller.reads.set()
+    caller.call(["waits"] * 20)
+    await advance(599_990)
+    assert [each.kind for each in caller.failures] == [Failure.BUSY] * 4
+    assert "A.waits got no room for its result before the deadline: it needs 1000000 bytes" in caller.failures[0].text
+    actors.woken.set()
+    await advance(0)
+    assert (caller.answered, actors.kept_bytes) == (20, 16 * 10), "the refused calls did not run"
     serving.cancel()
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
+import attrs
 import msgspec
 import pytest
 from attrs import evolve
@@ -47,6 +50,28 @@ def test_an_exception_arrives_with_class_text_and_plain_attributes() -> None:
     ):
         found = caught(error).exception()
         assert (type(found), str(found)) == (type(error), str(error))
+
+
+@attrs.define
+class RefusedError(Exception):
+    item: str
+    shelf: object
+    unset: int = attrs.field(init=False)
+
+
+@dataclass(slots=True)
+class LateError(RefusedError):
+    days: int
+
+
+def test_attributes_in_slots_arrive() -> None:
+    refused, late = caught(RefusedError("tea", object())).exception(), LateError(2)
+    assert isinstance(refused, RefusedError)
+    assert (refused.item, hasattr(refused, "shelf"), hasattr(refused, "unset")) == ("tea", False, False)
+    late.item = "tea"
+    arrived = caught(late).exception()
+    assert isinstance(arrived, LateError)
+    assert (arrived.item, arrived.days) == ("tea", 2)
 
 
 def test_the_exceptions_of_a_group_arrive_with_it() -> None:

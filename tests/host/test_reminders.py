@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import pytest
 from attrs import evolve
@@ -15,7 +15,7 @@ from callboard.host import Actor, ActorFailedError, ActorKey, MemoryStore, Remin
 from callboard.host.calendar_times import next_time_ms
 from callboard.host.limits import ReminderSettings, RuntimeLimits
 from callboard.host.stores import StoreUnavailableError
-from callboard.testing import settle
+from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, virtual_time_of_running_loop
 from tests.host.lone_host import NAMESPACE, LoneHost
 
@@ -565,3 +565,34 @@ async def test_former_times_of_a_reminder_do_not_pile_up(hosts: Hosts) -> None:
     assert len(host.runtime.reminders._queue) <= 4
     await advance(2049)
     assert [name for _, name, _ in Sleeper.woken] == ["first", "put off"]
+
+
+@pytest.mark.parametrize(
+    ("times", "runs"),
+    [
+        ({"due_ms": 60 * MINUTE_MS, "period_ms": 60 * MINUTE_MS}, 5),
+        ({"schedule": "0 * * * * UTC"}, 5),
+        ({"due_ms": 60 * MINUTE_MS}, 0),
+    ],
+)
+async def test_reminders_that_on_activate_sets_come_or_are_missed_loudly(
+    times: dict[str, Any], runs: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    woken = Counter[str]()
+
+    class Feed(Actor):
+        async def on_activate(self) -> None:
+            await self.context.remind("first", **times)
+            await self.context.remind("second", **times)
+
+        @method
+        async def start(self) -> None: ...
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            woken[name] += 1
+
+    async with ActorTestCluster(actors=[Feed]) as cluster:
+        await cluster.client.actor(Feed, "a").start()
+        await cluster.advance(5 * 60 * MINUTE_MS + 1000)
+    assert (woken["first"], woken["second"]) == (runs, runs)
+    assert ("on_activate has replaced a reminder that was due" in caplog.text) == (runs == 0)

@@ -351,3 +351,28 @@ def test_mistakes_are_named_where_they_are_made() -> None:
         ActorType.of(Two)
     with pytest.raises(AttributeError, match=r"Two\.one is not loaded yet"):
         _ = Two().one
+
+
+async def test_a_task_that_outlives_its_method_may_call_the_actor_during_the_save() -> None:
+    class SlowStore(MemoryStore):
+        async def save(self, *arguments: Any, **options: Any) -> Any:
+            await asyncio.sleep(1)
+            return await super().save(*arguments, **options)
+
+    class Counter(Actor):
+        number = persistent(int)
+
+        @method
+        async def add(self, *, again: bool) -> int:
+            self.number += 1
+            if again:
+                tasks.append(asyncio.create_task(add_later()))
+            return self.number
+
+    async def add_later() -> int:
+        return await cluster.client.actor(Counter, "a").add(again=False)
+
+    tasks: list[asyncio.Task[int]] = []
+    async with ActorTestCluster(actors=[Counter], store=SlowStore()) as cluster:
+        assert await cluster.client.actor(Counter, "a").add(again=True) == 1
+        assert await tasks[0] == 2

@@ -29,12 +29,19 @@ def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, compl
     assert complaint in done.stderr
 
 
-def test_what_shares_a_line_with_check_deadlock_is_checked(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("CHECK_DEADLOCK FALSE INVARIANT Zero", "Invariant Zero is violated"),
+        ("CHECK_DEADLOCK TRUE \\* not CHECK_DEADLOCK FALSE", "Deadlock reached"),
+    ],
+)
+def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str, said: str) -> None:
     (tmp_path / "Own.tla").write_text(
         "---- MODULE Own ----\nVARIABLE x\nInit == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0\n====\n"
     )
-    (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next\nCHECK_DEADLOCK FALSE INVARIANT Zero\n")
-    assert "Invariant Zero is violated" in check(tmp_path, "Own.tla").stdout
+    (tmp_path / "Own.cfg").write_text(f"INIT Init NEXT Next\n{line}\n")
+    assert said in check(tmp_path, "Own.tla").stdout
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from harness.checking.modelcheck.lint import lint_text, lint_view
+from harness.checking.modelcheck.lint import lint_next, lint_text, lint_view
+from harness.checking.modelcheck.modules import read_module, replace_once, whole_text
+from harness.processes import REPOSITORY
 
 GOOD = r"""
 ---- MODULE Good ----
@@ -110,3 +112,10 @@ def test_a_view_forgets_nothing_for_good() -> None:
     (fault,) = lint_view(VIEW.replace("OTHER -> TRUE", "OTHER -> FALSE"), "View")
     assert fault == "view View: Useful forgets something whatever the state is: -> FALSE"
     assert list(lint_view(VIEW.replace(", now>>", ">>"), "View")) == ["view View does not mention now"]
+
+
+def test_a_new_action_that_the_proof_lacks_is_named() -> None:
+    path = REPOSITORY / "tla" / "leases" / "LeasesProof.tla"
+    action = "\\* @actor: everybody\n\\* Breaks the leases.\nSelfRenew == base' = hostClock\n"
+    changed = replace_once(whole_text(path), "\nNext ==", f"\n{action}\nNext == SelfRenew \\/")
+    assert lint_next(read_module(path), changed) == ["SelfRenew is in Next, but not in ProofNext"]

@@ -31,7 +31,7 @@ from collections.abc import Iterator, Mapping
 import attrs
 
 from harness.checking.modelcheck.manifest import Suite
-from harness.checking.modelcheck.modules import extended_text
+from harness.checking.modelcheck.modules import extended_text, read_module, whole_text
 from harness.checking.modelcheck.tlamodule import Definition, TlaModule, parse_module
 
 NETWORK = "network"
@@ -62,6 +62,33 @@ def lint_suite(suite: Suite) -> Iterator[str]:
             text = path.read_text(encoding="utf-8")
             yield from lint_text(text, path.name, extended_text(text, path.parent))
     yield from _lint_views(suite)
+    for path in sorted(suite.folder.rglob("*.tla")):
+        yield from (f"{path.name}: {fault}" for fault in lint_next(read_module(path), whole_text(path)))
+
+
+def lint_next(own: str, whole: str) -> list[str]:
+    """Check that a module which lists the actions of another one again, as in `MCNext`, leaves none out.
+
+    `own`: the text of the module, whose last `...Next` is checked. `whole`: with the modules that it extends.
+    """
+    module, roots = parse_module(whole), [name for name in parse_module(own).definitions if name.endswith("Next")]
+    return [
+        f"{action} is in {other}, but not in {root}"
+        for root in roots[-1:]
+        for other in module.definitions
+        if other.endswith("Next")
+        for action in sorted(_actions_of(module, other) - _actions_of(module, root))
+    ]
+
+
+def _actions_of(module: TlaModule, root: str) -> set[str]:
+    """Return the definitions with an actor that `root` calls, directly or through others."""
+    reached, waiting = set[str](), [root]
+    while waiting:
+        if (name := waiting.pop()) not in reached:
+            reached.add(name)
+            waiting += [callee for callee, _, _ in module.calls(module.definitions[name].body)]
+    return {name for name in reached if module.definitions[name].actors and not name.endswith("Next")}
 
 
 def _lint_views(suite: Suite) -> Iterator[str]:

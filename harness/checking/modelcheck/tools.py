@@ -90,7 +90,7 @@ def find_tlc(env: Mapping[str, str]) -> tuple[Path, tuple[str, ...]]:
     """The jar of TLC: TLA2TOOLS_JAR if set (any version, with a remark), else the pinned one of the wheel."""
     override = env.get("TLA2TOOLS_JAR")
     if override:
-        jar = Path(override)
+        jar = Path(override).absolute()  # TLC runs in other folders
         if not jar.is_file():
             raise TlaError(f"TLA2TOOLS_JAR names {override}, which is not a file.")
         digest = _sha256(jar)

@@ -206,11 +206,18 @@ def _stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
         if host.health is not None and host.health.store_trouble:
             troubled[host.namespace][host.name] = printable(host.health.store_trouble)
     for namespace, reasons in troubled.items():
-        yield Finding(
-            f"The state store of namespace {namespace} has failed within the last minute, at {listed(list(reasons))}: "
-            f"{next(iter(reasons.values()))}.",
-            "Look at the database, and at the network to it. Calls that load or save state fail meanwhile.",
-        )
+        store, reason = f"The state store of namespace {namespace}", next(iter(reasons.values()))
+        if reason.startswith("StoreTakenError"):
+            yield Finding(
+                f"{store} belongs to another cluster, and refuses {listed(list(reasons))}.",
+                "If this cluster is to have the store, stop the hosts of the other cluster, and then:",
+                f"callboard namespace take-store {namespace}",
+            )
+        else:
+            yield Finding(
+                f"{store} has failed within the last minute, at {listed(list(reasons))}: {reason}.",
+                "Look at the database, and at the network to it. Calls that load or save state fail meanwhile.",
+            )
 
 
 def _unreached(found: Examination) -> Iterator[Finding]:

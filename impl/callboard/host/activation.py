@@ -472,7 +472,8 @@ class ActorContext:
 
         The reminder is in the state store when this returns, also if the turn fails afterwards, and replaces one of the
         same name, even one that is overdue. Only the reminder that `on_reminder` is handling stays until its delivery
-        succeeds, and is replaced then: so each attempt has to set it anew. A reminder is delivered at least once:
+        succeeds, and is replaced then: so each attempt has to set it anew. In `on_activate`, a repeating reminder keeps
+        its next time if its period or schedule and its payload are unchanged. A reminder is delivered at least once:
         module `callboard.host.reminders` says when. Raises StoreError, OutcomeUnknownError; ValueError for impossible
         times; TypeError if the actor has no `on_reminder`.
         """

@@ -489,6 +489,11 @@ class Turn:
         """The method, or the timer or reminder with its name, for messages."""
         return self.method + self.which
 
+    @property
+    def is_saving(self) -> bool:
+        """Whether the method has returned, and the turn only saves its change."""
+        return self.began and self.attribute is not None and self.task in self.attribute.ending
+
     def chain_of_calls(self, token: Callable[[], str]) -> Chain:
         """The chain to which the calls of this turn belong. `token` names a new one."""
         if not self.chain.chain_id:
@@ -517,7 +522,7 @@ class Turn:
         next call needs it as well. The save after the method has SAVE_GRACE_MS more."""
         if not self.began:
             self.over = True
-        elif self.attribute is not None and self.task in self.attribute.ending:
+        elif self.is_saving:
             self.stop_timer()
             self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
         else:

@@ -52,7 +52,7 @@ class NotOwnerError(CallError):
 
 
 class BusyError(CallError):
-    """A queue is full: back off."""
+    """A queue is full, or large results leave no room for this one: back off."""
 
     definite = True
 

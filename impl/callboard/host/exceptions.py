@@ -10,7 +10,7 @@ import sys
 import traceback
 from contextlib import suppress
 from pathlib import Path
-from types import ModuleType
+from types import MemberDescriptorType, ModuleType
 from typing import Any
 
 import msgspec
@@ -51,7 +51,12 @@ class Raised:
             error = found.__new__(found, *arguments)
             with suppress(TypeError):  # OSError, for instance, keeps what its text needs in fields of its own
                 _builtin(found).__init__(error, *arguments)
-            error.__dict__.update(attributes)
+            slots = _slots(found)
+            for name, value in attributes.items():
+                if name in slots:
+                    slots[name].__set__(error, value)
+                else:
+                    error.__dict__[name] = value
         except Exception:  # noqa: BLE001  # the class has a constructor that wants something else
             return None
         return error
@@ -68,7 +73,11 @@ def text_of(error: BaseException) -> str:
 def raised(error: BaseException, text: str) -> Raised:
     """The exception as it travels. `text`: what `str` gives for it."""
     kind = type(error)
-    attributes = {name: value for name, value in getattr(error, "__dict__", {}).items() if _is_plain(value)}
+    attributes = dict(getattr(error, "__dict__", {}))
+    for name, slot in _slots(kind).items():
+        with suppress(AttributeError):  # the slot is empty
+            attributes[name] = slot.__get__(error)
+    attributes = {name: value for name, value in attributes.items() if _is_plain(value)}
     attributes.pop("__notes__", None)
     arguments = list(_builtin(kind).__reduce__(error)[1])  # `args`, and the file of an OSError
     if isinstance(error, BaseExceptionGroup):  # as a TaskGroup raises it
@@ -85,6 +94,12 @@ def raised(error: BaseException, text: str) -> Raised:
 def _builtin(kind: type[BaseException]) -> Any:
     """The class of Python that an exception class extends."""
     return next(each for each in kind.__mro__ if each.__module__ == "builtins")
+
+
+def _slots(kind: type[BaseException]) -> dict[str, MemberDescriptorType]:
+    """The attributes that an exception class of an application keeps in `__slots__`, as `attrs.define` makes it do."""
+    members = (item for each in kind.__mro__[::-1] if "__slots__" in vars(each) for item in vars(each).items())
+    return {name: member for name, member in members if isinstance(member, MemberDescriptorType)}
 
 
 def _is_plain(value: Any) -> bool:

@@ -31,6 +31,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, TypeVar
 
 from attrs import define, evolve, field
@@ -151,7 +152,7 @@ class Reminders:
         reminder = Reminder(
             key, name, due_ms, times.period_ms, payload, self.system.token(), times.schedule, set_ms=now_ms
         )
-        if await self._succeeds_delivered(activation, reminder):
+        if await self._is_planned(activation, reminder) or await self._succeeds_delivered(activation, reminder):
             return
         store = self.turns.store_at_gate(activation)
         place = (key.actor_type, key.actor_id, name)
@@ -163,6 +164,15 @@ class Reminders:
             self._keep(place, activation.slot, first_ms)
             raise
         self._keep(place, activation.slot, due_ms)
+
+    async def _is_planned(self, activation: Activation, reminder: Reminder) -> bool:
+        """Whether `on_activate` sets a repeating reminder that the store has already. To replace that reminder would
+        put it off at each activation, also at the activation for its own delivery."""
+        if activation.activated or (reminder.period_ms is None and reminder.schedule is None):
+            return False
+        check_reminder(reminder)
+        stored, plan = await self._load(activation, reminder.name), attrgetter("period_ms", "schedule", "payload")
+        return stored is not None and plan(stored) == plan(reminder)
 
     async def _succeeds_delivered(self, activation: Activation, reminder: Reminder) -> bool:
         """Keep a reminder for the end of the delivery, if it would replace one whose handler has not committed its
@@ -452,6 +462,9 @@ class Reminders:
                 found = await self._begin(activation, entry, begun)
             except StoreUnavailableError as error:
                 return error  # the runtime would log it as the actor's
+            if begun and not waited and isinstance(found, int):
+                text = "on_activate has replaced a reminder that was due: on_reminder is not called"
+                self.turns.warnings.warn(text, reminder=str(entry))
             return await self._turn(activation, entry, found) if isinstance(found, Reminder) else found
 
         while True:

@@ -127,7 +127,7 @@ class Runtime:
         """Former rights to slots, each kept alive only by actors whose last turn still runs here, with the timer that
         cancels these turns."""
         self._traced = spans.are_wanted()
-        self._warnings = TurnWarnings()
+        self.warnings = TurnWarnings()
         self._early = EarlyCalls(self._limits.early_calls_max)
         self._timers = Timers(self.own_turn, self._limits.timers_per_actor_max)
         self.reminders = Reminders(
@@ -494,7 +494,7 @@ class Runtime:
         if isinstance(error, GeneratorExit) and (task is None or asyncio.current_task(task.get_loop()) is not task):
             raise error
         self.figures.types[turn.key.actor_type].methods[turn.method].failed += 1
-        self._warnings.failed(turn.name, error)
+        self.warnings.failed(turn.name, error)
         if isinstance(error, asyncio.CancelledError):
             return text_of(error) or "code in the actor cancelled the turn's task, or a task that the turn awaited"
         return text_of(error)
@@ -503,7 +503,7 @@ class Runtime:
         """Log the turn if it still runs, OVERDUE_MS after it was cancelled at the deadline of its call."""
         if not turn.over and not self._closed:
             text = "a turn still runs long after the deadline of its call: it ignores that it was cancelled"
-            self._warnings.warn(text, turn=turn.name, ms=OVERDUE_MS)
+            self.warnings.warn(text, turn=turn.name, ms=OVERDUE_MS)
 
     def _too_late(self, turn: Turn) -> NotServedError:
         return NotServedError(f"{turn.name} had not begun at the call's deadline")
@@ -569,7 +569,7 @@ class Runtime:
             self._lost_store = True
             log.error(str(error))
         answered = isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError)
-        if not answered and isinstance(error, Exception):
+        if isinstance(error, StoreTakenError) or (not answered and isinstance(error, Exception)):
             self.figures.store_trouble = (self.clock.now_ms(), f"{type(error).__name__}: {error!s:.300}")
         if answered or activation.attribute is None or not activation.right.fence:
             self.end(activation, DeactivationReason.STORE)
@@ -832,7 +832,7 @@ class Runtime:
         if self._idle_check is not None:
             self._idle_check.cancel()
         self.wake_early_calls()
-        self._warnings.minute_over()
+        self.warnings.minute_over()
         await self._timers.close()
         await self.reminders.close()
         tasks = []
