@@ -26,7 +26,7 @@ POLL_TIMEOUT_S = 1.5
 PERIOD_S = 0.1
 STALL_MS = 150
 LOG_LINES_MAX = 50
-BAD_LINE = re.compile(r"\[(error|critical|exception)|" + LEAKS.pattern, re.IGNORECASE)
+BAD_LINE = re.compile(r"\[(error|critical|exception)|Z (ERROR|CRITICAL) |" + LEAKS.pattern, re.IGNORECASE)
 TRACEBACK = re.compile(r"(Traceback \(most recent call last\):)\n(?:[ +|].*\n)*")
 
 

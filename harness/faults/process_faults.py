@@ -51,7 +51,7 @@ async def restart(spec: FaultSpec, world: World) -> Course:
         yield names_of(processes)
         codes = []
         for process in processes:
-            codes.append(await process.stop())
+            codes.append(await world.stop(process))
             process.start()
         yield f"ended with exit code {', '.join(map(str, codes))}, and back"
 

@@ -225,7 +225,7 @@ class _Run:
                 await self._phases(cluster, world, callers)
                 # Hosts before replicas: whoever has tasks or connections left then says so in its log.
                 for processes in (cluster.hosts.values(), cluster.replicas.values()):
-                    await asyncio.gather(*(process.stop() for process in processes))
+                    await asyncio.gather(*map(world.stop, processes))
             finally:
                 observing.cancel()
                 await callers.close()

@@ -40,6 +40,8 @@ from callboard.host import (
 from callboard.system import ComputerClock
 
 NAMESPACE = "actors"
+LEAVE_TIMED_OUT = 3
+"""The exit code of a host that no leader let go in time, as during another fault."""
 LOCK_S = 10.0
 CLOCK_PERIOD_S = 0.3
 LEAK_CHECKS = 20
@@ -326,7 +328,7 @@ async def run(options: argparse.Namespace) -> int:
     left = await host.leave()
     for task in await leaked_tasks():
         print(f"host {options.name}: leaked task {task!r}", file=sys.stderr)
-    return 0 if left else 3
+    return 0 if left else LEAVE_TIMED_OUT
 
 
 def main() -> int:

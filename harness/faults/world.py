@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import random
+import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -14,6 +15,7 @@ from attrs import define, field
 from harness.faults.cluster import FaultCluster
 from harness.faults.history import Recorder
 from harness.faults.schedules import FaultSpec
+from harness.faults.workload_host import LEAVE_TIMED_OUT
 from harness.processes import Process
 
 LEADER_S = 8.0
@@ -37,6 +39,13 @@ class World:
     def __attrs_post_init__(self) -> None:
         for process in self.cluster.processes():
             process.listener = partial(self._note, process.name)
+
+    async def stop(self, process: Process) -> int:
+        """End a process by SIGTERM, and return its exit code. A crash on the way counts as an end by itself."""
+        ran, code = process.alive, await process.stop()
+        if ran and code not in {0, -signal.SIGTERM, LEAVE_TIMED_OUT}:
+            self.recorder.note("process", name=process.name, what="exited", code=code, expected=False)
+        return code
 
     def _note(self, name: str, what: str) -> None:
         self.recorder.note("process", name=name, what=what)

@@ -185,6 +185,14 @@ class CertificateFacts:
         # Short-lived certificates are renewed in the last fifth of their lifetime.
         return self.not_after_s - now_s < min(14 * 24 * 3600, lifetime_s / 5)
 
+    def date_problems(self, now_s: float) -> list[str]:
+        """A phrase if it is not valid now, or expires soon."""
+        if now_s > self.not_after_s:
+            return [f"expired on {_day(self.not_after_s)}: peers refuse it"]
+        if now_s < self.not_before_s:
+            return [f"is valid from {_day(self.not_before_s)} only: peers refuse it"]
+        return [f"expires on {_day(self.not_after_s)}"] if self.expires_soon(now_s) else []
+
     def identity(self) -> Identity:
         """Whom the certificate speaks for. Raises CertificateError."""
         if self.may_issue:
@@ -254,13 +262,7 @@ def _extensions(certificate: x509.Certificate) -> x509.Extensions:
 
 def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> list[str]:
     """List the problems of a certificate that has to speak for `expected`, one phrase each."""
-    found: list[str] = []
-    if now_s > facts.not_after_s:
-        found.append(f"expired on {_day(facts.not_after_s)}: peers refuse it")
-    elif now_s < facts.not_before_s:
-        found.append(f"is valid from {_day(facts.not_before_s)} only: peers refuse it")
-    elif facts.expires_soon(now_s):
-        found.append(f"expires on {_day(facts.not_after_s)}")
+    found = facts.date_problems(now_s)
     try:
         check(facts.identity(), expected)
     except CertificateError as error:

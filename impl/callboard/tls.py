@@ -229,8 +229,17 @@ def examined(files: TlsFiles, now_s: float, expected: Identity) -> tuple[int, li
     return facts.not_after_s, problems
 
 
+def examined_dates(certificate: Path, now_s: float) -> tuple[int, list[str]]:
+    """As `examined`, for a certificate of which only the dates matter here."""
+    try:
+        facts = read_certificate(certificate.read_bytes())
+    except (OSError, ValueError) as error:
+        return 0, [f"cannot be read: {error}"]
+    return facts.not_after_s, facts.date_problems(now_s)
+
+
 async def log_problems(problems: Callable[[], list[str]], warn: Callable[[str], None]) -> None:
-    """Log each problem of a process's own certificates when it begins, and once a day as long as it lasts."""
+    """Log each problem of a process's own certificates or files when it begins, and once a day as long as it lasts."""
     logged_s: dict[str, float] = {}
     while True:
         now_s, lines = asyncio.get_running_loop().time(), problems()

@@ -9,6 +9,7 @@ from click.testing import CliRunner, Result
 from structlog.testing import capture_logs
 
 from callboard.cli.main import main
+from tests.certificates import DAY, Authority
 
 WHOLE = """
 id = "r1"
@@ -86,3 +87,15 @@ def test_a_variable_with_a_slip_in_its_name_is_named(tmp_path: Path) -> None:
     assert [(line["variable"], line["did_you_mean"]) for line in logs] == [
         ("CALLBOARD_SERVE_LEESE", "CALLBOARD_SERVE_LEASE")
     ]
+
+
+def test_two_replicas_on_etcd_and_their_certificate_for_etcd(tmp_path: Path) -> None:
+    files, config = Authority().write(tmp_path, valid=DAY), tmp_path / "etcd.toml"
+    config.write_text(
+        f'id = "a"\nengine = "etcd"\ninitial-cluster = "a=a:1,b=b:1"\netcd-endpoints = "127.0.0.1:2379"\n'
+        f'etcd-ca-file = "{files.ca}"\netcd-cert-file = "{files.certificate}"\netcd-key-file = "{files.key}"\n'
+    )
+    assert CliRunner().invoke(main, ["config", "check", str(config)]).exit_code == 0
+    Authority().write(tmp_path, valid=-DAY / 2)
+    result = CliRunner().invoke(main, ["config", "check", str(config)])
+    assert (result.exit_code, "for etcd expired" in " ".join(result.output.split())) == (1, True)

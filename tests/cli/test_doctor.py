@@ -157,6 +157,13 @@ async def test_three_troubles_of_one_replica(tmp_path: Path) -> None:
             }
 
 
+async def test_a_data_directory_that_is_deleted_while_its_replica_runs(tmp_path: Path) -> None:
+    async with Cluster(1, directory=tmp_path) as cluster:
+        shutil.rmtree(cluster.servers[0].data_dir)
+        await says(cluster.addresses, 1, r"loses its data when it ends: .*/journal\. -> .* callboard backup FILE")
+        assert await firing(cluster.servers) == {"CallboardFailingWork"}
+
+
 def certify(
     authority: Authority, folder: Path, *names: Name, valid: dt.timedelta = DAY, server: ServerProcess | None = None
 ) -> list[str]:

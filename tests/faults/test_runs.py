@@ -14,6 +14,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from attrs import evolve, fields_dict
@@ -117,6 +118,13 @@ async def test_a_slow_injection_does_not_shorten_a_fault(
     fault = FaultSpec(kind, 0, 3, "hosts", "h1")
     await _Run(tmp_path, Schedule("s", 1, 0, ()), Recorder(), print)._fault(fault, nothing)
     assert lasted_s == [pytest.approx(3)]
+
+
+@pytest.mark.parametrize(("code", "is_crash"), [(0, False), (-15, False), (3, False), (70, True)])
+async def test_a_crash_after_sigterm_counts_as_an_end_by_itself(*, code: int, is_crash: bool) -> None:
+    recorder = Recorder()
+    await World(Mock(processes=list), recorder, Random(1)).stop(Mock(stop=AsyncMock(return_value=code)))
+    assert [each.fields["expected"] for each in recorder.history().notes_of("process")] == [False] * is_crash
 
 
 def test_seeds_are_given_as_ranges() -> None:

@@ -24,7 +24,7 @@ from callboard.host.client import Invocation
 from callboard.host.limits import RuntimeLimits
 from callboard.host.runtime import CHAIN_MAX, HOOK_MS
 from callboard.host.stores import ID_BYTES_MAX
-from callboard.testing import settle
+from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, compute
 from tests.host.lone_host import SETTINGS, LoneHost, ended_with
 
@@ -355,3 +355,50 @@ async def test_timers_need_a_right() -> None:
     host.answers = False
     await advance(LATE_MS)
     assert Worker.told == [], "a timer fired when no turn may begin"
+
+
+@pytest.mark.parametrize("timers", ["a", "ab"])
+async def test_timers_that_always_run_do_not_keep_their_actor_active(
+    timers: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    ends: list[DeactivationReason] = []
+
+    class Poller(Actor):
+        idle_timeout_ms = 60_000
+
+        @method
+        async def start(self) -> None:
+            for name in timers:
+                self.context.start_timer(name, lambda: asyncio.sleep(7), due_ms=0, period_ms=1)
+
+        async def on_deactivate(self, reason: DeactivationReason) -> None:
+            ends.append(reason)
+
+    async with ActorTestCluster(actors=[Poller]) as cluster:
+        await cluster.client.actor(Poller, "a").start()
+        await cluster.advance(59_000)
+        assert not ends
+        await cluster.advance(9_000)
+        assert ends == [DeactivationReason.IDLE]
+        assert "timer" not in caplog.text
+
+
+async def test_calls_of_on_activate_outlast_the_first_caller() -> None:
+    class Catalog(Actor):
+        @method
+        async def load(self) -> None:
+            await asyncio.sleep(2)
+
+    class Shop(Actor):
+        async def on_activate(self) -> None:
+            await self.context.actor(Catalog, "c").load()
+
+        @method
+        async def look(self) -> None: ...
+
+    async with ActorTestCluster(actors=[Catalog, Shop]) as cluster:
+        shop = cluster.client.actor(Shop, "s", timeout_ms=500)
+        with pytest.raises(NotServedError):
+            await shop.look()
+        await cluster.advance(2000)
+        await shop.look()

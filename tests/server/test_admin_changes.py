@@ -49,6 +49,7 @@ async def test_marks_move_slots_and_are_seen(replica: Replica) -> None:
     members = {item["name"]: item for item in json.loads(await done(replica, "members", "-o", "json"))["members"]}
     assert members["h2"]["cordoned"]
     assert members["h3"]["weight"] == 50
+    assert (await done(replica, "members")).count("weight") == 1, "the table names a weight that an operator has set"
     assert {item["state"] for item in members.values()} == {"silent"}, "no host has a session"
     assert members["h3"]["removed_in_ms"] > 0
     assert {name: item["slots"] > 0 for name, item in members.items()} == {"h1": True, "h2": True, "h3": True}

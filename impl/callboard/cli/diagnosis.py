@@ -13,7 +13,7 @@ from attrs import frozen
 
 from callboard.addresses import moved_addresses
 from callboard.cli.examination import Examination, Finding, ReplicaReport, Unanswered, in_namespace, removal
-from callboard.cli.host_diagnosis import host_findings, refusals
+from callboard.cli.host_diagnosis import RENEW, host_findings, refusals
 from callboard.cli.printing import ago, duration, listed, moment, times_text
 from callboard.core.log.slot_records import FORMER_LIFE
 from callboard.core.log.versions import Policy
@@ -83,7 +83,8 @@ def not_examined(found: Examination) -> list[str]:
     if found.lacks_members and not any(_restore(found)):
         open_ends.append("all hosts: no replica listed them")
     if 0 < len(found.reports) < _group_size(found):
-        open_ends.append(f"replicas {', '.join(_missing_ids(found))}: --address does not name them")
+        unnamed = {*_missing_ids(found), *(name for reply in found.replies.values() for name in reply.peers_connected)}
+        open_ends.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: --address does not name them")
     unasked = [each for each in found.hosts if each.unanswered is Unanswered.NOT_ASKED and each.is_member]
     if unasked:
         open_ends.append(f"hosts {listed([each.name for each in unasked])}: {unasked[0].text}")
@@ -349,15 +350,21 @@ def _certificates(found: Examination) -> Iterator[Finding]:
         for certificate in reply.health.certificates:
             for problem in certificate.problems:
                 yield Finding(
-                    f"The certificate of replica {name} for {certificate.use}, {certificate.file}, {problem}.",
-                    "Write a new certificate and its key to the same files, or repair a file that cannot be read. "
-                    "The replica uses them without a restart.",
+                    f"The certificate of replica {name} for {certificate.use}, {certificate.file}, {problem}.", RENEW
                 )
 
 
 def _disks(found: Examination) -> Iterator[Finding]:
     for name, reply in sorted(found.replies.items()):
         health = reply.health
+        if health.lost_files:
+            yield Finding(
+                f"Replica {name} runs, but loses its data when it ends: somebody has deleted "
+                f"{listed(list(health.lost_files))}.",
+                "Make a backup before any restart. Then replace the replica, or restore the backup if most replicas "
+                "have lost their data:",
+                "callboard backup FILE",
+            )
         if health.disk_bytes and health.disk_free_bytes < min(512 * 2**20, 0.05 * health.disk_bytes):
             free = health.disk_free_bytes / 2**20
             yield Finding(

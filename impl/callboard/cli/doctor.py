@@ -29,6 +29,7 @@ from callboard.certificates import (
 )
 from callboard.cli.diagnosis import diagnose, earlier, not_examined, verdict
 from callboard.cli.examination import Examination, Finding, HostReport, ReplicaReport, Unanswered
+from callboard.cli.host_diagnosis import RENEW
 from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.wire import Channel, Code, StatusError
@@ -227,8 +228,7 @@ async def _listens_without_answer(address: str, text: str, options: dict[str, An
     except CertificateError as error:
         problems = [str(error)]
     if problems:
-        remedy = "Write a new certificate and its key to the same files. The replica uses them without a restart."
-        return ReplicaReport(address, problem=f"shows a certificate that {'; and '.join(problems)}", remedy=remedy)
+        return ReplicaReport(address, problem=f"shows a certificate that {'; and '.join(problems)}", remedy=RENEW)
     if with_tls and options["tls_cert_file"] is None:
         remedy = "Give --tls-cert-file and --tls-key-file of a certificate that may read."
         return ReplicaReport(address, problem="answers nobody without a certificate", remedy=remedy)

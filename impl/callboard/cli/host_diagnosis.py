@@ -30,8 +30,7 @@ REFUSED_WITHIN_S = 60
 REFUSED_MIN = 3
 """Fewer refusals are a slip of somebody who has seen the error."""
 RENEW = (
-    "Write a new certificate and its key to the same files, or repair a file that cannot be read. "
-    "The host uses them without a restart."
+    "Write a new certificate and its key to the same files, or repair a file that cannot be read. No restart is needed."
 )
 FAILURES = {
     "exception": ("actors raised exceptions", "Its log has their tracebacks."),

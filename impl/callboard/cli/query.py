@@ -389,6 +389,9 @@ def _losses(host: admin_pb2.HostDepartures) -> str:
 
 def _row(member: admin_pb2.Member) -> dict[str, str]:
     """A member's line in the table: each column with its value."""
+    marks = [name for name in ("cordoned", "draining") if getattr(member, name)]
+    if member.weight != member.host.weight:
+        marks.append(f"weight {member.weight}")
     return {
         "namespace": member.namespace,
         "host": member.name,
@@ -399,7 +402,7 @@ def _row(member: admin_pb2.Member) -> dict[str, str]:
         "actor types": ", ".join(member.host.actor_types),
         "stream": member.state,
         "slots": str(member.slots) if member.host.address else "",
-        "marks": ", ".join(name for name in ("cordoned", "draining") if getattr(member, name)),
+        "marks": ", ".join(marks),
     }
 
 

@@ -92,7 +92,7 @@ IDENTITY_FLAGS = stacked(
         default="dapr-placement-0=127.0.0.1:8201",
         show_default=True,
         type=NamedAddresses(),
-        help="All replicas (1, 3 or 5) with the addresses of their consensus ports.",
+        help="All replicas (1, 3 or 5; on etcd any number) with the addresses of their consensus ports.",
     ),
     click.option(
         "--engine",
@@ -384,7 +384,7 @@ def _engine_settings(context: click.Context, flags: dict[str, Any], tls: TlsFile
         if not _given(context, "initial_cluster"):
             text += f" by default: name all replicas there, for a single one {replica_id}=127.0.0.1:8201"
         raise click.UsageError(text)
-    if len(cluster) not in {1, 3, 5}:
+    if engine.links and len(cluster) not in {1, 3, 5}:
         raise click.UsageError(f"--initial-cluster lists {len(cluster)} replicas; 1, 3 or 5 are supported")
     dial = {name: (host, port) for name, host, port in flags["raft_dial"]}
     unknown = sorted(set(dial) - set(by_id))

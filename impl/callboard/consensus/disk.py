@@ -172,7 +172,9 @@ class DirectoryLock:
         import fcntl  # which Windows lacks, where actors can be written and tested
 
         try:
-            self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            is_read_only = os.statvfs(self._path.parent).f_flag & os.ST_RDONLY  # as a disk that is being rescued
+            mode = os.O_RDONLY if is_read_only else os.O_RDWR | os.O_CREAT
+            self._descriptor = os.open(self._path, mode | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise EngineStartError(f"{self._path} cannot be opened: {error.strerror}") from None
         try:

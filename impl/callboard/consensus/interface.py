@@ -36,7 +36,7 @@ from attrs.validators import ge
 
 from callboard.certificates import Identity
 from callboard.lasting_trouble import NotYetError
-from callboard.tls import RenewedCertificates, TlsFiles
+from callboard.tls import ClientTlsFiles, RenewedCertificates, TlsFiles
 
 
 class EngineError(Exception):
@@ -275,6 +275,8 @@ class EngineSettings:
     links: ClassVar[bool] = False
     """Whether replicas dial each other's consensus ports. Other engines ignore `listen_host`, `listen_port`,
     `tls` and `shared_identity`."""
+    files: ClassVar[tuple[str, ...]] = ()
+    """The files in `data_dir` without which the replica has lost its data at its next start."""
 
     peers: tuple[Peer, ...] = ()
     """All replicas including this one; `host:port` is where this replica dials the peer."""
@@ -303,6 +305,15 @@ class EngineSettings:
             EngineStartError, TlsFileError: for impossible settings.
         """
         raise NotImplementedError
+
+    @property
+    def client_tls(self) -> ClientTlsFiles | None:
+        """The PEM files with which the engine connects to the server that keeps its log, if there is one."""
+        return None
+
+    def paths(self) -> list[Path]:
+        """Return the paths of `files`."""
+        return [self.data_dir / name for name in self.files if self.data_dir is not None]
 
     def directory(self) -> Path:
         """Return the data directory. Raises EngineStartError if there is none."""

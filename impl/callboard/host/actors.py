@@ -490,6 +490,11 @@ class Turn:
         return self.method + self.which
 
     @property
+    def is_timer(self) -> bool:
+        """Whether the turn runs the callback of a timer."""
+        return self.method == "timer" and bool(self.which)
+
+    @property
     def is_saving(self) -> bool:
         """Whether the method has returned, and the turn only saves its change."""
         return self.began and self.attribute is not None and self.task in self.attribute.ending

@@ -281,7 +281,7 @@ class Client:
         turn, chain = turn_of_task(), NO_CHAIN
         if turn is not None and not turn.over and not turn.is_saving:  # a task may outlive the method that started it
             chain = turn.chain_of_calls(self.system.token)
-            if turn.deadline_ms is not None and not self.is_debugged:
+            if turn.began and turn.deadline_ms is not None and not self.is_debugged:  # not in `on_activate`
                 deadline_ms = min(deadline_ms, turn.deadline_ms)
         call = Invocation(actor_type, actor_id, method, arguments, deadline_ms, chain, limit, results)
         if self._traced:

@@ -379,7 +379,9 @@ class Runtime:
         """Run a turn, give its caller the result or the error, and begin the actor's next turn."""
         enter_turn(turn)
         turn.task = asyncio.current_task(activation.loop)
-        activation.last_used_ms = turn.since_ms = began_ms = self.clock.now_ms()
+        turn.since_ms = began_ms = self.clock.now_ms()
+        if not turn.is_timer:  # timers do not keep an activation alive
+            activation.last_used_ms = began_ms
         try:
             if activation.deactivates:
                 await self._last_turn(activation, turn)
@@ -398,6 +400,8 @@ class Runtime:
         turn.task = None  # else task and turn would keep each other in memory until Python collects cycles
         del turn.reply, turn.result  # cancelled timers keep the turn for a while, and would keep the result
         turn.stop_timer()
+        if turn.is_timer and activation.has_only_timers(self.clock.now_ms()):  # `_close_idle` may never find a pause
+            self._begin_closing(activation, DeactivationReason.IDLE)
         self._turn_ended(activation, turn)
 
     async def _work(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:

@@ -63,10 +63,7 @@ class Timers:
     async def _fire(
         self, activation: Activation, name: str, timer: asyncio.TimerHandle, callback: Callable[[], Any]
     ) -> None:
-        last_used_ms = activation.last_used_ms
-
         async def body() -> None:
-            activation.last_used_ms = last_used_ms  # timers do not keep an activation alive
             if activation.timers.get(name) is not timer:
                 return
             result = callback()

@@ -18,7 +18,7 @@ from callboard.listening import descriptor_limit
 from callboard.protos.generated import admin_pb2
 from callboard.server.settings import ServerSettings
 from callboard.system import Clock
-from callboard.tls import examined
+from callboard.tls import examined, examined_dates
 from callboard.version import VERSION
 
 if TYPE_CHECKING:
@@ -41,6 +41,11 @@ def certificate_states(settings: ServerSettings, clock: Clock) -> list[admin_pb2
             not_after_s, problems = examined(files, now_s, expected)
             file = str(files.certificate)
             states.append(admin_pb2.Certificate(use=use, file=file, not_after_s=not_after_s, problems=problems))
+    client = settings.engine.client_tls
+    if client is not None and client.certificate is not None:  # its names and its authority are not callboard's
+        not_after_s, problems = examined_dates(client.certificate, now_s)
+        use, file = settings.engine.name, str(client.certificate)
+        states.append(admin_pb2.Certificate(use=use, file=file, not_after_s=not_after_s, problems=problems))
     return states
 
 
@@ -48,6 +53,17 @@ def certificate_problems(settings: ServerSettings, clock: Clock) -> list[str]:
     """Return each problem of these certificates as a sentence that names the file."""
     states = certificate_states(settings, clock)
     return [f"the certificate {each.file} for {each.use} {problem}" for each in states for problem in each.problems]
+
+
+def lost_files(replica: Replica) -> list[str]:
+    """Name the replica's files that somebody has deleted. The replica still writes to them, and notices nothing."""
+    return [str(path) for path in replica.files if not path.exists()]
+
+
+def file_problems(replica: Replica) -> list[str]:
+    """Return the sentences that the replica logs about its certificates and its files."""
+    lost = [f"{path} is gone: run `callboard backup` before any restart" for path in lost_files(replica)]
+    return [*certificate_problems(replica.settings, replica.system.clock), *lost]
 
 
 def health(replica: Replica) -> admin_pb2.Health:
@@ -72,6 +88,7 @@ def health(replica: Replica) -> admin_pb2.Health:
         failing_work=replica.failing.lasting(),
         sync_ms=int(1000 * status.last_syncs_s),
         refusals=replica.refused.of_last_day(),
+        lost_files=lost_files(replica),
         open_files_max=descriptor_limit(),
     )
     report.feature_level_wanted, report.feature_level_awaits[:] = replica.upgrade.awaited()
@@ -111,7 +128,7 @@ class HealthCollector(Collector):
         now, status = health(self._replica), self._replica.engine.status()
         yield _gauge("build_info", "Always 1; the labels tell the version", {VERSION: 1}, "version")
         what = "Commands and other work that this replica repeats in vain; see callboard doctor"
-        yield GaugeMetricFamily("callboard_failing_work", what, len(now.failing_work))
+        yield GaugeMetricFamily("callboard_failing_work", what, len(now.failing_work) + len(now.lost_files))
         what, made_s = "When the last backup was made; 0 if none was", self._replica.state.last_backup_ms / 1000
         yield GaugeMetricFamily("callboard_last_backup_timestamp_seconds", what, made_s)
         expiry = {each.use: each.not_after_s for each in now.certificates}

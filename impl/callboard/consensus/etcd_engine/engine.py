@@ -74,7 +74,7 @@ class EtcdEngine:
         self._feed = LeadershipFeed()
         self._client = EtcdClient(
             settings.addresses,
-            tls=settings.tls_files,
+            tls=settings.client_tls,
             user=settings.user or None,
             password=settings.password(),
             attempt_timeout_ms=min(settings.attempt_timeout_ms, settings.lease_ms // 4),

@@ -67,7 +67,7 @@ class EtcdSettings(EngineSettings):
             text = "must start with '/', not end with it, and have at most 200 characters"
             raise ValueError(f"--etcd-prefix {self.prefix!r} {text}")
         exposed = first_exposed(parse_host_port(address)[0] for address in self.addresses)
-        if exposed is not None and self.tls_files is None and not self.allow_plaintext:
+        if exposed is not None and self.client_tls is None and not self.allow_plaintext:
             text = "give --etcd-ca-file, or --raft-allow-plaintext"
             raise ValueError(f"etcd host {exposed} is not this computer alone: {text}")
 
@@ -77,7 +77,7 @@ class EtcdSettings(EngineSettings):
         return parse_host_ports(self.endpoints)
 
     @property
-    def tls_files(self) -> ClientTlsFiles | None:
+    def client_tls(self) -> ClientTlsFiles | None:
         """PEM files for TLS with etcd. Raises ValueError for a certificate without key."""
         return ClientTlsFiles(self.ca_file, self.cert_file, self.key_file) if self.ca_file else None
 

@@ -9,6 +9,8 @@ from typing import Any, ClassVar
 from attrs import frozen
 
 from callboard.consensus.interface import Engine, EngineSettings, StateMachine
+from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE
+from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.tls import RenewedCertificates
 
 
@@ -18,6 +20,7 @@ class PysyncobjSettings(EngineSettings):
 
     name: ClassVar[str] = "pysyncobj"
     links: ClassVar[bool] = True
+    files: ClassVar[tuple[str, ...]] = (IDENTITY_FILE, JOURNAL_FILE)
 
     def build(
         self,

@@ -183,6 +183,7 @@ class Health(_message.Message):
     FAILING_WORK_FIELD_NUMBER: _builtins.int
     SYNC_MS_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
+    LOST_FILES_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     """the replica's clock when it answered: milliseconds since 1970"""
     feature_level_known: _builtins.int
@@ -220,6 +221,10 @@ class Health(_message.Message):
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
         """of the last day, the oldest first"""
 
+    @_builtins.property
+    def lost_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of the data directory, deleted since the replica started"""
+
     def __init__(
         self,
         *,
@@ -238,10 +243,11 @@ class Health(_message.Message):
         failing_work: _abc.Iterable[_builtins.str] | None = ...,
         sync_ms: _builtins.int = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
+        lost_files: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "refusals", b"refusals", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "refusals", b"refusals", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
