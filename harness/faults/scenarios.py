@@ -150,6 +150,12 @@ CONTROLS = (
     control("journal_not_synced", ("linearizability_mark", "replicas"), 8, on("replicas", "tail_loss", "all", 2, 5)),
     control("leases_have_no_end", ("single_activation",), 12, on("network", "partition", "h1,c1", 0.5, 11)),
     control("new_leaders_refuse_changes", ("recovery",), 1),
+    control(
+        "reads_ask_no_quorum",
+        ("linearizability_mark",),
+        7,
+        on("network", "partition", "follower", 0.5, 6, style="refuse", **{"from": "replicas"}),
+    ),
     control("replicas_deal_differently", ("replicas", "tables"), 7, on("hosts", "kill", "h1", 0.5, 6)),
     control("restarted_replicas_forget_answers", ("replicas",), 9, on("replicas", "kill", "leader", 0.5, 2)),
     control("saves_are_dropped", ("saves",), 2),

@@ -26,7 +26,7 @@ from callboard.protos.generated import admin_pb2
 @pytest.mark.parametrize(
     ("module", "wait"),
     [
-        (resize, lambda: resize._awaiting({"timeout_ms": 1000})),
+        (resize, lambda: resize._awaiting({"timeout_ms": 1000, "addresses": ("a:1",)})),
         (replace_replica, lambda: replace_replica._await_quorum(("a:1",), {"timeout_ms": 1000}, time.monotonic())),
     ],
 )
@@ -54,7 +54,18 @@ def test_resize_says_once_why_it_waits_and_does_not_wait_for_a_group_that_has_en
     monkeypatch.setattr(time, "sleep", Mock())
     with pytest.raises(query.RefusedError, match="the group at a:1 has ended"):
         resize._awaiting({"timeout_ms": 1000, "addresses": ("a:1",)})
-    assert capsys.readouterr().out == f"Waiting for the new group: {said}\n"
+    assert capsys.readouterr().out == f"Waiting for the new group at a:1: {said}\n"
+
+
+def test_resize_ends_nothing_before_each_new_address_has_answered(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def ask(_: object, options: dict[str, Any]) -> admin_pb2.StatusReply:
+        return admin_pb2.StatusReply(successor_name="another" if options["addresses"] == ("c:1",) else "new")
+
+    monkeypatch.setattr(resize, "ask", ask)
+    result = CliRunner().invoke(resize.resize, [str(tmp_path / "last"), "--yes", "--to=a:1,b:1,c:1"])
+    assert "--to names replicas of two groups, one of them at c:1" in " ".join(result.output.split())
 
 
 async def test_a_command_takes_all_replies_of_a_stream() -> None:

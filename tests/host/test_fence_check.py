@@ -104,6 +104,40 @@ async def test_who_waited_for_the_lock_of_an_actor_sees_the_newest_floor(databas
         await each.close()
 
 
+async def test_a_later_host_never_reads_from_a_snapshot_before_the_last_commit(database_server: PostgresServer) -> None:
+    dsn = database_server.new_database()
+    store = PostgresStore(dsn)
+    await store.open()
+    await store.load(context(5).key, 5)
+    earlier, later, watcher = [await asyncpg.connect(dsn) for _ in range(3)]
+    await earlier.execute(f"BEGIN; {PostgresStore.fence_check(context(5))}")
+    await later.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+    checking = asyncio.ensure_future(later.execute(PostgresStore.fence_check(context(6))))
+
+    async def waits() -> bool:
+        return bool(await watcher.fetchval("SELECT pg_blocking_pids($1)", later.get_server_pid()))
+
+    await wait_until(waits, what="the later host waits for the lock")
+    await earlier.execute("COMMIT")
+    with pytest.raises(asyncpg.SerializationError):
+        await checking
+    for each in (earlier, later, watcher, store):
+        await each.close()
+
+
+async def test_the_store_does_not_take_the_isolation_level_of_its_database(database_server: PostgresServer) -> None:
+    dsn = database_server.new_database()
+    owner = await asyncpg.connect(dsn)
+    name = await owner.fetchval("SELECT current_database()")
+    await owner.execute(f"ALTER DATABASE {name} SET default_transaction_isolation = serializable")
+    stores = [PostgresStore(dsn) for _ in range(3)]
+    assert len(set(await asyncio.gather(*(store.open() for store in stores)))) == 1
+    async with stores[0]._connection() as session:
+        assert await session.fetchval("SHOW transaction_isolation") == "read committed"
+    for each in (owner, *stores):
+        await each.close()
+
+
 async def test_in_sqlite(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "state.db", timeout_ms=20)
     await store.open()

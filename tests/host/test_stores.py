@@ -278,6 +278,8 @@ async def test_postgres_says_what_is_wrong_with_its_server(database_server: Post
     assert text.startswith("store postgresql://127.0.0.1:1/x: [Errno 111] Connect call failed")
     with pytest.raises(ValueError, match="dsn begins with 'mysql', not with postgresql://"):
         PostgresStore("mysql://h/d")
+    with pytest.raises(TypeError, match="dsn is NoneType, not a str"):
+        PostgresStore(None)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"dsn begins with 'postgresql\+asyncpg', as for SQLAlchemy: remove \+asyncpg"):
         PostgresStore("postgresql+asyncpg://h/d")
     for password in ("s3#cret", "s3/cret", "s3?cret", "s3[cret"):  # which cut the address in other places

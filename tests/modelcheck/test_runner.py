@@ -56,6 +56,13 @@ def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
         tlc.check_syntax(module)
 
 
+def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run: Run, specs: Path) -> None:
+    change(specs, "counter/Counter.tla", "count' = count + 1", "count' = <<1>>[count + 1]")
+    explained = run("--explain", "MCCounter")
+    assert (explained.exit_code, "MCCounter has no counterexample" in explained.output) == (2, True)
+    assert "has no manifest Cuonter.toml" in run("--module", "Counter", "--module", "Cuonter").output
+
+
 def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, specs: Path, tmp_path: Path) -> None:
     """One test, because TLC does not repeat the runs that the changes of the manifest leave as they were."""
     result = run("--tier", "all", "-o", "json")

@@ -202,3 +202,24 @@ async def test_a_cluster_says_so_if_it_is_used_in_another_event_loop() -> None:
 class Idle(Actor):
     @method
     async def ping(self) -> None: ...
+
+
+async def test_a_shared_connection_outlives_the_host_that_opened_it() -> None:
+    ours, theirs = socket.socketpair()
+    streams: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+
+    class Reader(Actor):
+        @method
+        async def read(self) -> bytes:
+            if not streams:
+                streams.append(await asyncio.open_connection(sock=ours))
+            theirs.send(b"x")
+            return await streams[0][0].read(1)
+
+    with ours, theirs:
+        async with ActorTestCluster(actors=[Reader], hosts=2) as cluster:
+            reader = cluster.client.actor(Reader, "a")
+            assert await reader.read() == b"x"
+            await cluster.kill(cluster.owner(Reader, "a"))
+            assert await reader.read() == b"x"
+            streams[0][1].close()

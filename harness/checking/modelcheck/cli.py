@@ -111,10 +111,11 @@ def explain_one(suite: Suite, tools: Tools, build: Path, name: str, console: Con
         TlaError: when the name fits nothing or several, or when there is no counterexample.
     """
     tasks = plan(suite, tiers=frozenset(TIERS), only=name)
+    tasks = [task for task in tasks if task.name == name] or tasks  # a config may have the name of its module
     if len(tasks) > 1:
         raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")
     (outcome,) = execute(tasks, tools, build, available_cores())
-    if not outcome.run.output.trace:
+    if not outcome.run.output.trace or not outcome.verdict.violated:  # TLC also prints the way to an error of its own
         reason = "; ".join(outcome.verdict.surprises) or (
             "no property is violated" if outcome.verdict.finished else "it did not finish in time"
         )

@@ -110,6 +110,9 @@ def lint_view(text: str, view: str) -> Iterator[str]:
     would also forget the messages of a kind that somebody adds later.
     """
     module = parse_module(text)
+    if view not in module.definitions:
+        yield f"a config names the VIEW {view}, which is not defined"
+        return
     used, waiting, missing = set[str](), [view], dict.fromkeys(module.variables)
     while waiting:
         name = waiting.pop()

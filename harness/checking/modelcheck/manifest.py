@@ -119,8 +119,8 @@ def load_suite(folder: Path, modules: Collection[str] = ()) -> Suite:
         TlaError: names the file, entry and field at fault.
     """
     paths = [path for path in sorted(folder.rglob("*.toml")) if not modules or path.stem in modules]
-    if not paths:
-        raise TlaError(f"{folder} has no manifest {' or '.join(f'{name}.toml' for name in modules or '*')}")
+    if missing := sorted(set(modules) - {path.stem for path in paths}) or ([] if paths else ["*"]):
+        raise TlaError(f"{folder} has no manifest {' or '.join(f'{name}.toml' for name in missing)}")
     configs: list[Config] = []
     lint_exempt: dict[str, str] = {}
     mutants: list[Mutant] = []

@@ -97,7 +97,7 @@ BEGIN
             actor_namespace, actor_type, actor_id, ours, greatest(newest, accepted);
     END IF;
     UPDATE callboard_actor SET fence = ours
-        WHERE namespace = actor_namespace AND type = actor_type AND id = actor_id AND ours > 0 AND fence <> ours;
+        WHERE namespace = actor_namespace AND type = actor_type AND id = actor_id AND ours > 0;
 END $$;
 CREATE OR REPLACE FUNCTION callboard_finish(
     actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT,
@@ -133,7 +133,10 @@ END $$;
 """Only adds what a database lacks, and only what hosts of older releases can ignore (see FORMAT).
 
 The history of a database is its system identifier and its timeline: a standby that takes over begins another timeline.
-A floor holds for the history in which it was set; in another one `callboard_floor_of` is -1, which fits no fence."""
+A floor holds for the history in which it was set; in another one `callboard_floor_of` is -1, which fits no fence.
+
+`callboard_fence_check` writes its row also if the fence stays. Under REPEATABLE READ, a later host that has waited for
+that row then fails; after a mere lock it would go on, and read without the earlier host's last commit."""
 _LACKS_SCHEMA = "SELECT to_regproc('callboard_floor_of') IS NULL"
 """Names the newest part of the schema. Only the first host of a release that adds to it needs the right to do so."""
 _NO_DSN = (
@@ -156,7 +159,9 @@ _sql = partial(in_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", binary=
 
 
 def _parts(dsn: str) -> SplitResult:
-    """The parts of the address. Raises ValueError, whose message never has a part of the password."""
+    """The parts of the address. Raises TypeError, or ValueError, whose message never has a part of the password."""
+    if not isinstance(dsn, str):
+        raise TypeError(f"dsn is {type(dsn).__name__}, not a str such as 'postgresql://user@host/database'")
     try:
         parts = urlsplit(dsn)
     except ValueError:  # whose message may have the password
@@ -213,7 +218,7 @@ class _Session:
         if self._in_transaction:
             yield
             return
-        await self.execute("BEGIN")
+        await self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")  # whatever the default of the database is
         self._in_transaction = True
         try:
             yield
@@ -281,8 +286,8 @@ class PostgresStore(StateStore):
         """An SQL statement for a transaction of the application in the store's database, with any driver. `actor`: the
         context of an actor.
 
-        The statement fails once a later host has loaded the actor's state or run the statement. If it succeeds, a later
-        host can do neither before the transaction ends. Under policy `eventual` it refuses nobody.
+        The statement fails once a later host has loaded the actor's state, or has committed the statement. If it
+        succeeds, a later host can do neither before the transaction ends. Under policy `eventual` it refuses nobody.
         """
         return _sql("SELECT callboard_fence_check({})", fence_arguments(actor))
 
@@ -325,6 +330,7 @@ class PostgresStore(StateStore):
 
         name = {"application_name": "callboard"}
         settings = {**name, **{limit: str(ms) for limit, ms in self._limits_ms.items()}, _MARK: "direct"}
+        settings["default_transaction_isolation"] = "read committed"  # for single statements
         not_yet = (asyncpg.CannotConnectNowError, asyncpg.TooManyConnectionsError)
         try:
             with suppress(asyncpg.ProtocolViolationError):

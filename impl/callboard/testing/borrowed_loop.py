@@ -24,7 +24,7 @@ from contextlib import asynccontextmanager
 from heapq import heappop
 from typing import Any, ClassVar, TypeVar, TypeVarTuple
 
-from callboard.testing.virtual_time import VirtualTime, settle
+from callboard.testing.virtual_time import VirtualTime, settle, unless_held
 
 ANSWER_S = 1.0
 """The time for which a real socket counts as waiting for an answer after it sent something."""
@@ -143,11 +143,13 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
         self._process_events(events)
         while self._scheduled and self._scheduled[0].when() <= time.monotonic():
             self._ready.append(heappop(self._scheduled))
-        came = bool(self._ready)
+        came, of_sockets = bool(self._ready), {handle for key, _ in events for handle in key.data}
         while self._ready:
             handle = self._ready.popleft()
             if not handle.cancelled():
-                self.call_soon(handle._callback, *handle._args, context=handle._context)
+                # All hosts of a test may share a connection: it stays in use if the host that opened it is held.
+                context = unless_held(handle._context) if handle in of_sockets else handle._context
+                self.call_soon(handle._callback, *handle._args, context=context)
         return came
 
     def run_in_executor(

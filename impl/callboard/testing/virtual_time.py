@@ -336,6 +336,16 @@ def _check_rate(rate: float) -> None:
         raise ValueError(f"clock_rate is {rate}: a clock runs forward")
 
 
+def unless_held(context: Context) -> Context:
+    """Return `context`; if its process is frozen or has ended, a copy that belongs to no process."""
+    process = context.get(_current)
+    if process is None or process._held is None:
+        return context
+    outside = context.copy()
+    outside.run(_current.set, None)
+    return outside
+
+
 class _Handle:
     """A callback that waits. Not of attrs, and without a constructor: most of the loop's time went there."""
 
