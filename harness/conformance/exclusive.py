@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from attrs import Factory, define, field
@@ -30,12 +31,17 @@ def projections(records: list[Record], namespace: str) -> list[tuple[str, int]]:
     return sorted(changes, key=lambda key: (-changes[key], key))
 
 
+class _LastOwnerLeftError(Exception):
+    """A host that leaves lets go of a slot that nobody takes. The specification has no such step: the trace ends."""
+
+
 def project(records: list[Record], namespace: str, kind: str, slot: int, label: str) -> Trace:
     """The trace of one slot. Raises NotProjectableError."""
     view = _Projection(namespace, kind, slot)
     view.look_ahead(records)
-    for record in with_lapses(records):
-        view.take(record)
+    with suppress(_LastOwnerLeftError):
+        for record in with_lapses(records):
+            view.take(record)
     lives: dict[int, tuple[int, int]] = {}
     names = sorted({view.names[i] for i in view.relevant})
     for incarnation in sorted(view.relevant):
@@ -403,7 +409,7 @@ class _Projection(Projection):
         host.live = False
         if record["reason"] == "released":
             if host.process == "running" and host.table[1] == host.since:
-                raise NotProjectableError("a host that leaves lets go of a slot that nobody takes")
+                raise _LastOwnerLeftError
             host.live_in_lines = False
             self._line("LetGo", i=who)
         elif not host.lease and (who not in self.over or who in self.members):

@@ -214,6 +214,8 @@ def of_processes(name: str, records: list[Record], slots: int) -> Gathered:
         raise TraceError(f"--spec {name}: processes say nothing of it, but --source {SIMULATION} does")
     gathered = Gathered()
     SUBJECTS[name].project(records, "cluster", slots, gathered)
+    if gathered.left_out and not gathered.traces:
+        raise TraceError(f"all of the trace is left out for {name}: {'; '.join(gathered.left_out)}")
     if not gathered.traces:
         raise TraceError(f"the trace has no lines for {name}: is there all of a cluster in it from its beginning?")
     return gathered

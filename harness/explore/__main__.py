@@ -24,7 +24,7 @@ TOURS = {
     "MCUpstreamBarrier_BadSameVersion": "Dapr today: two tables with one number",
     "MCExclusiveHandoff_ReachHandoffAcrossLeaderChange": "Exclusive: a slot moves while the leader changes",
     "MCExclusiveHandoff_ReachServedBesideZombie": "Exclusive: a restarted host serves beside its former life",
-    "MCExclusiveHandoff_ReachGrantAfterLeaseRanOut": "Exclusive: a host dies, and its lease runs out",
+    "MCExclusiveHandoff_ReachGrantAfterLeaseRanOut": "Exclusive: a silent host is removed, and its lease runs out",
     "MCRetainedActors_ReachServedBesideTurn": "Exclusive: an actor finishes its turn while its slot moves",
     "MCLeases_BadRoundedUp": "Leases: a wait that is one unit too short",
 }

@@ -198,6 +198,7 @@ def _read(files: AnyTlsFiles) -> Certificates:
     for context in (asks, requires, client):
         context.sslobject_class = _Connection
         context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the cluster's authority need not be a root
         context.verify_mode = ssl.CERT_REQUIRED if context is not asks else ssl.CERT_OPTIONAL
         try:
             if files.certificate is not None:

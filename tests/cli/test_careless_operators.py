@@ -386,3 +386,11 @@ async def two_hosts(replica: Replica) -> None:
     for name in ("carts", "empty"):
         assert (await callboard(replica, "namespace", "create", name)).exit_code == 0
     await join(replica, "h1", "h2")
+
+
+def test_a_pipe_of_the_shell_gets_a_backup() -> None:
+    reading, writing = os.pipe()
+    write_durably(Path(f"/dev/fd/{writing}"), b"backup")
+    assert os.read(reading, 100) == b"backup"
+    os.close(reading)
+    os.close(writing)

@@ -27,11 +27,13 @@ from callboard.cli import host_diagnosis
 from callboard.cli.diagnosis import _id_of, diagnose, not_examined, verdict
 from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
+from callboard.consensus.etcd_engine.settings import IN_CONTACT
 from callboard.core.log.host_history import FLAPS
 from callboard.core.log.slot_records import StoreFloor
 from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
 from callboard.host.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
+from callboard.server.host_stream import LeaderContact
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.system import ComputerClock, System
@@ -333,6 +335,31 @@ def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> 
     (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("Replicas r1 and r3 both run, but have no link")
     assert finding.remedy.startswith("r3 dials r1 at r1:8201")
+
+
+def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
+    replies = [admin_pb2.StatusReply(replica_id=name, engine_needs="etcd") for name in ("r1", "r2")]
+    for (reply, other), contact in zip(permutations(replies), ("yes", "no"), strict=True):
+        reply.health.peers.add(replica_id=other.replica_id)
+        reply.engine_details[IN_CONTACT] = contact
+    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
+    assert finding.what.startswith("Replica r2 runs, but does not reach etcd")
+    alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
+    found = Examination([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
+    assert not_examined(found) == ["replicas r2: --address does not name them"]
+
+
+@pytest.mark.virtual_time
+async def test_a_follower_reports_that_it_cannot_relay_hosts_to_a_leader_that_it_knows() -> None:
+    contact = LeaderContact()
+    for contact.address in ("", "r1:50099"):
+        for _ in range(20):
+            assert not contact.lasting() or contact.address
+            contact.failed("Connection refused")
+            await asyncio.sleep(1)
+    assert contact.lasting() == ["relaying hosts to the leader: Connection refused (the leader advertises r1:50099)"]
+    contact.succeeded()
+    assert not contact.lasting()
 
 
 def test_doctor_says_what_it_has_seen_and_no_more() -> None:

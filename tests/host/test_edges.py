@@ -134,7 +134,10 @@ async def test_a_transaction_within_another_one_is_part_of_it() -> None:
     session = Mock(_in_transaction=False, execute=AsyncMock())
     async with postgres._Session.transaction(session), postgres._Session.transaction(session):
         pass
-    assert [each.args for each in session.execute.call_args_list] == [("BEGIN",), ("COMMIT",)]
+    assert [each.args for each in session.execute.call_args_list] == [
+        ("BEGIN ISOLATION LEVEL READ COMMITTED",),
+        ("COMMIT",),
+    ]
 
 
 def test_an_alias_that_has_itself_as_a_part_is_refused_as_that(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from dataclasses import dataclass
 
 import attrs
@@ -62,6 +63,11 @@ class RefusedError(Exception):
 @dataclass(slots=True)
 class LateError(RefusedError):
     days: int
+
+
+def test_the_error_of_a_call_can_be_pickled() -> None:
+    error = pickle.loads(pickle.dumps(ActorFailedError("SoldOutError", "tea", caught(SoldOutError("tea", 0)))))  # noqa: S301
+    assert (str(error), type(error.__cause__), len(error.__notes__)) == ("SoldOutError: tea", SoldOutError, 1)
 
 
 def test_attributes_in_slots_arrive() -> None:

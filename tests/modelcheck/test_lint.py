@@ -26,6 +26,7 @@ Init == table = 0
 Send(m) == msgs' = msgs \cup {m}
 
 Newest == table + epoch
+Nobody == \A h \in Hosts : installed[h] = 0
 
 \* Prose may stand above the mark.
 \* @actor: server
@@ -76,6 +77,11 @@ def test_a_good_module_has_no_faults() -> None:
         ("installed |-> Newest,", "installed |-> installed[h],", "mentions installed, which belongs to host"),
         ("/\\ installed[h] < 2", "/\\ installed[h] < table", "action Install of host mentions table"),
         ("/\\ installed[h] < 2", "/\\ \\E g \\in Hosts : installed[g] < 2", "uses installed at g, not at its own h"),
+        ("/\\ installed[h] < 2", "/\\ \\E n \\in table : n = 1", "action Install of host mentions table"),
+        ("/\\ installed[h] < 2", "/\\ [n \\in table |-> 1] = 1", "action Install of host mentions table"),
+        ("/\\ installed[h] < 2", "/\\ 1 \\in 1..table", "action Install of host mentions table"),
+        ("/\\ installed[h] < 2", "/\\ 1 \\in 1..Newest", "action Install of host mentions table"),
+        ("/\\ installed[h] < 2", "/\\ Nobody", "uses installed at h of Nobody, not at its own h"),
         ("/\\ installed[h] < 2", "/\\ installed = 2", "uses installed as a whole, not at its own h"),
         ("/\\ installed[h] < 2", "/\\ history[h] < 2", "reads the ghost variable history outside an assignment"),
         ("/\\ installed[h] < 2", "/\\ budget < 2", "mentions budget, which belongs to environment"),

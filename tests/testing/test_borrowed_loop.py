@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextvars import Context
 from datetime import date
 from typing import Self
 
@@ -223,3 +224,24 @@ async def test_a_shared_connection_outlives_the_host_that_opened_it() -> None:
             await cluster.kill(cluster.owner(Reader, "a"))
             assert await reader.read() == b"x"
             streams[0][1].close()
+
+
+async def test_a_killed_host_leaves_no_task_and_no_thread_to_wait_for() -> None:
+    door, late = threading.Event(), list[str]()
+
+    async def later() -> None:
+        await asyncio.sleep(60)
+        late.append("a task outlived its host")
+
+    class Worker(Actor):
+        @method
+        async def begin(self) -> None:
+            self.task = asyncio.create_task(later(), context=Context())
+            self.thread = asyncio.get_running_loop().run_in_executor(None, door.wait)
+
+    async with ActorTestCluster(actors=[Worker], hosts=2) as cluster:
+        await cluster.client.actor(Worker, "a").begin()
+        await cluster.kill(cluster.owner(Worker, "a"))
+        door.set()
+        await cluster.advance(86_400_000)  # in real time, if the loop still waited for the thread
+    assert not late

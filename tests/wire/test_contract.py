@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -668,6 +669,24 @@ async def test_authorities_may_have_others_issue_certificates(tmp_path: Path) ->
         channel = GrpcWire().dial(address, message_bytes=MESSAGE_BYTES, certificates=clients)
         assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
         await channel.close()
+
+
+async def test_the_authority_of_a_cluster_need_not_be_a_root(tmp_path: Path) -> None:
+    root = Authority()
+    ours, theirs = Authority(issuer=root), Authority(issuer=root)
+
+    def certificates(name: str, authority: Authority, identity: HostIdentity | ReplicaIdentity) -> RenewedCertificates:
+        files = authority.write(tmp_path / name, identity)
+        files.ca.write_bytes(ours.own_pem)
+        return RenewedCertificates(files)
+
+    service, host = Service("S", {"Who": who}, callers=(HostIdentity,)), HostIdentity("shop", "b")
+    async with served(service, certificates=certificates("r1", ours, replica("r1"))) as server:
+        dial = partial(GrpcWire().dial, f"127.0.0.1:{server.port}", message_bytes=MESSAGE_BYTES)
+        channel = dial(certificates=certificates("b", ours, host))
+        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
+        await channel.close()
+        await _not_connected(dial(certificates=certificates("eve", theirs, host)))
 
 
 class _Unreadable(Authority):

@@ -196,6 +196,7 @@ def _uses(
     module: TlaModule, definition: Definition, binding: Mapping[str, str], *, in_ghost: bool, visited: tuple[str, ...]
 ) -> Iterator[Use]:
     """All mentions of variables in a definition and in what it calls, with its parameters bound to arguments."""
+    suffix = f" of {definition.name}" if visited else ""  # names that a helper binds are not the action's
     for start, text, ghost in _split_ghost_assignments(module, definition.body):
         hidden = in_ghost or ghost
         for mention in module.mentions(text):
@@ -203,7 +204,7 @@ def _uses(
             yield Use(
                 variable=mention.variable,
                 line=definition.line_of(start + mention.offset),
-                index=None if index is None else binding.get(index, index),
+                index=None if index is None else binding.get(index, index + suffix),
                 written=mention.written,
                 in_ghost_assignment=hidden,
                 definition=definition.name,
@@ -212,7 +213,7 @@ def _uses(
             if callee in visited:
                 continue
             target = module.definitions[callee]
-            bound = {p: binding.get(a, a) for p, a in zip(target.parameters, arguments, strict=False)}
+            bound = {p: binding.get(a, a + suffix) for p, a in zip(target.parameters, arguments, strict=False)}
             yield from _uses(module, target, bound, in_ghost=hidden, visited=(*visited, callee))
 
 

@@ -77,9 +77,12 @@ class TlaModule:
         text = _without_unchanged(text)
         for match in self._variable_pattern.finditer(text):
             after = text[match.end() :]
-            if re.match(r"\s*(?:\|->|==)", after) or re.match(r"\s*:(?![>=:])", after):
+            before = text[: match.start()].rstrip()
+            if re.match(r"\s*==", after) or (
+                before.endswith(("[", ",")) and re.match(r"\s*(?:\|->|:(?![>=:]))", after)
+            ):
                 continue  # a field of a record, a LET, or a set of records
-            if match.start() and text[match.start() - 1] == ".":
+            if before.endswith(".") and not before.endswith(".."):
                 continue
             written = after.startswith("'")
             rest = after[1:] if written else after
@@ -89,7 +92,7 @@ class TlaModule:
         """All operators of this module used in a text: name, arguments, offset."""
         text = _without_unchanged(text)
         for match in self._call_pattern.finditer(text):
-            if match.start() and text[match.start() - 1] in ".!":
+            if text[: match.start()].endswith((".", "!")) and not text[: match.start()].endswith(".."):
                 continue
             if re.match(r"\s*(?:\|->)", text[match.end() :]):
                 continue

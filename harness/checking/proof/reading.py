@@ -159,6 +159,9 @@ class Module:
             file = f"{headers[0]}.tla"
             if all(file != known for _, known in self._files):
                 self._files.append((first, file))
+                if "\t" in part:
+                    line = part[: part.index("\t")].count("\n") + 1
+                    raise TlaError(f"{file}, line {line}: the proof cannot read a tab")
                 self._read(tla.parse("\n" * first + part))
             first += part.count("\n")
         self._acting: dict[str, bool] = {}

@@ -15,6 +15,7 @@ from callboard.addresses import moved_addresses
 from callboard.cli.examination import Examination, Finding, ReplicaReport, Unanswered, in_namespace, removal
 from callboard.cli.host_diagnosis import RENEW, host_findings, refusals
 from callboard.cli.printing import ago, duration, listed, moment, times_text
+from callboard.consensus.etcd_engine.settings import IN_CONTACT
 from callboard.core.log.slot_records import FORMER_LIFE
 from callboard.core.log.versions import Policy
 from callboard.core.native.views import FINISHES_TURNS, THE_LEADER
@@ -228,6 +229,11 @@ def _reasons_against(found: Examination, replica_id: str) -> str | None:
 def _links(found: Examination) -> Iterator[Finding]:
     """Report pairs of replicas that both answered and have no link to each other."""
     replies = found.replies
+    if any(reply.engine_needs for reply in replies.values()):  # replicas on etcd have no links of their own
+        apart = sorted(name for name, reply in replies.items() if reply.engine_details.get(IN_CONTACT) == "no")
+        for name in apart if len(apart) < len(replies) else ():
+            yield Finding(f"Replica {name} runs, but does not reach etcd. Other replicas do.", "Its log says why.")
+        return
     refused = {name for name, reply in replies.items() if any(each.problems for each in reply.health.certificates)}
     lost: set[str] = set()
     told: set[frozenset[str]] = set()
@@ -495,7 +501,7 @@ def _failing_work(found: Examination) -> Iterator[Finding]:
     for name, work in failing:
         yield Finding(
             f"Replica {name} repeats work that fails each time: {work}.{effect}",
-            f"If the reason names a limit, remove what exceeds it. Else report a defect, with the log of {name}.",
+            f"If the reason names a limit or an address, correct that. Else report a defect, with the log of {name}.",
         )
     if effect and not failing:
         yield Finding(effect.strip(), "Look whether the disks of the replicas are slow, and at the log of the leader.")

@@ -28,15 +28,15 @@ def write_durably(file: Path, content: bytes) -> None:
         click.UsageError: the file cannot be written.
     """
     try:
-        _replace(file.resolve(), content)
+        if keeps_content(file):
+            _replace(file.resolve(), content)
+        else:
+            file.write_bytes(content)
     except OSError as error:
         raise click.UsageError(f"cannot write {file}: {error.strerror}") from None
 
 
 def _replace(file: Path, content: bytes) -> None:
-    if not keeps_content(file):
-        file.write_bytes(content)
-        return
     mode = stat.S_IMODE(file.stat().st_mode) if file.exists() else 0o600
     descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=file.name)
     try:

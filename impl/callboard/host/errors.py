@@ -96,6 +96,10 @@ class ActorFailedError(CallError):
         if self.traceback:
             self.add_note(f"Traceback in the actor's host:\n{self.traceback}")
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Process pools and task queues pickle the exceptions of their tasks."""
+        return type(self), (self.error_type, self.text, self.raised)
+
     @property
     def traceback(self) -> str:
         """Of the turn in the actor's host."""

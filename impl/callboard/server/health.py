@@ -85,7 +85,7 @@ def health(replica: Replica) -> admin_pb2.Health:
         certificates=certificate_states(settings, clock),
         feature_level_known=replica.upgrade.known,
         never_met=status.never_met,
-        failing_work=replica.failing.lasting(),
+        failing_work=[*replica.failing.lasting(), *replica.contact.lasting()],
         sync_ms=int(1000 * status.last_syncs_s),
         refusals=replica.refused.of_last_day(),
         lost_files=lost_files(replica),

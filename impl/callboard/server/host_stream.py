@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from callboard.futures import shielded
 from callboard.lasting_trouble import LastingTrouble
 from callboard.protos.generated import host_pb2, relays_pb2
+from callboard.server.failing_work import OUTAGE_S
 from callboard.server.logs import server_logger
 from callboard.server.native_runner import NativeRunner
 from callboard.server.relay_call import Relay, first_status
@@ -130,14 +131,28 @@ class LeaderContact:
     def __init__(self) -> None:
         # An election is over sooner.
         self._trouble = LastingTrouble(2)
+        self._relaying = LastingTrouble(OUTAGE_S)
+        self._reason = ""
+        self.address = ""
+        """Where this replica dialled the leader last; empty if it knew no other leader than itself."""
 
     def failed(self, reason: str, *, passing: bool = True) -> None:
         """Note that a host's stream got no route to the leader. `passing`: the next attempt may succeed."""
-        if self._trouble.failed(asyncio.get_running_loop().time(), passing=passing):
+        now_s = asyncio.get_running_loop().time()
+        if self.address:
+            self._reason = reason = f"{reason} (the leader advertises {self.address})"
+            self._relaying.failed(now_s)
+        if self._trouble.failed(now_s, passing=passing):
             log.warning("hosts that connect to this replica do not reach the leader", reason=reason)
+
+    def lasting(self) -> list[str]:
+        """For operators, as `FailingWork.lasting`: a line if this replica cannot reach a leader that it knows."""
+        is_lasting = self.address and self._relaying.lasts(asyncio.get_running_loop().time())
+        return [f"relaying hosts to the leader: {self._reason}"] if is_lasting else []
 
     def succeeded(self) -> None:
         """Note that the leader answered a host."""
+        self._relaying.succeeded()
         if self._trouble.succeeded():
             log.info("hosts that connect to this replica reach the leader now")
 

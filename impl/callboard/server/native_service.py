@@ -16,15 +16,7 @@ from callboard.core.native.leases import sign_of_life_ms, silence_ms
 from callboard.lasting_trouble import Refusals
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.server.host_stream import (
-    HostStream,
-    LeaderContact,
-    LeaderRoute,
-    LocalRoute,
-    RelayedRoute,
-    ToHost,
-    malformed,
-)
+from callboard.server.host_stream import HostStream, LeaderRoute, LocalRoute, RelayedRoute, ToHost, malformed
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.leader_epoch import LeaderEpoch, NamespaceRefusedError
 from callboard.server.logs import server_logger
@@ -67,7 +59,7 @@ class NativeService:
         self._host_streams: dict[HostStream, None] = {}
         self._leaders: dict[tuple[str, str], Relay] = {}
         """The way to each leader, by its id and address."""
-        self._contact = LeaderContact()
+        self._contact = replica.contact
         self._refusals = Refusals()
         self._sent_on: set[tuple[str, str]] = set()
         """Members, by namespace and name, that this leader sent on. Those that come back reach no other replica."""
@@ -173,6 +165,7 @@ class NativeService:
     async def _route_to_leader(self, hello: host_pb2.Hello, to_host: ToHost) -> LeaderRoute | Status | str:
         """Return the route to the leader; a Status, which ends the host's stream, if there will be none; or a text that
         says why there is none yet."""
+        self._contact.address = ""
         awaited = self._replica.restore_awaited()
         if awaited is not None:
             return Status(Code.UNAVAILABLE, awaited)
@@ -195,6 +188,7 @@ class NativeService:
             return Status(Code.UNAVAILABLE, str(error))
         if address is None:
             return f"the leader {leader} has not announced where it serves (--advertise-address sets it there)"
+        self._contact.address = address
         if (leader, address) not in self._leaders:
             message_bytes = convert.MESSAGE_BYTES_MAX + 2 * PARTS_BYTES  # a table, and what is written with it
             expects = ReplicaIdentity(frozenset({leader}))

@@ -35,6 +35,7 @@ async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity |
                 if sentry is not None and settings.tls is None:
                     settings = settings.certified(await sentry.open())
                 replica = Replica(settings)
+                replica.starting = waiting.unready()
                 await waiting.stop()
                 await replica.start()
             except NotYetError as error:
@@ -85,8 +86,8 @@ class _Waiting:
     def failure(self) -> str | None:
         return None
 
-    def unready(self) -> str | None:
-        return f"cannot start yet: {self._reason}"
+    def unready(self) -> str:
+        return f"cannot start yet: {self._reason}" if self._reason else "starting"
 
     def placement_state(self) -> dict[str, object]:
         raise NotLeadingError(self._reason)

@@ -24,7 +24,7 @@ from contextlib import asynccontextmanager
 from heapq import heappop
 from typing import Any, ClassVar, TypeVar, TypeVarTuple
 
-from callboard.testing.virtual_time import VirtualTime, settle, unless_held
+from callboard.testing.virtual_time import VirtualTime, call_outside, settle, unless_held
 
 ANSWER_S = 1.0
 """The time for which a real socket counts as waiting for an answer after it sent something."""
@@ -157,7 +157,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
     ) -> asyncio.Future[Result]:
         result = super().run_in_executor(executor, func, *args)
         self._threads += 1
-        result.add_done_callback(self._thread_is_done)
+        call_outside(result.add_done_callback, self._thread_is_done)  # the process may have ended by then
         return result
 
     def _thread_is_done(self, _: asyncio.Future[Any]) -> None:

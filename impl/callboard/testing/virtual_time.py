@@ -607,6 +607,8 @@ class VirtualTime(asyncio.BaseEventLoop):
         context: Context | None = None,
         **options: Any,  # `eager_start`, since Python 3.14
     ) -> asyncio.Task[Result]:
+        if context is not None and _current not in context and _current.get() is not None:
+            context.run(_current.set, _current.get())  # a task with an empty context still ends with its process
         process = _current.get() if context is None else context.get(_current)
         self._last_task += 1
         task: asyncio.Task[Result]

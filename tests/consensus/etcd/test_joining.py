@@ -6,18 +6,19 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
 
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.engine import EtcdEngine
-from callboard.consensus.etcd_engine.errors import WrongEtcd
+from callboard.consensus.etcd_engine.errors import EtcdRefused, WrongEtcd
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineLimits, EngineStartError
 from callboard.tls import ClientTlsFiles
 from harness.etcd import EtcdCluster
-from harness.processes import PortLease
+from harness.processes import PortLease, wait_until
 from tests.certificates import Authority
 from tests.consensus.conformance import TIMEOUT_MS, settled
 from tests.consensus.etcd.support import EtcdReplicas
@@ -136,6 +137,19 @@ async def test_user_and_password(tmp_path: Path) -> None:
             assert "user name is empty" in await refusal(engine_on(etcd, tmp_path / "n", "n", prefix=cluster.prefix))
             elsewhere = engine_on(etcd, tmp_path / "e", "e", prefix="/elsewhere", user="keeper", password_file=known)
             assert "permission denied" in await refusal(elsewhere)
+
+
+async def test_a_leader_that_etcd_refuses_everything_but_renewals_gives_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So it is when the leader's user is deleted: etcd checks no permission for the renewal of a lease."""
+    with EtcdCluster(tmp_path / "etcd", 1) as etcd:
+        async with EtcdReplicas(["a", "b"], etcd, tmp_path) as cluster:
+            former = await cluster.leader()
+            refused = AsyncMock(side_effect=EtcdRefused("permission denied"))
+            monkeypatch.setattr(cluster.engine(former)._client, "txn", refused)
+            other = cluster.engine("a" if former == "b" else "b")
+            await wait_until(lambda: other.leadership().is_local, what="the other replica leads")
 
 
 async def test_the_password_is_used_once_etcd_begins_to_ask_for_users() -> None:

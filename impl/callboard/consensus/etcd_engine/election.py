@@ -188,7 +188,10 @@ class Election:
                 pause_s = RETRY_PAUSE_S  # that took its time already
                 blocked_since = None  # while etcd is away no lease ends
             except EtcdRefused as error:
-                logger.warning("etcd refuses to renew the lease: %s", error)
+                if self._outage.failed(self._clock(), passing=False):
+                    logger.warning("etcd refuses to renew the lease: %s", error)
+                if not self.is_fresh:  # etcd renews the leases of users without any right: others must be able to lead
+                    return
             # A key of a former life would be gone by now.
             if blocked_since is not None and self._clock() - blocked_since > 4 * self._ttl_s:
                 raise DuplicateReplica(f"another process runs as replica {self._replica_id} under {self._keys.prefix}")

@@ -16,7 +16,7 @@ from callboard.consensus.etcd_engine.joining import check_directory, join_cluste
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
 from callboard.consensus.etcd_engine.reads import ConfirmedReads
-from callboard.consensus.etcd_engine.settings import EtcdSettings
+from callboard.consensus.etcd_engine.settings import IN_CONTACT, EtcdSettings
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
@@ -129,6 +129,7 @@ class EtcdEngine:
 
     def status(self) -> EngineStatus:
         leadership = self.leadership()
+        candidates = self._election.candidates() if self._election.is_fresh else ()
         return EngineStatus(
             engine=ENGINE,
             replica_id=self.replica_id,
@@ -136,12 +137,12 @@ class EtcdEngine:
             applied_index=self._follower.applied_index,
             commit_index=self._follower.commit_index,
             durable=True,
-            peers_connected=tuple(name for name in self._election.candidates() if name != self.replica_id),
+            peers_connected=tuple(name for name in candidates if name != self.replica_id),
             details=(
                 ("cluster_id", self._cluster_id or "not joined yet"),
                 ("prefix", self._settings.prefix),
                 ("endpoint", self._client.endpoint),
-                ("in contact with etcd", "yes" if self._election.in_contact else "no"),
+                (IN_CONTACT, "yes" if self._election.in_contact else "no"),
                 ("snapshot at", str(self._follower.snapshot_index)),
                 *self._about_etcd,
             ),

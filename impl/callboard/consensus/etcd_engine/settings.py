@@ -12,6 +12,9 @@ from callboard.addresses import first_exposed, parse_host_port, parse_host_ports
 from callboard.consensus.interface import Engine, EngineNotYetError, EngineSettings, StateMachine, flag
 from callboard.tls import ClientTlsFiles
 
+IN_CONTACT = "in contact with etcd"
+"""The detail of a replica's status that is "yes" or "no"."""
+
 
 @frozen
 class EtcdSettings(EngineSettings):

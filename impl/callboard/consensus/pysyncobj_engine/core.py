@@ -137,7 +137,7 @@ class Core:
             self._store = snapshots.SnapshotStore(disk)
             self._restore(self._journal.base)
         except OSError as error:
-            raise EngineStartError(f"the data directory cannot be read: {error}") from error
+            raise EngineStartError(f"the data directory cannot be used: {error}") from error
         sender = snapshots.SnapshotSender(
             self._store, self._settings.chunk_bytes, lambda node: is_congested(getattr(node, "id", ""))
         )
