@@ -70,6 +70,15 @@ def with_advice(reason: str) -> str:
     return reason
 
 
+def is_ip_address(host: str) -> bool:
+    """Whether `host` is an IP address, and no name."""
+    try:
+        ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return False
+    return True
+
+
 def is_unspecified(host: str) -> bool:
     """Whether `host` stands for all addresses of a computer, as 0.0.0.0 does: nobody can dial it."""
     try:

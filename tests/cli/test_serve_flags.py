@@ -147,6 +147,7 @@ def test_durable_by_default_and_memory_only_when_asked(started: list[ServerSetti
     [
         ((), "10.0.0.1:50005"),
         (("--listen-address=0.0.0.0",), "10.0.0.1:50005"),
+        (("--listen-address=192.168.0.9",), "192.168.0.9:50005"),
         (("--advertise-address=example.org:7",), "example.org:7"),
         (("--advertise-address=[fd00::1]:9",), "[fd00::1]:9"),
         (("--engine=etcd", "--etcd-endpoints=[::1]:1", "--listen-address=10.0.0.9"), "10.0.0.9:50005"),

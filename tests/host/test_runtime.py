@@ -369,7 +369,7 @@ async def test_timers_that_always_run_do_not_keep_their_actor_active(
         @method
         async def start(self) -> None:
             for name in timers:
-                self.context.start_timer(name, lambda: asyncio.sleep(7), due_ms=0, period_ms=1)
+                self.context.start_timer(name, lambda: asyncio.gather(asyncio.sleep(7)), due_ms=0, period_ms=1)
 
         async def on_deactivate(self, reason: DeactivationReason) -> None:
             ends.append(reason)
@@ -377,8 +377,9 @@ async def test_timers_that_always_run_do_not_keep_their_actor_active(
     async with ActorTestCluster(actors=[Poller]) as cluster:
         await cluster.client.actor(Poller, "a").start()
         await cluster.advance(59_000)
-        assert not ends
-        await cluster.advance(9_000)
+        await cluster.advance(3_000)
+        assert not ends, "the turn that runs at the end of the idle time lasts as long as what its callback returned"
+        await cluster.advance(6_000)
         assert ends == [DeactivationReason.IDLE]
         assert "timer" not in caplog.text
 

@@ -17,6 +17,7 @@ from callboard.server import native_service
 from callboard.server.host_stream import RelayedRoute, ToHost
 from callboard.server.native_runner import NativeRunner
 from callboard.server.relay_call import RELAY, Relay
+from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
 from callboard.wire import Code, Status, StreamCall
@@ -126,10 +127,23 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
         cart = cluster.client.actor(Cart, "ada")
         assert await cart.add(1) == 1
         assert all(host._contact()[0] for host in cluster.hosts.values()), "all are connected"
-        for name in list(cluster.hosts):
-            await cluster.stop(name)
-        service._send_hosts_on()
-        assert {name for _, name in service._sent_on} <= set(cluster.hosts), "hosts that have left are forgotten"
+        monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 0)
+        service._settings = evolve(service._settings, streams_max=len(service._sent_on))
+        cluster.processes[cluster.log.leader or ""].call(service._send_hosts_on)
+        assert len(service._sent_on) == service._settings.streams_max, "the oldest host is forgotten"
+
+
+async def test_hosts_are_sent_on_only_once_if_no_replica_can_relay_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Replica, "leader_address", lambda *_: "nowhere:1")
+    monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 1)
+    async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
+        for _ in range(6):
+            await cluster.add_host()
+        await cluster.advance(60_000)
+        leader = cluster.replicas[cluster.log.leader or ""]
+        members = leader.state.native["test"].members
+        await cluster.advance(120_000)
+        assert (len(members), leader.state.native["test"].members) == (7, members)
 
 
 async def test_a_relay_dials_again_when_its_connection_to_the_leader_has_fallen_silent() -> None:

@@ -20,7 +20,7 @@ import click
 import structlog
 from attrs import Attribute
 
-from callboard.addresses import first_exposed, is_loopback, is_unspecified
+from callboard.addresses import first_exposed, is_ip_address, is_loopback, is_unspecified
 from callboard.cli.config import CONFIG_FLAG
 from callboard.cli.logs import LEVELS, configure_logging
 from callboard.cli.native_flags import NATIVE_FLAGS, native_settings
@@ -158,8 +158,8 @@ LISTEN_FLAGS = stacked(
     click.option(
         "--advertise-address",
         type=HostPort(),
-        help="Where other replicas reach this one's gRPC services.  [default: --port at this replica's host in "
-        "--initial-cluster; with --engine etcd at --listen-address, unless that is all addresses]",
+        help="Where other replicas reach this one's gRPC services.  [default: --port at --listen-address, if that "
+        "is one address and --initial-cluster has no DNS name for consensus; else at the host in --initial-cluster]",
     ),
     click.option(
         "--healthz-port", default=8080, show_default=True, type=_PORT, help="Port of the console, /healthz and /readyz."
@@ -312,11 +312,11 @@ def _refuse_open_plaintext(engine: EngineSettings, replica_id: str) -> None:
 
 
 def _own_host(engine: EngineSettings, listen_address: str, flags: dict[str, Any]) -> str:
-    """Return this replica's host in --initial-cluster. With an engine whose replicas do not dial each other, return
-    an empty string if `listen_address` names one address: the replica then announces that address."""
-    if not engine.links and listen_address and not is_unspecified(listen_address):
-        return ""
-    return next((host for name, host, _ in flags["initial_cluster"] if name == flags["replica_id"]), "")
+    """Return this replica's host in --initial-cluster, or an empty string if the replica is to announce the one address
+    that it listens at: if its engine has no links, or if --listen-address differs from its IP address for consensus."""
+    own = next((host for name, host, _ in flags["initial_cluster"] if name == flags["replica_id"]), "")
+    is_apart = not engine.links or (flags["listen_address"] and is_ip_address(own))
+    return "" if is_apart and listen_address and not is_unspecified(listen_address) else own
 
 
 def _certificate_source(context: click.Context, flags: dict[str, Any]) -> TlsFiles | SentrySettings | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -67,7 +68,7 @@ class Timers:
             if activation.timers.get(name) is not timer:
                 return
             result = callback()
-            if asyncio.iscoroutine(result):
+            if inspect.isawaitable(result) and not isinstance(result, asyncio.Task):  # a task is meant to run beside
                 await result
 
         try:

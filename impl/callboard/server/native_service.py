@@ -61,7 +61,8 @@ class NativeService:
         """The way to each leader, by its id and address."""
         self._contact = replica.contact
         self._refusals = Refusals()
-        self._sent_on: set[tuple[str, str]] = set()
+        self._sent_on: dict[tuple[str, str], None] = {}
+        """Also former members: if no replica can relay, a host may lose its lease each time it is sent on."""
         """Members, by namespace and name, that this leader sent on. Those that come back reach no other replica."""
         self._sending_on: asyncio.TimerHandle | None = None
         self.watches = Watches()
@@ -85,6 +86,7 @@ class NativeService:
     def leader_changed(self, leader: str) -> None:
         """Find new routes for hosts whose streams this replica relayed to another leader than `leader`."""
         self._sent_on.clear()
+        self._contact.address = ""
         for host_stream in self._host_streams:
             host_stream.leader_changed(leader)
 
@@ -204,12 +206,12 @@ class NativeService:
     def _send_hosts_on(self) -> None:
         """End the streams of some hosts, so that they dial other replicas, until few are connected to the leader."""
         self._sending_on = None
-        native = self._replica.state.native
-        self._sent_on = {(of, name) for of, name in self._sent_on if of in native and name in native[of].members}
         own = [each for each in self._host_streams if each.is_of_leader]
         others = [each for each in own if each.host not in self._sent_on][: max(0, len(own) - HOSTS_OF_LEADER)]
         for host_stream in others[:SENT_ON_A_SECOND]:
-            self._sent_on.add(host_stream.host)
+            self._sent_on[host_stream.host] = None
+            if len(self._sent_on) > self._settings.streams_max:
+                del self._sent_on[next(iter(self._sent_on))]
             host_stream.end(Status(Code.UNAVAILABLE, "this replica leads, and other replicas relay its hosts"))
         if len(others) > SENT_ON_A_SECOND:
             self._sending_on = asyncio.get_running_loop().call_later(1, self._send_hosts_on)
