@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from attrs import evolve
 
+from callboard.core.log.slot_records import HandoffSettings
 from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.web_servers import SERVERS
 
@@ -149,6 +150,17 @@ CONTROLS = (
     control("hosts_end_when_removed", ("processes",), 5, on("hosts", "host_removed", "h1", 0.5, 3)),
     control("journal_not_synced", ("linearizability_mark", "replicas"), 8, on("replicas", "tail_loss", "all", 2, 5)),
     control("leases_have_no_end", ("single_activation",), 12, on("network", "partition", "h1,c1", 0.5, 11)),
+    evolve(
+        control(
+            "new_leader_does_not_wait",
+            ("single_activation",),
+            13,
+            on("network", "partition", "h1,c1", 0.5, 12, style="refuse"),
+            on("replicas", "kill", "leader", 1.5, 3),
+            on("hosts", "host_removed", "h1", 3, 1),
+        ),
+        times=HandoffSettings(lease_ms=15_000, failure_timeout_ms=16_000),
+    ),
     control("new_leaders_refuse_changes", ("recovery",), 1),
     control(
         "reads_ask_no_quorum",
@@ -159,6 +171,7 @@ CONTROLS = (
     control("replicas_deal_differently", ("replicas", "tables"), 7, on("hosts", "kill", "h1", 0.5, 6)),
     control("restarted_replicas_forget_answers", ("replicas",), 9, on("replicas", "kill", "leader", 0.5, 2)),
     control("saves_are_dropped", ("saves",), 2),
+    evolve(control("the_silent_stay", ("recovery",), 10, on("hosts", "pause", "h1", 1, 9)), finding="no other host"),
     evolve(
         control(
             "unknown_outcomes_retried",

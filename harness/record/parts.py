@@ -81,7 +81,8 @@ PARTS = (
         35,
         "{passed} of {clusters} clusters passed, {faults with an effect} faults with an effect",
         "Real processes run under faults ([how](../../harness/README.md)): in the situations of this table, and in "
-        f"schedules that are drawn from seeds. {_ORIGINS}",
+        f"schedules that are drawn from seeds. {_ORIGINS} A situation that passes does not show that callboard lacks "
+        "the bug of that issue: only the controls are known to find a bug.",
         ("situation", "callboard"),
     ),
     Part(

@@ -161,6 +161,19 @@ def test_a_whole_cluster_has_to_write_within_its_bound() -> None:
     assert check_recovery(stood_still).verdict is Verdict.VALID
 
 
+def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> None:
+    def verdict(*notes: Note, faults: tuple[Fault, ...] = (), until_s: int = 20) -> Verdict:
+        pause = Fault("pause", "x", 10 * S * MS, until_s * S * MS, effect="stopped")
+        notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S), *notes)
+        written = operation("write", 10 * S * MS + 1, 11 * S * MS, 7)
+        return check_recovery(evolve(history(*notes, operations=(written,)), faults=(pause, *faults))).verdict
+
+    assert verdict() is verdict(turn("y", 21 * S, 22 * S)) is Verdict.INVALID
+    assert verdict(turn("y", 15 * S, 16 * S)) is verdict(until_s=17) is Verdict.VALID
+    assert verdict(note("stall", 15 * S, late_ms=3000)) is Verdict.VALID
+    assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
+
+
 def test_acknowledged_work_is_there_once() -> None:
     appended = {
         "a": [

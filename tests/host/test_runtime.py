@@ -368,6 +368,7 @@ async def test_timers_that_always_run_do_not_keep_their_actor_active(
 
         @method
         async def start(self) -> None:
+            await asyncio.sleep(9)  # the idle time counts from the end of a call
             for name in timers:
                 self.context.start_timer(name, lambda: asyncio.gather(asyncio.sleep(7)), due_ms=0, period_ms=1)
 

@@ -3,13 +3,18 @@ heal."""
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
+from harness.faults.checkers.activations import turns_of
 from harness.faults.checkers.verdict import CheckResult, Verdict, looked_at
-from harness.faults.history import History, Outcome
+from harness.faults.history import Fault, History, Operation, Outcome
 
+BUSY_NS = 3_000_000_000
+"""A host is busy with the actors that had a turn there within this time."""
 LEAKS = re.compile(
     r"Traceback|AssertionError|was never awaited|was never retrieved|was destroyed but it is pending|"
     r"leaked task|ResourceWarning|Fatal Python error|unexpected error"
@@ -89,7 +94,8 @@ def check_processes(history: History) -> CheckResult:
 
 def check_recovery(history: History) -> CheckResult:
     """`EventuallyServed`: a whole cluster writes marks of hosts within its bound, and after the heal everything works
-    again before the run gives up: all hosts are members, and every actor and every replica answers.
+    again before the run gives up: all hosts are members, and every actor and every replica answers. Other hosts take
+    over from a host that is silent for long.
 
     The time for which the computer did not run the harness lengthens the bound.
     """
@@ -103,6 +109,36 @@ def check_recovery(history: History) -> CheckResult:
         waited_ms, bound_ms = (end_ns - whole.at_ns) // MS, whole.fields["writes_within_ms"]
         if waited_ms > bound_ms + sum(stalls):
             problems.append(f"no mark was written for {waited_ms} ms by a whole cluster; the bound is {bound_ms} ms")
+    failovers = list(_failovers(history, writes))
+    figures["failovers"] = len(failovers)
+    problems += [
+        f"no other host served an actor of {fault.target} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms"
+        for fault, is_served in failovers
+        if not is_served
+    ]
     if problems:
         return CheckResult("recovery", Verdict.INVALID, tuple(problems), figures)
     return looked_at("recovery", "settled", figures, "the run did not get that far")
+
+
+def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, bool]]:
+    """Yield each fault that alone silenced one busy host for longer than the bound, while a leader wrote marks, and
+    whether another host served one of that host's actors meanwhile."""
+    bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
+    actors = turns_of(history).values()
+    for fault in history.faults:
+        begun_ns, ended_ns = fault.begun_ns, fault.ended_ns
+        others = [each for each in history.faults if each.begun_ns < ended_ns and begun_ns < each.ended_ns]
+        if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or others != [fault]:
+            continue
+        stops = (note for note in history.notes_of("process") if note.fields.get("what") == "stopped")
+        begun_ns = max([begun_ns, *(note.at_ns for note in stops if note.at_ns < ended_ns)])  # a pause takes a while
+        led_ns = min((each.returned_ns or ended_ns for each in writes if each.called_ns > begun_ns), default=ended_ns)
+        stalls = (note.fields["late_ms"] for note in history.notes_of("stall") if led_ns < note.at_ns < ended_ns)
+        own = [
+            turns
+            for turns in actors
+            if any(turn.host == fault.target and begun_ns - BUSY_NS < turn.begun_ns < begun_ns for turn in turns)
+        ]
+        if own and (ended_ns - led_ns) // MS > bound_ms + sum(stalls):
+            yield fault, any(turn.host != fault.target and begun_ns < turn.begun_ns < ended_ns for turn in chain(*own))

@@ -380,8 +380,6 @@ class Runtime:
         enter_turn(turn)
         turn.task = asyncio.current_task(activation.loop)
         turn.since_ms = began_ms = self.clock.now_ms()
-        if not turn.is_timer:  # timers do not keep an activation alive
-            activation.last_used_ms = began_ms
         try:
             if activation.deactivates:
                 await self._last_turn(activation, turn)
@@ -400,7 +398,9 @@ class Runtime:
         turn.task = None  # else task and turn would keep each other in memory until Python collects cycles
         del turn.reply, turn.result  # cancelled timers keep the turn for a while, and would keep the result
         turn.stop_timer()
-        if turn.is_timer and activation.has_only_timers(self.clock.now_ms()):  # `_close_idle` may never find a pause
+        if not turn.is_timer:  # timers do not keep an activation alive
+            activation.last_used_ms = max(began_ms, turn.stepped_ms)
+        elif activation.has_only_timers(self.clock.now_ms()):  # `_close_idle` may never find a pause
             self._begin_closing(activation, DeactivationReason.IDLE)
         self._turn_ended(activation, turn)
 

@@ -12,7 +12,7 @@ import pytest
 
 from callboard.consensus.etcd_engine import engine as engine_module
 from callboard.consensus.etcd_engine.election import boot_clock
-from callboard.consensus.etcd_engine.layout import Keys
+from callboard.consensus.etcd_engine.layout import Head, Keys, encode
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.interface import Applied, EngineFailed, NotApplied, NotLeader, OutcomeUnknown, ReadFailed
 from harness.etcd import EtcdCluster
@@ -239,6 +239,15 @@ async def test_an_etcd_that_went_back_stops_the_engine(two: EtcdReplicas) -> Non
     with pytest.raises(ReadFailed):
         await engine.confirm_read(timeout_ms=TIMEOUT_MS)
     assert "has no head" in str(await asyncio.wait_for(failure, DEADLINE_S))
+
+
+async def test_a_log_that_went_back_under_a_higher_revision_stops_each_engine(two: EtcdReplicas) -> None:
+    for command in (b"one", b"two"):
+        await two.append(command)
+    await settled(two)
+    failures = asyncio.gather(*(engine.wait_failed() for engine in two.engines.values()))
+    await asyncio.to_thread(two.etcd.put, f"{two.prefix}/head".encode(), encode(Head(1, b"old")))
+    assert all("etcd's log ends at position 1," in str(each) for each in await asyncio.wait_for(failures, DEADLINE_S))
 
 
 async def test_two_processes_with_one_id_do_not_go_on(etcd1: EtcdCluster, tmp_path: Path) -> None:

@@ -58,6 +58,7 @@ class Election:
         on_lease: Callable[[int], None],
         on_change: Callable[[], None],
         on_head: Callable[[int], None],
+        applied_index: Callable[[], int] = int,
         clock: Callable[[], float] = boot_clock,
     ) -> None:
         self._client = client
@@ -68,6 +69,7 @@ class Election:
         self._on_lease = on_lease
         self._on_change = on_change
         self._on_head = on_head
+        self._applied_index = applied_index
         self._clock = clock
         self._candidates: dict[bytes, _Seen] = {}
         self._view_revision = 0
@@ -222,18 +224,20 @@ class Election:
 
     async def _look(self) -> None:
         """Read all candidates and the log's head, in case the watch has missed a change."""
-        start = self._keys.election
+        start, applied_before = self._keys.election, self._applied_index()
         steps = [read(start, end_of(start)), read(self._keys.head)]
         answer = await self._client.txn([], steps, timeout_ms=self._ttl_s * 500)
-        self.hear(answer)
+        self.hear(answer, applied_before)
 
-    def hear(self, answer: etcd_rpc_pb2.TxnResponse) -> None:
-        """Take over the candidates and the head from an answer of etcd."""
+    def hear(self, answer: etcd_rpc_pb2.TxnResponse, applied_before: int = 0) -> None:
+        """Take over the candidates and the head from an answer of etcd. Raises as `Head.check`."""
         self._fresh_until = self._clock() + self._ttl_s
         candidates, head = (response.response_range.kvs for response in answer.responses)
         self.see(list(candidates), answer.header.revision)
         if head:
-            self._on_head(decode(Head, head[0].key, head[0].value).index)
+            record = decode(Head, head[0].key, head[0].value)
+            record.check(applied_before)
+            self._on_head(record.index)
 
     async def watch(self) -> None:
         """Follow the candidates between two looks, for ever, so that a failover waits for no look. Raises

@@ -87,6 +87,7 @@ class EtcdEngine:
             on_lease=self._directory.write_lease,
             on_change=self._refresh,
             on_head=self._check_lag,
+            applied_index=lambda: self._follower.applied_index,
             clock=clock,
         )
         self._proposer = EtcdProposer(
@@ -258,13 +259,14 @@ class EtcdEngine:
             while self._election.elected_term() == term and self._led_term is None:
                 await self._proposer.settled.wait()
                 try:
-                    head_key = self._keys.head
+                    head_key, applied_before = self._keys.head, self._follower.applied_index
                     answer = await self._client.txn([fence.compare()], [read(head_key)], timeout_ms=CALL_TIMEOUT_MS)
                     if answer.succeeded:
                         found = answer.responses[0].response_range.kvs
                         if not found:
                             raise WrongEtcd(f"etcd key {head_key.decode()} is gone")
                         head, record = found[0], decode(Head, head_key, found[0].value)
+                        record.check(applied_before)
                         await self._follower.catch_up(record.index)
                         if self._election.elected_term() == term:
                             self._proposer.open(LeaderTerm(fence, record, head.mod_revision))

@@ -19,6 +19,8 @@ from typing import TypeVar
 import msgspec
 from attrs import frozen
 
+from callboard.consensus.etcd_engine.errors import WENT_BACK
+
 RecordT = TypeVar("RecordT")
 
 
@@ -48,6 +50,14 @@ class Head:
 
     index: int
     token: bytes
+
+    def check(self, applied_before: int) -> None:
+        """Raise CorruptRecord if the log ends before what this replica had applied when it asked for this head. etcd's
+        revision need not show that: other programs raise it, and so does a restore with --bump-revision."""
+        if self.index < applied_before:
+            raise CorruptRecord(
+                f"etcd's log ends at position {self.index}, but {applied_before} was applied here: {WENT_BACK}"
+            )
 
 
 @frozen

@@ -9,9 +9,9 @@ import asyncio
 
 from callboard.consensus.etcd_engine.client import EtcdClient, read
 from callboard.consensus.etcd_engine.election import Election
-from callboard.consensus.etcd_engine.errors import WENT_BACK, EtcdRefused, EtcdUnreachable, WrongEtcd
+from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, WrongEtcd
 from callboard.consensus.etcd_engine.follower import LogFollower
-from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, decode, end_of
+from callboard.consensus.etcd_engine.layout import Head, Keys, decode, end_of
 from callboard.consensus.interface import ReadFailed
 from callboard.futures import fail, shielded
 
@@ -81,15 +81,10 @@ class ConfirmedReads:
         start, applied_before = self._keys.election, self._follower.applied_index
         steps = [read(start, end_of(start)), read(self._keys.head)]
         answer = await self._client.txn([], steps, timeout_ms=2000)
-        self._election.hear(answer)
+        self._election.hear(answer, applied_before)
         kvs = answer.responses[1].response_range.kvs
         if not kvs:
             raise WrongEtcd(
                 f"etcd has no head under prefix {self._keys.prefix} any more: its data went back or is gone"
             )
-        index = decode(Head, kvs[0].key, kvs[0].value).index
-        if index < applied_before:
-            raise CorruptRecord(
-                f"etcd's log ends at position {index}, but {applied_before} was applied here: {WENT_BACK}"
-            )
-        return index
+        return decode(Head, kvs[0].key, kvs[0].value).index
