@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import Any
 
 from attrs import Factory, define, field
@@ -31,17 +30,12 @@ def projections(records: list[Record], namespace: str) -> list[tuple[str, int]]:
     return sorted(changes, key=lambda key: (-changes[key], key))
 
 
-class _LastOwnerLeftError(Exception):
-    """A host that leaves lets go of a slot that nobody takes. The specification has no such step: the trace ends."""
-
-
 def project(records: list[Record], namespace: str, kind: str, slot: int, label: str) -> Trace:
     """The trace of one slot. Raises NotProjectableError."""
     view = _Projection(namespace, kind, slot)
     view.look_ahead(records)
-    with suppress(_LastOwnerLeftError):
-        for record in with_lapses(records):
-            view.take(record)
+    for record in with_lapses(records):
+        view.take(record)
     lives: dict[int, tuple[int, int]] = {}
     names = sorted({view.names[i] for i in view.relevant})
     for incarnation in sorted(view.relevant):
@@ -92,6 +86,8 @@ class _Host:
     epoch: int = 0
     turn: int = 0
     holding: bool = False
+    left_early: bool = False
+    """The host let go of the slot while nobody could take it. For the specification, the host has left then."""
 
 
 @define
@@ -335,7 +331,7 @@ class _Projection(Projection):
 
     def _host_Install(self, record: Record, who: int, host: _Host) -> None:
         version, table = self.versions.get(record["version"], UNKNOWN), self._in_table(record)
-        if version != host.version or table != host.table:
+        if host.process != "leaving" and (version != host.version or table != host.table):
             host.version, host.table = version, table
             self._line("Install", i=who, v=version, o=self._owner(table[0]), n=self._since(table[1]))
             self._end_lapsed(who, host)
@@ -365,8 +361,9 @@ class _Projection(Projection):
 
     def _leaves(self, name: str, who: int, host: _Host) -> None:
         self._born(who, host)
-        host.process = "leaving"
-        self._line(name, i=who)
+        if host.process != "leaving":
+            host.process = "leaving"
+            self._line(name, i=who)
         self._end_lapsed(who, host)
 
     def _end_lapsed(self, who: int, host: _Host) -> None:
@@ -399,6 +396,8 @@ class _Projection(Projection):
 
     def _host_Accept(self, record: Record, who: int, host: _Host) -> None:
         for _, _, _, since, fence in self._spans(record["rights"]):
+            if host.left_early:
+                raise NotProjectableError("a host takes a slot back that it had let go while nobody could take it")
             host.live = host.live_in_lines = True
             host.since, host.heard = since, self._epoch(record["epoch"])
             self._line("Accept", i=who, n=self._since(since), f=self._fence(fence), e=host.heard)
@@ -409,7 +408,8 @@ class _Projection(Projection):
         host.live = False
         if record["reason"] == "released":
             if host.process == "running" and host.table[1] == host.since:
-                raise _LastOwnerLeftError
+                host.process, host.left_early = "leaving", True
+                self._line("Leave", i=who)
             host.live_in_lines = False
             self._line("LetGo", i=who)
         elif not host.lease and (who not in self.over or who in self.members):

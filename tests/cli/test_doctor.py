@@ -344,6 +344,10 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
         reply.engine_details[IN_CONTACT] = contact
     (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("Replica r2 runs, but does not reach etcd")
+    for reply in replies:
+        reply.engine_details.update({IN_CONTACT: "yes", "cluster_id": f"of-{reply.replica_id}"})
+    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
+    assert finding.what.startswith("The replicas belong to different clusters: r1 to of-r1")
     alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
     found = Examination([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
     assert not_examined(found) == ["replicas r2: --address does not name them"]

@@ -15,7 +15,7 @@ from callboard.addresses import moved_addresses
 from callboard.cli.examination import Examination, Finding, ReplicaReport, Unanswered, in_namespace, removal
 from callboard.cli.host_diagnosis import RENEW, host_findings, refusals
 from callboard.cli.printing import ago, duration, listed, moment, times_text
-from callboard.consensus.etcd_engine.settings import IN_CONTACT
+from callboard.consensus.etcd_engine.settings import IN_CONTACT, NOT_JOINED
 from callboard.core.log.slot_records import FORMER_LIFE
 from callboard.core.log.versions import Policy
 from callboard.core.native.views import FINISHES_TURNS, THE_LEADER
@@ -232,7 +232,13 @@ def _links(found: Examination) -> Iterator[Finding]:
     if any(reply.engine_needs for reply in replies.values()):  # replicas on etcd have no links of their own
         apart = sorted(name for name, reply in replies.items() if reply.engine_details.get(IN_CONTACT) == "no")
         for name in apart if len(apart) < len(replies) else ():
-            yield Finding(f"Replica {name} runs, but does not reach etcd. Other replicas do.", "Its log says why.")
+            yield Finding(f"Replica {name} runs, but does not reach etcd, or is refused there.", "Its log says why.")
+        ids = {name: reply.engine_details.get("cluster_id", "") for name, reply in sorted(replies.items())}
+        if len(set(ids.values()) - {"", NOT_JOINED}) > 1:
+            yield Finding(
+                f"The replicas belong to different clusters: {listed([f'{name} to {ids[name]}' for name in ids])}.",
+                "Give all the same --etcd-prefix, and --etcd-endpoints of one etcd only.",
+            )
         return
     refused = {name for name, reply in replies.items() if any(each.problems for each in reply.health.certificates)}
     lost: set[str] = set()

@@ -16,7 +16,7 @@ from callboard.consensus.etcd_engine.joining import check_directory, join_cluste
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
 from callboard.consensus.etcd_engine.reads import ConfirmedReads
-from callboard.consensus.etcd_engine.settings import IN_CONTACT, EtcdSettings
+from callboard.consensus.etcd_engine.settings import IN_CONTACT, NOT_JOINED, EtcdSettings
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
@@ -140,10 +140,10 @@ class EtcdEngine:
             durable=True,
             peers_connected=tuple(name for name in candidates if name != self.replica_id),
             details=(
-                ("cluster_id", self._cluster_id or "not joined yet"),
+                ("cluster_id", self._cluster_id or NOT_JOINED),
                 ("prefix", self._settings.prefix),
                 ("endpoint", self._client.endpoint),
-                (IN_CONTACT, "yes" if self._election.in_contact else "no"),
+                (IN_CONTACT, "yes" if self._election.in_contact and self._election.is_fresh else "no"),
                 ("snapshot at", str(self._follower.snapshot_index)),
                 *self._about_etcd,
             ),

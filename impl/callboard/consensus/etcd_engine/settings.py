@@ -14,6 +14,8 @@ from callboard.tls import ClientTlsFiles
 
 IN_CONTACT = "in contact with etcd"
 """The detail of a replica's status that is "yes" or "no"."""
+NOT_JOINED = "not joined yet"
+"""Stands in a replica's status in place of the id of its cluster."""
 
 
 @frozen

@@ -8,6 +8,7 @@ A file alone counts for nothing: the journal names the snapshot that it stands o
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import struct
 from collections.abc import Callable
@@ -99,8 +100,13 @@ class SnapshotStore:
         write_atomically(self._disk, file_name(base), data)
 
     def read(self, base: Base) -> bytes:
-        """The encoded snapshot at `base`."""
-        return self._disk.read(file_name(base))
+        """The encoded snapshot at `base`. Damage counts as a failure of this disk: a follower would end of it."""
+        data = self._disk.read(name := file_name(base))
+        try:
+            decode(data)
+        except SnapshotCorrupt as error:
+            raise OSError(errno.EIO, f"{name} is damaged: {error}") from error
+        return data
 
     def load(self, base: Base) -> Snapshot:
         """The snapshot that the journal names. Raises EngineStartError if it is missing or damaged."""
@@ -110,7 +116,9 @@ class SnapshotStore:
         except FileNotFoundError:
             raise EngineStartError(f"the journal stands on {name}, which is missing") from None
         except SnapshotCorrupt as error:
-            raise EngineStartError(f"{name} is damaged: {error}") from error
+            raise EngineStartError(
+                f"{name} is damaged: {error}; `callboard replica --help` names the remedy"
+            ) from error
         if snapshot.base != base:
             raise EngineStartError(f"{name} holds another snapshot: that of entry {snapshot.base.index}")
         return snapshot
