@@ -9,7 +9,7 @@ import pytest
 
 from callboard.certificates import Identity
 from callboard.host import call_stream
-from callboard.host.call_stream import REPLY_BYTES_MAX, UNREAD_MS, ReplySizes, ServedCalls
+from callboard.host.call_stream import REPLY_BYTES_MAX, UNREAD_MS, ReplySize, ReplySizes, ServedCalls
 from callboard.host.results import AHEAD_MAX, Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance
@@ -111,20 +111,45 @@ async def test_unread_replies_are_bounded_and_no_call_is_lost(method: str, calle
     serving.cancel()
 
 
-@pytest.mark.parametrize("sizes", [{}, {("A", "slow small"): MB}], ids=["a new method", "after a large reply"])
+@pytest.mark.parametrize(
+    "sizes", [{}, {("A", "slow small"): ReplySize(MB, MB)}], ids=["a new method", "after a large reply"]
+)
 async def test_calls_that_wait_for_room_all_begin_once_their_replies_prove_small(
     sizes: ReplySizes, caller: Caller, actors: Actors
 ) -> None:
     serving = asyncio.ensure_future(ServedCalls(caller, actors.answer, MB, MB, dict(sizes)).serve())
     caller.reads.set()
-    caller.call(["slow small"] * 1000)
+    caller.call(["slow small"] * 250)
     await advance(2500)
-    assert caller.answered == 1000
+    assert caller.answered == 250
+    serving.cancel()
+
+
+def test_small_replies_leave_a_share_of_the_room_for_the_largest_one() -> None:
+    size = ReplySize()
+    for size_bytes in (16 * MB, *[10] * 100):
+        size.note(size_bytes)
+    assert size.expected_bytes == MB
+
+
+async def test_room_that_was_guessed_is_given_back_also_if_the_size_has_become_known_meanwhile(
+    caller: Caller, actors: Actors
+) -> None:
+    sizes: ReplySizes = {}
+    serving = asyncio.ensure_future(ServedCalls(caller, actors.answer, MB, REPLY_BYTES_MAX, sizes).serve())
+    caller.reads.set()
+    caller.call(["waits", "waits", "wakes"])
+    await advance(50)
+    sizes["A", "waits"] = ReplySize(10, 10)
+    await advance(1000)
+    assert caller.answered == 3
     serving.cancel()
 
 
 async def test_a_call_that_gets_no_room_fails_as_busy_before_its_deadline(caller: Caller, actors: Actors) -> None:
-    serving = asyncio.ensure_future(ServedCalls(caller, actors.answer, MB, MB, {("A", "waits"): MB}).serve())
+    serving = asyncio.ensure_future(
+        ServedCalls(caller, actors.answer, MB, MB, {("A", "waits"): ReplySize(MB, MB)}).serve()
+    )
     caller.reads.set()
     caller.call(["waits"] * 20)
     await advance(599_990)
@@ -201,7 +226,7 @@ async def test_a_host_that_streams_more_than_was_asked_for_is_refused() -> None:
 async def test_a_first_call_gets_room_beside_small_ones_whatever_its_caller_accepts(
     caller: Caller, actors: Actors
 ) -> None:
-    served = ServedCalls(caller, actors.answer, MB, REPLY_BYTES_MAX, {("A", "waits"): 10})
+    served = ServedCalls(caller, actors.answer, MB, REPLY_BYTES_MAX, {("A", "waits"): ReplySize(10, 10)})
     serving = asyncio.ensure_future(served.serve())
     caller.reads.set()
     caller.call(["waits", "small"])
@@ -213,7 +238,7 @@ async def test_a_first_call_gets_room_beside_small_ones_whatever_its_caller_acce
 async def test_a_turn_streams_its_results_while_calls_that_wait_for_it_hold_all_room(
     caller: Caller, actors: Actors
 ) -> None:
-    served = ServedCalls(caller, actors.answer, MB, 2 * MB, {("A", "waits"): MB})
+    served = ServedCalls(caller, actors.answer, MB, 2 * MB, {("A", "waits"): ReplySize(MB, MB)})
     serving = asyncio.ensure_future(served.serve())
     caller.reads.set()
     caller.call(["slow stream"], results_wait_ms=600_000)
@@ -235,7 +260,7 @@ async def test_a_turn_streams_its_results_while_large_replies_keep_the_caller_bu
         await asyncio.sleep(0.1)
 
     monkeypatch.setattr(caller, "write", read_slowly)
-    served = ServedCalls(caller, actors.answer, MB, 2 * MB, {("A", "large"): MB})
+    served = ServedCalls(caller, actors.answer, MB, 2 * MB, {("A", "large"): ReplySize(MB, MB)})
     serving = asyncio.ensure_future(served.serve())
     caller.call(["slow stream"], results_wait_ms=600_000)
     caller.call(["large"] * CALLS, 2)

@@ -357,6 +357,26 @@ async def test_timers_need_a_right() -> None:
     assert Worker.told == [], "a timer fired when no turn may begin"
 
 
+async def test_a_timer_without_a_period_outlasts_a_lease_that_nearly_ends() -> None:
+    ticks: list[object] = []
+
+    class Ticker(Actor):
+        @method
+        async def tick(self) -> None:
+            ticks.append(self)
+            self.context.start_timer("tick", self.tick, due_ms=100)
+
+    async with ActorTestCluster(actors=[Ticker]) as cluster:
+        await cluster.client.actor(Ticker, "a").tick()
+        await cluster.isolate(host := cluster.owner(Ticker, "a"))
+        await cluster.advance(4500)
+        await cluster.rejoin(host)
+        await cluster.advance(5000)
+        before = len(ticks)
+        await cluster.advance(1000)
+        assert len(ticks) == before + 10
+
+
 @pytest.mark.parametrize("timers", ["a", "ab"])
 async def test_timers_that_always_run_do_not_keep_their_actor_active(
     timers: str, caplog: pytest.LogCaptureFixture

@@ -369,6 +369,13 @@ async def test_a_task_that_outlives_its_method_may_call_the_actor_during_the_sav
                 tasks.append(asyncio.create_task(add_later()))
             return self.number
 
+        @method
+        async def plan(self) -> None:
+            await self.context.remind("add", due_ms=0)
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            await self.add(again=True)
+
     async def add_later() -> int:
         return await cluster.client.actor(Counter, "a").add(again=False)
 
@@ -376,3 +383,30 @@ async def test_a_task_that_outlives_its_method_may_call_the_actor_during_the_sav
     async with ActorTestCluster(actors=[Counter], store=SlowStore()) as cluster:
         assert await cluster.client.actor(Counter, "a").add(again=True) == 1
         assert await tasks[0] == 2
+        await cluster.client.actor(Counter, "a").plan()
+        await cluster.until(lambda: len(tasks) == 2)
+        assert await tasks[1] == 4
+
+
+@dataclass
+class Special(InDataclass):
+    more: int = 0
+
+
+@dataclass
+class Queued:
+    item: InDataclass | None = field(default=None, compare=False)
+
+
+async def test_a_subclass_is_refused_also_in_a_field_that_equality_leaves_out() -> None:
+    class Queue(Actor):
+        first = persistent(Queued)
+
+        @method
+        async def put(self, *, special: bool) -> None:
+            self.first.item = Special(more=1) if special else InDataclass()
+
+    async with ActorTestCluster(actors=[Queue]) as cluster:
+        await cluster.client.actor(Queue, "a").put(special=False)
+        with pytest.raises(ActorFailedError, match=r"more` would be lost"):
+            await cluster.client.actor(Queue, "a").put(special=True)

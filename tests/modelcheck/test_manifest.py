@@ -102,3 +102,10 @@ def test_the_projects_own_manifests_and_mutants_apply() -> None:
     suite = load_suite(Path(__file__).parents[2] / "tla")
     tasks = plan(suite, tiers=frozenset({"quick", "full", "simulation"}), only=None)
     assert len(tasks) >= len(suite.configs) + len(suite.mutants)
+
+
+def test_each_module_can_be_checked_alone() -> None:
+    tla = Path(__file__).parents[2] / "tla"
+    for manifest in tla.rglob("*.toml"):
+        suite = load_suite(tla, [manifest.stem])
+        assert all(suite.config(mutant.config) for mutant in suite.mutants)

@@ -118,7 +118,7 @@ def load_suite(folder: Path, modules: Collection[str] = ()) -> Suite:
     Raises:
         TlaError: names the file, entry and field at fault.
     """
-    paths = [path for path in sorted(folder.rglob("*.toml")) if not modules or path.stem in modules]
+    paths = sorted(folder.rglob("*.toml"))
     if missing := sorted(set(modules) - {path.stem for path in paths}) or ([] if paths else ["*"]):
         raise TlaError(f"{folder} has no manifest {' or '.join(f'{name}.toml' for name in missing)}")
     configs: list[Config] = []
@@ -132,8 +132,11 @@ def load_suite(folder: Path, modules: Collection[str] = ()) -> Suite:
         mutants += [_mutant(entry, path) for entry in data.pop("mutant", [])]
         _refuse_unknown(data, path)
     suite = Suite(folder, tuple(configs), tuple(mutants), lint_exempt)
-    _check_suite(suite, complete=not modules)
-    return suite
+    _check_suite(suite)
+    mutants = [each for each in mutants if not modules or each.source.stem in modules]
+    needed = {each.config for each in mutants}  # a mutant may be judged by the config of another module
+    configs = [each for each in configs if not modules or each.source.stem in modules or each.name in needed]
+    return Suite(folder, tuple(configs), tuple(mutants), lint_exempt)
 
 
 def _read_toml(path: Path) -> dict[str, Any]:
@@ -190,14 +193,14 @@ def _one_of(value: object, allowed: tuple[str, ...], where: str) -> None:
         raise TlaError(f"{where} is {value!r}, but must be one of {', '.join(allowed)}")
 
 
-def _check_suite(suite: Suite, *, complete: bool) -> None:
+def _check_suite(suite: Suite) -> None:
     names: dict[str, Path] = {}
     for config in suite.configs:
         if config.name in names:
             raise TlaError(f"{config.source}: config {config.name!r} is also in {names[config.name]}")
         names[config.name] = config.source
         _check_files(config)
-    for path in sorted(suite.folder.glob("*/*.cfg")) if complete else ():
+    for path in sorted(suite.folder.glob("*/*.cfg")):
         if path.stem not in names or "_" in path.stem:
             raise TlaError(f"{path} is in no manifest: add it or delete it. Variants need no file")
     seen: set[tuple[str, str]] = set()

@@ -135,10 +135,11 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         begun_ns = max([begun_ns, *(note.at_ns for note in stops if note.at_ns < ended_ns)])  # a pause takes a while
         led_ns = min((each.returned_ns or ended_ns for each in writes if each.called_ns > begun_ns), default=ended_ns)
         stalls = (note.fields["late_ms"] for note in history.notes_of("stall") if led_ns < note.at_ns < ended_ns)
+        host = ",".join(name for name in fault.target.split(",") if name != "c1")  # the callers at c2 go on
         own = [
             turns
             for turns in actors
-            if any(turn.host == fault.target and begun_ns - BUSY_NS < turn.begun_ns < begun_ns for turn in turns)
+            if any(turn.host == host and begun_ns - BUSY_NS < turn.begun_ns < begun_ns for turn in turns)
         ]
         if own and (ended_ns - led_ns) // MS > bound_ms + sum(stalls):
-            yield fault, any(turn.host != fault.target and begun_ns < turn.begun_ns < ended_ns for turn in chain(*own))
+            yield fault, any(turn.host != host and begun_ns < turn.begun_ns < ended_ns for turn in chain(*own))

@@ -473,6 +473,8 @@ class Turn:
     """The host has cancelled all turns, because its lease is about to end or it stops."""
     over: bool = False
     """The turn has ended, or its caller gave up before the method began: then the method must not begin."""
+    handled: bool = False
+    """`on_reminder` has returned, and the turn only stores the end of the delivery."""
     timer: asyncio.TimerHandle | None = None
     """Ends the caller's wait at the deadline."""
     attribute: PersistentAttribute | None = None

@@ -279,7 +279,7 @@ class Client:
         now_ms = self.system.clock.now_ms()
         deadline_ms = now_ms + (self.settings.timeout_ms if timeout_ms is None else timeout_ms)
         turn, chain = turn_of_task(), NO_CHAIN
-        if turn is not None and not turn.over and not turn.is_saving:  # a task may outlive the method that started it
+        if turn is not None and not (turn.over or turn.is_saving or turn.handled):  # a task may outlive its method
             chain = turn.chain_of_calls(self.system.token)
             if turn.began and turn.deadline_ms is not None and not self.is_debugged:  # not in `on_activate`
                 deadline_ms = min(deadline_ms, turn.deadline_ms)

@@ -542,6 +542,8 @@ class Reminders:
             waits = False  # the event loop has ended
             raise
         finally:
+            if waits and (turn := turn_of_task()) is not None:
+                turn.handled = True
             try:
                 if waits and activation.actor.context._finishing:  # noqa: SLF001
                     with self._using_store(entry):

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import marshal
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -146,7 +147,11 @@ def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
 
 
 def _has_own_equality(kind: type) -> bool:
-    """Whether the application has written the `__eq__` of a class, and no library has."""
+    """Whether the application has written the `__eq__` of a class, or has left a field out of a generated one."""
+    if dataclasses.is_dataclass(kind) and not all(each.compare for each in dataclasses.fields(kind)):
+        return True
+    if attrs.has(kind) and not all(each.eq for each in attrs.fields(kind)):
+        return True
     code = getattr(kind.__eq__, "__code__", None)
     is_generated = code is None or code.co_filename.startswith(("<attrs", "<string>"))
     return not is_generated and not kind.__eq__.__module__.startswith("pydantic.")

@@ -16,13 +16,15 @@ from callboard.host.logs import library_logger
 
 log = library_logger(__name__)
 
+AGAIN_MS = 200
+
 
 @define(eq=False)
 class Timers:
     """Starts timers. `own_turn`: see `Runtime.own_turn`. `per_actor_max`: the most timers of one actor.
 
     A periodic timer starts anew when its turn is over, so that its turns never pile up. If no turn may begin when the
-    timer fires (the lease is nearly over), that turn is left out.
+    timer fires (the lease is nearly over), that turn is left out; a timer without a period tries again after AGAIN_MS.
     """
 
     own_turn: Callable[[Activation, str, Callable[[], Awaitable[None]]], Awaitable[None]]
@@ -48,11 +50,13 @@ class Timers:
             raise ValueError(f"{activation.key} has {len(activation.timers)} timers, the most allowed")
 
         async def fire() -> None:
-            await self._fire(activation, name, timer, callback)
+            began = await self._fire(activation, name, timer, callback)
             if activation.timers.get(name) is timer:  # neither cancelled nor started anew meanwhile
                 del activation.timers[name]
                 if period_ms is not None:
                     self.start(activation, name, callback, period_ms, period_ms)
+                elif not began:
+                    self.start(activation, name, callback, AGAIN_MS, None)
 
         def due() -> None:
             task = asyncio.ensure_future(fire())
@@ -63,7 +67,9 @@ class Timers:
 
     async def _fire(
         self, activation: Activation, name: str, timer: asyncio.TimerHandle, callback: Callable[[], Any]
-    ) -> None:
+    ) -> bool:
+        """Run the timer's turn. Returns False if the turn could not begin."""
+
         async def body() -> None:
             if activation.timers.get(name) is not timer:
                 return
@@ -73,10 +79,13 @@ class Timers:
 
         try:
             await self.own_turn(activation, f"timer {name!r}", body)
-        except (NotOwnerError, ActorFailedError):
-            pass  # the activation has ended, and its timers with it; or the runtime has logged what the actor raised
+        except NotOwnerError:
+            return False
+        except ActorFailedError:
+            pass  # the runtime has logged what the actor raised
         except CallError as error:
             log.warning("a timer failed", actor=str(activation.key), timer=name, error=str(error))
+        return True
 
     async def close(self) -> None:
         """Cancel the turns that timers have begun."""

@@ -62,8 +62,8 @@ class NativeService:
         self._contact = replica.contact
         self._refusals = Refusals()
         self._sent_on: dict[tuple[str, str], None] = {}
-        """Also former members: if no replica can relay, a host may lose its lease each time it is sent on."""
-        """Members, by namespace and name, that this leader sent on. Those that come back reach no other replica."""
+        """Hosts, by namespace and name, that this leader sent on. Those that come back reach no other replica. Former
+        members stay here too: if no replica can relay, a host may lose its lease each time it is sent on."""
         self._sending_on: asyncio.TimerHandle | None = None
         self.watches = Watches()
         self._watch_count = 0

@@ -608,6 +608,7 @@ class VirtualTime(asyncio.BaseEventLoop):
         **options: Any,  # `eager_start`, since Python 3.14
     ) -> asyncio.Task[Result]:
         if context is not None and _current not in context and _current.get() is not None:
+            context = context.copy()  # other processes may use the same one
             context.run(_current.set, _current.get())  # a task with an empty context still ends with its process
         process = _current.get() if context is None else context.get(_current)
         self._last_task += 1

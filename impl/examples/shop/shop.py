@@ -64,11 +64,12 @@ class Account(Actor):
 
 @dataclass
 class Shelf:
-    """Pieces of one article, and their price. `reserved`: further pieces, by order."""
+    """Pieces of one article, and their price. `reserved`: further pieces, by order. `settled`: the last orders."""
 
     pieces: int = 0
     cents: int = 0
     reserved: dict[str, int] = field(default_factory=dict)
+    settled: list[str] = field(default_factory=list)
 
 
 class Stock(Actor):
@@ -87,7 +88,7 @@ class Stock(Actor):
     async def reserve(self, order: str, pieces: int) -> int | None:
         """Put pieces aside for an order, once. Returns their price; None if there are too few."""
         if order not in self.shelf.reserved:
-            if not 0 < pieces <= self.shelf.pieces:
+            if order in self.shelf.settled or not 0 < pieces <= self.shelf.pieces:
                 return None
             self.shelf.pieces -= pieces
             self.shelf.reserved[order] = pieces
@@ -99,6 +100,8 @@ class Stock(Actor):
         pieces = self.shelf.reserved.pop(order, 0)
         if not sold:
             self.shelf.pieces += pieces
+        if order not in self.shelf.settled:  # a host that was frozen may still ask for the pieces of this order
+            self.shelf.settled = [*self.shelf.settled[-999:], order]
 
 
 @dataclass

@@ -151,7 +151,8 @@ class Election:
                 await self._grant()
                 await self._hold()
             except (EtcdUnreachable, EtcdRefused) as error:
-                logger.warning("no lease from etcd: %s", error)
+                if self._outage.failed(self._clock(), passing=False):
+                    logger.warning("no lease from etcd: %s", error)
             await asyncio.sleep(self._ttl_s / 3 / 2)
 
     async def _grant(self) -> None:
