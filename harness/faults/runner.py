@@ -52,8 +52,8 @@ PATIENCE_S = 420.0
 """What a run may take besides its faults: to start, and to settle."""
 REQUEST_MS = 4000
 """What a client gives one request to one replica."""
-RETRIED_MS = 3500
-"""From the moment at which the actors of a silent host may move, until some caller has reached one of them."""
+GRANTED_MS = 3500
+"""From the moment at which the slots of a silent host may move, until another host has some: generous for any load."""
 MOVING = {"kill", "restart", "host_removed", "blocked", "hung", "crashed", "reloaded"}
 Say = Callable[[str], None]
 
@@ -246,7 +246,7 @@ class _Run:
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
         if len(cluster.hosts) > 1 and not self.schedule.web_server:
             times = self.schedule.times
-            self.recorder.note("failover", within_ms=max(times.failure_timeout_ms, times.wait_ms()) + RETRIED_MS)
+            self.recorder.note("failover", within_ms=max(times.failure_timeout_ms, times.wait_ms()) + GRANTED_MS)
         self.say("running without faults")
         await self._run_for(Phase.BEFORE, QUIET_S, callers)
         await self._faults(world, callers)

@@ -337,6 +337,13 @@ def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> 
     assert finding.remedy.startswith("r3 dials r1 at r1:8201")
 
 
+def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
+    for work, begin in (("ConfirmEpoch", "The cluster does not serve"), ("RaiseFences", "The cluster serves")):
+        reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
+        reply.health.failing_work.append(f"{work}: etcd refused: database space exceeded")
+        assert verdict(Examination([ReplicaReport("h:1", reply)])).startswith(begin)
+
+
 def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, engine_needs="etcd") for name in ("r1", "r2")]
     for (reply, other), contact in zip(permutations(replies), ("yes", "no"), strict=True):

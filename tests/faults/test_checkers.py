@@ -168,9 +168,9 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
         written = operation("write", 10 * S * MS + 1, 11 * S * MS, 7)
         return check_recovery(evolve(history(*notes, operations=(written,)), faults=(pause, *faults))).verdict
 
-    assert verdict() is verdict(turn("y", 21 * S, 22 * S)) is Verdict.INVALID
-    assert verdict(turn("y", 15 * S, 16 * S)) is verdict(until_s=17) is Verdict.VALID
-    assert verdict(note("stall", 15 * S, late_ms=3000)) is Verdict.VALID
+    assert verdict() is verdict(note("granted", 21 * S, host="y")) is Verdict.INVALID
+    assert verdict(note("granted", 15 * S, host="y")) is verdict(until_s=17) is Verdict.VALID
+    assert verdict(note("stall", 15 * S, late_ms=500)) is Verdict.VALID
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
 
 

@@ -410,3 +410,16 @@ async def test_a_subclass_is_refused_also_in_a_field_that_equality_leaves_out() 
         await cluster.client.actor(Queue, "a").put(special=False)
         with pytest.raises(ActorFailedError, match=r"more` would be lost"):
             await cluster.client.actor(Queue, "a").put(special=True)
+
+
+async def test_on_activate_cannot_delete_the_state_that_the_first_method_would_change() -> None:
+    class Session(Actor):
+        async def on_activate(self) -> None:
+            await self.context.delete()
+
+        @method
+        async def use(self) -> None: ...
+
+    async with ActorTestCluster(actors=[Session]) as cluster:
+        with pytest.raises(ActivationFailedError, match="cannot be deleted in on_activate"):
+            await cluster.client.actor(Session, "a").use()

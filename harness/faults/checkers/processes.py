@@ -6,15 +6,12 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain
 from typing import Any
 
-from harness.faults.checkers.activations import turns_of
+from harness.faults.checkers.activations import TURN
 from harness.faults.checkers.verdict import CheckResult, Verdict, looked_at
 from harness.faults.history import Fault, History, Operation, Outcome
 
-BUSY_NS = 3_000_000_000
-"""A host is busy with the actors that had a turn there within this time."""
 LEAKS = re.compile(
     r"Traceback|AssertionError|was never awaited|was never retrieved|was destroyed but it is pending|"
     r"leaked task|ResourceWarning|Fatal Python error|unexpected error"
@@ -112,9 +109,9 @@ def check_recovery(history: History) -> CheckResult:
     failovers = list(_failovers(history, writes))
     figures["failovers"] = len(failovers)
     problems += [
-        f"no other host served an actor of {fault.target} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms"
-        for fault, is_served in failovers
-        if not is_served
+        f"no other host took over from {fault.target} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms"
+        for fault, is_done in failovers
+        if not is_done
     ]
     if problems:
         return CheckResult("recovery", Verdict.INVALID, tuple(problems), figures)
@@ -123,23 +120,23 @@ def check_recovery(history: History) -> CheckResult:
 
 def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, bool]]:
     """Yield each fault that alone silenced one busy host for longer than the bound, while a leader wrote marks, and
-    whether another host served one of that host's actors meanwhile."""
+    whether another host was granted slots meanwhile. Turns would not show that: callers give up on some actors."""
     bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
-    actors = turns_of(history).values()
+    # The bound counts anew when a pause takes effect, and when the leader, like the computer, has stood still.
+    anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
+    anew_ns += [note.at_ns for note in history.notes_of("stall")]
     for fault in history.faults:
-        begun_ns, ended_ns = fault.begun_ns, fault.ended_ns
-        others = [each for each in history.faults if each.begun_ns < ended_ns and begun_ns < each.ended_ns]
-        if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or others != [fault]:
+        host = ",".join(name for name in fault.target.split(",") if name != "c1")  # callers matter to no failover
+        others = [each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns]
+        calm_ns = max((each.ended_ns for each in others), default=0)
+        is_busy = any(
+            note.fields["host"] == host and calm_ns < note.fields["begun_ns"] < fault.begun_ns
+            for note in history.notes_of(TURN)
+        )
+        if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not is_busy:
             continue
-        stops = (note for note in history.notes_of("process") if note.fields.get("what") == "stopped")
-        begun_ns = max([begun_ns, *(note.at_ns for note in stops if note.at_ns < ended_ns)])  # a pause takes a while
-        led_ns = min((each.returned_ns or ended_ns for each in writes if each.called_ns > begun_ns), default=ended_ns)
-        stalls = (note.fields["late_ms"] for note in history.notes_of("stall") if led_ns < note.at_ns < ended_ns)
-        host = ",".join(name for name in fault.target.split(",") if name != "c1")  # the callers at c2 go on
-        own = [
-            turns
-            for turns in actors
-            if any(turn.host == host and begun_ns - BUSY_NS < turn.begun_ns < begun_ns for turn in turns)
-        ]
-        if own and (ended_ns - led_ns) // MS > bound_ms + sum(stalls):
-            yield fault, any(turn.host != host and begun_ns < turn.begun_ns < ended_ns for turn in chain(*own))
+        since_ns = max([fault.begun_ns, *(at_ns for at_ns in anew_ns if at_ns < fault.ended_ns)])
+        led_ns = min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=fault.ended_ns)
+        if (fault.ended_ns - led_ns) // MS > bound_ms:
+            grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
+            yield fault, any(fault.begun_ns < note.at_ns < fault.ended_ns for note in grants)

@@ -16,6 +16,7 @@ from callboard.cli.examination import Examination, Finding, ReplicaReport, Unans
 from callboard.cli.host_diagnosis import RENEW, host_findings, refusals
 from callboard.cli.printing import ago, duration, listed, moment, times_text
 from callboard.consensus.etcd_engine.settings import IN_CONTACT, NOT_JOINED
+from callboard.core.log.commands import ConfirmEpoch, StartEpoch
 from callboard.core.log.slot_records import FORMER_LIFE
 from callboard.core.log.versions import Policy
 from callboard.core.native.views import FINISHES_TURNS, THE_LEADER
@@ -118,6 +119,12 @@ def _unexplained(found: Examination) -> Finding:
     )
 
 
+def writes_fail(found: Examination) -> bool:
+    """Whether the elected replica has failed for long to write the entries on which all leases depend."""
+    failing = (work for reply in found.replies.values() for work in reply.health.failing_work)
+    return any(work.startswith((StartEpoch.__name__, ConfirmEpoch.__name__)) for work in failing)
+
+
 def verdict(found: Examination) -> str:
     """Say in one sentence whether the cluster serves, and which replica leads."""
     replies, size = found.replies, _group_size(found)
@@ -138,6 +145,8 @@ def verdict(found: Examination) -> str:
         return f"The cluster does not serve: {needed}. {effect}{_salvage(found)}"
     if any(reply.restore_awaited for reply in replies.values()):
         return "This group of replicas runs, but serves nobody."
+    if writes_fail(found):
+        return "The cluster does not serve: its leader cannot write. Hosts lose their leases, and calls to actors fail."
     leader = next((name for name, reply in replies.items() if reply.leading), "")
     leader = leader or next((reply.leader for reply in replies.values() if reply.leader), "an unknown replica")
     members = [each for each in found.hosts if each.is_member]

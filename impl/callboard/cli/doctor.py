@@ -27,7 +27,7 @@ from callboard.certificates import (
     problems_of,
     read_der,
 )
-from callboard.cli.diagnosis import diagnose, earlier, not_examined, verdict
+from callboard.cli.diagnosis import diagnose, earlier, not_examined, verdict, writes_fail
 from callboard.cli.examination import Examination, Finding, HostReport, ReplicaReport, Unanswered
 from callboard.cli.host_diagnosis import RENEW
 from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
@@ -62,7 +62,7 @@ def doctor(context: click.Context, /, output: str, **options: Any) -> None:
     found = asyncio.run(examine(options))
     findings = diagnose(found)
     admits = not any(reply.restore_awaited for reply in found.replies.values())
-    serves = bool(found.replies) and not found.unconfirmed and admits
+    serves = bool(found.replies) and not found.unconfirmed and admits and not writes_fail(found)
     if output == "json":
         said = {"serves": serves, "verdict": verdict(found), "findings": [asdict(each) for each in findings]}
         click.echo(json.dumps(said | {"not_examined": not_examined(found), "earlier": earlier(found)}, indent=2))
@@ -192,7 +192,7 @@ async def _unanswered(address: str, error: StatusError, options: dict[str, Any])
     failure = await _connection_failure(address)
     if isinstance(failure, ConnectionRefusedError):
         command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
-        remedy = f"Start it ({command}). If it ends again, the last lines of its log say why."
+        remedy = f"Start it ({command}). If it ends again, or waits to start, its log says why."
         return ReplicaReport(address, problem="does not run: nothing listens there", remedy=remedy, is_down=True)
     if failure is not None:
         reason = "no connection came about" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)

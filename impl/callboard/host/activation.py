@@ -428,8 +428,11 @@ class ActorContext:
         """Delete the stored state and all reminders of this actor. Raises StoreError, OutcomeUnknownError.
 
         The activation ends with this turn, and stores nothing any more. The next call finds a new actor.
+        Raises RuntimeError in `on_activate`: the method of the first call would run, and its change would be lost.
         """
         self._runtime.client.check_loop()
+        if not self._activation.activated:
+            raise RuntimeError(f"{self._activation.key} cannot be deleted in on_activate: reset its state instead")
         async with self._access:
             store = self._runtime.store_at_gate(self._activation)
             self._writes_in_doubt += 1

@@ -86,6 +86,8 @@ class EtcdProposer:
         leader: Callable[[], str | None],
     ) -> None:
         self._client = client
+        self._refused = ""
+        """Why the transaction in doubt cannot be settled, if etcd has said so."""
         self._keys = keys
         self._limits = limits
         self._batch_bytes = batch_bytes
@@ -143,7 +145,7 @@ class EtcdProposer:
             proposal.done.cancel()
         if was_sent:
             raise OutcomeUnknown(f"no outcome within {timeout_ms} ms; the command was sent to etcd")
-        raise NotApplied(f"not sent within {timeout_ms} ms: etcd is slow or out of reach")
+        raise NotApplied(f"not sent within {timeout_ms} ms: {self._refused or 'etcd is slow or out of reach'}")
 
     def on_entry(self, entry: LogEntry, results: Sequence[object]) -> None:
         """Report the results of an applied entry to its proposals, if this replica has proposed it."""
@@ -187,13 +189,16 @@ class EtcdProposer:
         while True:
             try:
                 verdict = self._judge(batch, await self._send(batch))
+                self._refused = ""
                 break
             except EtcdRefused as error:
                 if not (doubt or error.may_have_run):
                     batch.refuse(NotApplied(f"etcd refused: {error}"))
                     return
                 doubt = True
-                logger.warning("a transaction in doubt cannot be settled yet: %s", error)
+                if not self._refused:
+                    logger.warning("a transaction in doubt cannot be settled yet: %s", error)
+                self._refused = f"etcd refuses to settle an earlier transaction: {error}"
             except EtcdUnreachable as error:
                 doubt = True
                 logger.info("a transaction is in doubt, will send it again: %s", error)
