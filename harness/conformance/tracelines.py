@@ -62,8 +62,18 @@ def read_files(paths: Iterable[Path]) -> list[Record]:
         for number, line in enumerate(text.splitlines(), start=1):
             found.append(_record(line, f"{path}:{number}"))
     found.sort(key=lambda record: record["at"])
+    _refuse_earlier_runs(found)
     _refuse_virtual_time(found)
     return _with_incarnations(once(found))
+
+
+def _refuse_earlier_runs(records: list[Record]) -> None:
+    """A replica writes its old log into the file, but nobody writes what hosts and leaders did at that time."""
+    first = next((record for record in records if record["event"] == "StartReplica"), None)
+    if first is not None and len(first.get("entries", ())) > 1:
+        raise TraceError(
+            f"{first['process']} begins with the log of an earlier run: record from empty data directories"
+        )
 
 
 def _refuse_virtual_time(records: list[Record]) -> None:

@@ -142,15 +142,16 @@ def print_result(result: Result, console: Console) -> None:
     if result.zero:
         console.print(f"{result.name} FAILED: each action has to be in an accepted trace; more --runs reach more")
     for trace, stuck in result.stuck:
-        print_stuck(trace, stuck, console)
+        print_stuck(subject, trace, stuck, console)
 
 
-def print_stuck(trace: Trace, stuck: Stuck, console: Console) -> None:
-    """A rejected trace: lines before, the line, the state before it."""
+def print_stuck(subject: Subject, trace: Trace, stuck: Stuck, console: Console) -> None:
+    """A rejected trace: lines before, the line, the state before it. The lines have the numbers that TLC got."""
     console.print(f"REJECTED {trace.label}: line {stuck.number} of {len(trace.lines)}: {stuck.why}", markup=False)
     for at in range(max(0, stuck.number - CONTEXT_LINES), stuck.number):
         mark = ">" if at + 1 == stuck.number else " "
-        console.print(f"  {mark} {at + 1}: {shown_line(trace.lines[at])}", markup=False)
+        line = subject.spec.encode(trace.lines[at], trace, [trace])
+        console.print(f"  {mark} {at + 1}: {shown_line(line)}", markup=False)
     console.print("  the state before it:", markup=False)
     for variable, value in sorted(stuck.before.items()):
         console.print(f"    {variable} = {value}", markup=False)

@@ -95,3 +95,13 @@ async def test_its_commands_work_without_an_event_loop(shop: ModuleType, monkeyp
                 for _ in range(2):
                     assert await command("buy", "order-1", "alice", "tea", "3") == "paid\n"
                 assert await command("buy", "order-2", "alice", "tea", "3") == "refused\n"
+
+
+async def test_late_calls_of_a_frozen_host_change_nothing(shop: ModuleType) -> None:
+    async with ActorTestCluster(actors=[shop.Stock, shop.Account], store=SqliteStore(shop.DATABASE)) as cluster:
+        stock, account = cluster.client.actor(shop.Stock, "tea"), cluster.client.actor(shop.Account, "alice")
+        await stock.deliver(10, 100)
+        assert not await account.book("order 1", -await stock.reserve("1", 3))
+        await stock.settle("1", sold=False)
+        assert await account.book("receipt", 1000)
+        assert (await stock.reserve("1", 3), await account.book("order 1", -300)) == (None, False)

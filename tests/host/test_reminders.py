@@ -596,3 +596,24 @@ async def test_reminders_that_on_activate_sets_come_or_are_missed_loudly(
         await cluster.advance(5 * 60 * MINUTE_MS + 1000)
     assert (woken["first"], woken["second"]) == (runs, runs)
     assert ("on_activate has replaced a reminder that was due" in caplog.text) == (runs == 0)
+
+
+async def test_the_reminder_of_a_deleted_actor_does_not_activate_it() -> None:
+    activations: list[object] = []
+
+    class Feed(Actor):
+        async def on_activate(self) -> None:
+            activations.append(self)
+            await self.context.remind("poll", due_ms=MINUTE_MS, period_ms=MINUTE_MS)
+
+        @method
+        async def remove(self) -> None:
+            await self.context.delete()
+
+        async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+    async with ActorTestCluster(actors=[Feed]) as cluster:
+        await cluster.advance(60 * MINUTE_MS)
+        await cluster.client.actor(Feed, "a").remove()
+        await cluster.advance(60 * MINUTE_MS)
+    assert len(activations) == 1

@@ -476,7 +476,9 @@ class Reminders:
                     raise NotServedError(str(error)) from None
                 except RightLostError:
                     raise NotOwnerError(f"{activation.name} moved away before its turn") from None
-                begun = found.token if isinstance(found, Reminder) else ""
+                if not isinstance(found, Reminder):  # `on_activate` would bring a deleted actor back
+                    return found
+                begun = found.token
             if activation.running is not None:
                 waited = True
                 self._places.pop(entry, None)

@@ -47,7 +47,8 @@ class Account(Actor):
     async def book(self, receipt: str, cents: int) -> bool:
         """Add money, or take it if `cents` is negative. Returns False if there is too little.
 
-        A receipt counts once, however often this is called with it.
+        A receipt counts once, however often this is called with it. A refused receipt stays refused: it is booked
+        with no money.
         """
         return await asyncio.to_thread(self._book, receipt, cents)
 
@@ -55,11 +56,12 @@ class Account(Actor):
         customer = self.context.actor_id
         with transaction(self.context) as database:
             database.execute(
-                "INSERT INTO booking SELECT ?, ?, ? WHERE ? + "
-                "(SELECT coalesce(sum(cents), 0) FROM booking WHERE customer = ?) >= 0 ON CONFLICT DO NOTHING",
+                "INSERT OR IGNORE INTO booking SELECT ?, ?, iif(? + coalesce(sum(cents), 0) >= 0, ?, 0) "
+                "FROM booking WHERE customer = ?",
                 (receipt, customer, cents, cents, customer),
             )
-            return database.execute("SELECT 1 FROM booking WHERE receipt = ?", (receipt,)).fetchone() is not None
+            (booked,) = database.execute("SELECT cents FROM booking WHERE receipt = ?", (receipt,)).fetchone()
+            return bool(booked == cents)
 
 
 @dataclass
