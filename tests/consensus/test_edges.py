@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from attrs import field, frozen
 
 from callboard.consensus.disk import RealDisk
 from callboard.consensus.etcd_engine.client import EtcdClient
@@ -19,7 +20,16 @@ from callboard.consensus.etcd_engine.layout import Keys, end_of
 from callboard.consensus.etcd_engine.reads import RETRY_PAUSE_S, ConfirmedReads
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.feeding import LeadershipFeed
-from callboard.consensus.interface import EngineNotYetError, EngineStartError, Leadership, Peer, ReadFailed
+from callboard.consensus.interface import (
+    EngineNotYetError,
+    EngineSettings,
+    EngineStartError,
+    Leadership,
+    Peer,
+    ReadFailed,
+    flag,
+    own_flags,
+)
 from callboard.consensus.pysyncobj_engine import codec, snapshots, tracing
 from callboard.consensus.pysyncobj_engine import reads as raft_reads
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
@@ -173,3 +183,11 @@ async def test_other_calls_avoid_an_endpoint_of_etcd_as_soon_as_one_call_has_fai
     await asyncio.sleep(0)
     assert client._endpoint() is working
     pausing.cancel()
+
+
+def test_a_field_with_a_flag_is_one_of_its_engine() -> None:
+    @frozen
+    class Settings(EngineSettings):
+        size: int = field(default=0, metadata=flag("--size", "A size."))
+
+    assert [each.metadata["flag"] for each in own_flags(Settings)] == ["--size"]

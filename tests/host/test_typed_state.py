@@ -423,3 +423,8 @@ async def test_on_activate_cannot_delete_the_state_that_the_first_method_would_c
     async with ActorTestCluster(actors=[Session]) as cluster:
         with pytest.raises(ActivationFailedError, match="cannot be deleted in on_activate"):
             await cluster.client.actor(Session, "a").use()
+
+
+def test_the_persistent_attribute_cannot_be_named_context() -> None:
+    with pytest.raises(TypeError, match=r"Chat\.context: the host sets `context`"):
+        ActorType.of(type("Chat", (Actor,), {"context": persistent(list[str])}))

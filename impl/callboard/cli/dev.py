@@ -38,7 +38,7 @@ def dev(
 ) -> None:
     """Run a server for development. It is one replica without TLS, for programs on this computer.
 
-    A host may stop in a debugger for two minutes before it loses its actors. With another --port or --data-dir, the
+    A host may stop in a debugger for a minute without losing its actors. With another --port or --data-dir, the
     server is another cluster, and so is `callboard serve`. Actors of a state store that another cluster has used wait
     until this server has run for two minutes, once.
 

@@ -306,6 +306,8 @@ class ActorType:
             raise TypeError(
                 f"{actor_class.__qualname__} has {len(declared)} persistent attributes: {names}. Put all into one class"
             )
+        if declared and declared[0].attribute == "context":
+            raise TypeError(f"{declared[0].name}: the host sets `context`; give the persistent attribute another name")
         if declared:
             made.persistent = declared[0].with_types(type_arguments(actor_class).get(declared[0].owner, {}))
             return made
