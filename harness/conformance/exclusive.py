@@ -87,7 +87,7 @@ class _Host:
     turn: int = 0
     holding: bool = False
     left_early: bool = False
-    """The host let go of the slot while nobody could take it. For the specification, the host has left then."""
+    """The host let go of the slot while its table still gave it the slot. For the specification, the host has left then."""
 
 
 @define
@@ -331,7 +331,7 @@ class _Projection(Projection):
 
     def _host_Install(self, record: Record, who: int, host: _Host) -> None:
         version, table = self.versions.get(record["version"], UNKNOWN), self._in_table(record)
-        if host.process != "leaving" and (version != host.version or table != host.table):
+        if not host.left_early and (version != host.version or table != host.table):
             host.version, host.table = version, table
             self._line("Install", i=who, v=version, o=self._owner(table[0]), n=self._since(table[1]))
             self._end_lapsed(who, host)
@@ -397,7 +397,7 @@ class _Projection(Projection):
     def _host_Accept(self, record: Record, who: int, host: _Host) -> None:
         for _, _, _, since, fence in self._spans(record["rights"]):
             if host.left_early:
-                raise NotProjectableError("a host takes a slot back that it had let go while nobody could take it")
+                raise NotProjectableError("a host takes a slot back that it had let go before its table moved it")
             host.live = host.live_in_lines = True
             host.since, host.heard = since, self._epoch(record["epoch"])
             self._line("Accept", i=who, n=self._since(since), f=self._fence(fence), e=host.heard)
@@ -426,7 +426,10 @@ class _Projection(Projection):
         taken, dropped = self._spans(record["taken"]), self._spans(record["dropped"])
         host.holding = bool(taken) or (host.holding and not dropped and record["base_number"] != 0)
         if record["version"] and host.process != "unborn" and not host.holding and who not in self.over:
-            self._say("SaysReleased", i=who, v=self.versions.get(record["version"], UNKNOWN))
+            version = self.versions.get(record["version"], UNKNOWN)
+            if host.left_early and version != host.version:
+                raise NotProjectableError("a host that leaves lets go of a slot first, and installs a table later")
+            self._say("SaysReleased", i=who, v=version)
         for _, _, _, since, fence in self._spans(record["requests"]):
             if who not in self.over:
                 self._say("SaysRequest", i=who, n=self._since(since), f=self._fence(fence))

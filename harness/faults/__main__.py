@@ -27,7 +27,11 @@ def main(arguments: list[str]) -> int:
         runs += (path.parent for path in found)
     failed = 0
     for directory in runs:
-        results = RunReport.of(directory).write()
+        try:
+            results = RunReport.of(directory).write()
+        except ValueError as error:
+            print(f"{directory} was not checked: {error}", file=sys.stderr)
+            return 2
         failed += not results["passed"]
         print(f"{directory}:", "passed" if results["passed"] else f"failed: {explained(directory, results)}")
     return int(failed > 0)

@@ -35,6 +35,7 @@ def unused(folder: Path) -> Path:
 
 
 @pytest.mark.live
+@pytest.mark.timeout(0)  # a run has a deadline of its own, which grows with its schedule
 async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest.Config) -> None:
     if summary_of(campaign).get("live_s", 0) >= time_of(pytestconfig.option):
         pytest.skip("the campaign's time is over")

@@ -378,8 +378,8 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert main([str(tmp_path / "good"), str(tmp_path / "nowhere")]) == 2
     assert "nowhere has no history.json" in capsys.readouterr().err
     (tmp_path / "bad" / HISTORY).write_text("[1]\n")
-    with pytest.raises(ValueError, match=r"history\.json: Expected `object`"):
-        main([str(tmp_path)])
+    assert main([str(tmp_path)]) == 2
+    assert "history.json: Expected `object`" in capsys.readouterr().err
 
 
 def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:

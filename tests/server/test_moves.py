@@ -10,8 +10,10 @@ from typing import Any
 import click
 import pytest
 from attrs import evolve
+from click.testing import CliRunner
 
 from callboard.cli import resize
+from callboard.cli.main import main
 from callboard.cli.operate import restore_from
 from callboard.cli.query import RefusedError
 from callboard.core.log.commands import CreateNamespace, CreateNativeNamespace, DeleteNamespace
@@ -101,6 +103,7 @@ async def test_a_state_that_another_group_took_is_restored_in_a_new_generation(t
         assert "cannot write" in failed[1]
         assert former.state.successor is None, "it has ended, and nobody has its last state"
         assert (await resized(former, new, tmp_path / "state"))[0] == 0
+        assert "group ended, moved to" in CliRunner().invoke(main, ["inspect", str(tmp_path / "state")]).output
         refused = await resized(former, third, tmp_path / "other")
         assert refused[0] != 0
         assert "the cluster moved into another group of replicas" in refused[1]
