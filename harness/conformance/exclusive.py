@@ -87,7 +87,7 @@ class _Host:
     turn: int = 0
     holding: bool = False
     left_early: bool = False
-    """The host let go of the slot while its table still gave it the slot. For the specification, the host has left then."""
+    """The host let go of a slot that its table still gave it. For the specification, the host has left then."""
 
 
 @define
