@@ -53,7 +53,7 @@ PATIENCE_S = 420.0
 REQUEST_MS = 4000
 """What a client gives one request to one replica."""
 GRANTED_MS = 3500
-"""From the moment at which the slots of a silent host may move, until another host has some: generous for any load."""
+"""The leader has so long to grant the slots of a silent host to another host, once these slots may move."""
 MOVING = {"kill", "restart", "host_removed", "blocked", "hung", "crashed", "reloaded"}
 Say = Callable[[str], None]
 

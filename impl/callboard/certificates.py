@@ -186,7 +186,7 @@ class CertificateFacts:
         return self.not_after_s - now_s < min(14 * 24 * 3600, lifetime_s / 5)
 
     def date_problems(self, now_s: float) -> list[str]:
-        """A phrase if it is not valid now, or expires soon."""
+        """Return one phrase if the certificate is not valid at `now_s` (seconds since 1970), or expires soon."""
         if now_s > self.not_after_s:
             return [f"expired on {_day(self.not_after_s)}: peers refuse it"]
         if now_s < self.not_before_s:

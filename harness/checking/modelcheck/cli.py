@@ -115,7 +115,7 @@ def explain_one(suite: Suite, tools: Tools, build: Path, name: str, console: Con
     if len(tasks) > 1:
         raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")
     (outcome,) = execute(tasks, tools, build, available_cores())
-    if not outcome.run.output.trace or not outcome.verdict.violated:  # TLC also prints the way to an error of its own
+    if not outcome.run.output.trace or not outcome.verdict.violated:  # TLC prints a trace of evaluation errors too
         reason = "; ".join(outcome.verdict.surprises) or (
             "no property is violated" if outcome.verdict.finished else "it did not finish in time"
         )

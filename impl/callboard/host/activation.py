@@ -156,7 +156,7 @@ class Activation:
         return any(turn is not present for turn in (*self.turns, *beside))
 
     def has_only_timers(self, now_ms: int) -> bool:
-        """Whether the actor is idle: no turns but those of timers run, wait, or have ended within its idle timeout."""
+        """Whether the actor has had no call or reminder for its idle timeout, and none runs or waits."""
         is_old = now_ms >= self.last_used_ms + self.kind.actor_class.idle_timeout_ms
         return is_old and all(turn.is_timer for turn in (*self.turns, *self.beside, *self.waiting))
 

@@ -400,7 +400,7 @@ class Runtime:
         turn.stop_timer()
         if not turn.is_timer:  # timers do not keep an activation alive
             activation.last_used_ms = max(began_ms, turn.stepped_ms)
-        elif activation.has_only_timers(self.clock.now_ms()):  # `_close_idle` may never find a pause
+        elif activation.has_only_timers(self.clock.now_ms()):  # `_close_idle` skips actors whose turn runs
             self._begin_closing(activation, DeactivationReason.IDLE)
         self._turn_ended(activation, turn)
 

@@ -17,6 +17,7 @@ from callboard.host.logs import library_logger
 log = library_logger(__name__)
 
 AGAIN_MS = 200
+"""A timer without a period waits so long for its next attempt, if its turn could not begin."""
 
 
 @define(eq=False)
@@ -74,7 +75,7 @@ class Timers:
             if activation.timers.get(name) is not timer:
                 return
             result = callback()
-            if inspect.isawaitable(result) and not isinstance(result, asyncio.Task):  # a task is meant to run beside
+            if inspect.isawaitable(result) and not isinstance(result, asyncio.Task):  # tasks outlive the turn
                 await result
 
         try:

@@ -193,7 +193,7 @@ class Election:
             except EtcdRefused as error:
                 if self._outage.failed(self._clock(), passing=False):
                     logger.warning("etcd refuses to renew the lease: %s", error)
-                if not self.is_fresh:  # etcd renews the leases of users without any right: others must be able to lead
+                if not self.is_fresh:  # let the lease end: etcd would renew it even for a deleted user
                     return
             # A key of a former life would be gone by now.
             if blocked_since is not None and self._clock() - blocked_since > 4 * self._ttl_s:

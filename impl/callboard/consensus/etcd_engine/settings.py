@@ -13,7 +13,7 @@ from callboard.consensus.interface import Engine, EngineNotYetError, EngineSetti
 from callboard.tls import ClientTlsFiles
 
 IN_CONTACT = "in contact with etcd"
-"""The detail of a replica's status that is "yes" or "no"."""
+"""The key in a replica's status details that says whether etcd answers this replica: "yes" or "no"."""
 NOT_JOINED = "not joined yet"
 """Stands in a replica's status in place of the id of its cluster."""
 

@@ -100,7 +100,7 @@ class SnapshotStore:
         write_atomically(self._disk, file_name(base), data)
 
     def read(self, base: Base) -> bytes:
-        """The encoded snapshot at `base`. Damage counts as a failure of this disk: a follower would end of it."""
+        """Return the encoded snapshot at `base`. Raises OSError if it is damaged, so that no follower gets it."""
         data = self._disk.read(name := file_name(base))
         try:
             decode(data)
