@@ -159,7 +159,7 @@ class PerturbedLoop(VirtualLoop):
         super().__init__()
         self.perturbations = Perturbations(Random(0))
         self.timed_out: Callable[[str], None] | None = None
-        """Gets the qualified name of each function whose `asyncio.timeout` or `asyncio.wait` runs out."""
+        """Gets the qualified name of each function whose `TimeLimit` or `asyncio.wait` runs out."""
 
     def create_future(self) -> asyncio.Future[Any]:
         """Return a future. If a cancellation is to follow its end, that is its first callback: so it runs before the
@@ -209,7 +209,7 @@ def _waiting_function() -> str:
     frame = currentframe()
     while frame is not None and not frame.f_globals["__name__"].startswith("asyncio"):
         frame = frame.f_back
-    while frame is not None and frame.f_globals["__name__"].startswith("asyncio"):
+    while frame is not None and frame.f_globals["__name__"].startswith(("asyncio", "callboard.futures")):
         frame = frame.f_back
     return "" if frame is None else frame.f_code.co_qualname
 

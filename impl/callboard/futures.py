@@ -1,9 +1,12 @@
-"""Ends and awaits futures whose waiters may give up."""
+"""Ends and awaits futures whose waiters may give up, and limits waits, alike on each version of Python."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from types import TracebackType
 
 Result = TypeVar("Result")
 
@@ -25,3 +28,27 @@ async def shielded(future: asyncio.Future[Result]) -> Result:
             future.add_done_callback(lambda done: done.cancelled() or done.exception())
             raise
     return future.result()
+
+
+class TimeLimit:
+    """Ends an `async with` block with TimeoutError after `limit_s`, as `asyncio.timeout` does. None is no limit.
+
+    Before Python 3.11.3 (Debian 12 has 3.11.2), `asyncio.timeout` raises CancelledError instead if its task was
+    cancelled earlier, so that a task which cleans up would break off.
+    """
+
+    def __init__(self, limit_s: float | None) -> None:
+        self._timeout = asyncio.timeout(limit_s)
+
+    async def __aenter__(self) -> asyncio.Timeout:
+        self._task = asyncio.current_task()
+        self._cancellations = self._task.cancelling() if self._task else 0
+        return await self._timeout.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._timeout.__aexit__(kind, error, traceback)
+        expired = kind is asyncio.CancelledError and self._timeout.expired()
+        if expired and self._task and self._task.cancelling() <= self._cancellations:
+            raise TimeoutError from error

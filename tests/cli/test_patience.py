@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 from callboard.addresses import moved_text
-from callboard.cli import dev_server, logs, query, replace_replica, resize, serve
+from callboard.cli import dev_server, logs, query, replace_replica, resize
 from callboard.cli.dependent import dependent
 from callboard.cli.main import main
 from callboard.cli.types import DurationMs
@@ -120,23 +120,3 @@ def test_a_dependent_program_ignores_no_signal_because_python_does() -> None:
 def test_a_file_of_settings_names_no_further_one(tmp_path: Path) -> None:
     (tmp_path / "given").write_text('config = "other"')
     assert "has no flag --config" in CliRunner().invoke(main, ["config", "check", str(tmp_path / "given")]).output
-
-
-async def test_a_replica_stops_outside_of_the_task_that_a_signal_has_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before Python 3.11.3, a timeout that ends in such a task would break the stop off."""
-    started, stopped_in = asyncio.Event(), list[object]()
-
-    async def stop() -> None:
-        stopped_in.append(asyncio.current_task())
-
-    async def beside(_: object) -> int:
-        started.set()
-        return await asyncio.Future[int]()
-
-    replica = Mock(stop=stop, wait_failed=lambda: beside(None))
-    monkeypatch.setattr(serve, "start_when_possible", AsyncMock(return_value=replica))
-    serving = asyncio.ensure_future(serve._serve_beside(Mock(sentry=None), beside))
-    await started.wait()
-    serving.cancel()
-    await asyncio.wait([serving])
-    assert [task is serving for task in stopped_in] == [False]

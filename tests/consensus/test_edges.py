@@ -129,7 +129,9 @@ async def test_a_confirmed_read_pauses_between_its_attempts() -> None:
 @pytest.mark.virtual_time
 async def test_the_watch_of_the_election_goes_on_from_the_next_list_after_a_compaction() -> None:
     client = Mock(watch=Mock(side_effect=HistoryCompacted("forgotten")))
-    election = Election(client, Keys("/test"), "me", ttl_s=3, on_lease=Mock(), on_change=Mock(), on_head=Mock())
+    election = Election(
+        client, Keys("/test"), "me", ttl_s=3, on_lease=Mock(), on_change=Mock(), on_head=Mock(), applied_index=int
+    )
     watching = asyncio.ensure_future(election.watch())
     for revision in (1, 9):
         election.see([], revision)

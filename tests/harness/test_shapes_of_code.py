@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from attrs import frozen
 
+from callboard.futures import TimeLimit
 from tests import leftovers
 from tests.cart import Cart
 from tests.host.lone_host import LoneHost
@@ -166,6 +167,13 @@ def noisy_shields(function: Function) -> Iterator[str]:
         yield function.name
 
 
+def fragile_timeouts(function: Function) -> Iterator[str]:
+    """Code uses `futures.TimeLimit`: before Python 3.11.3, `asyncio.timeout` fails in a task that was cancelled."""
+    calls = (ast.unparse(node.func) for node in function.nodes if isinstance(node, ast.Call))
+    if any(each.startswith("asyncio.timeout") for each in calls) and not function.name.startswith("futures."):
+        yield function.name
+
+
 def broken(law: Callable[[Function], Iterator[str]]) -> list[str]:
     return [place for function in all_functions() for place in law(function)]
 
@@ -176,7 +184,14 @@ def test_code_keeps_the_laws() -> None:
     found = Counter(broken(wide_catches))
     assert not found - listed, f"catch less, or say in {WIDE_CATCHES.name} why all these errors are treated alike"
     assert not listed - found, f"{WIDE_CATCHES.name} has places that the code has not"
-    for law in (hidden_clauses, unowned_tasks, retries_without_a_pause, endless_powers, noisy_shields):
+    for law in (
+        hidden_clauses,
+        unowned_tasks,
+        retries_without_a_pause,
+        endless_powers,
+        noisy_shields,
+        fragile_timeouts,
+    ):
         assert broken(law) == (AT_ONCE if law is retries_without_a_pause else []), law.__doc__
 
 
@@ -190,11 +205,28 @@ def test_code_keeps_the_laws() -> None:
         (retries_without_a_pause, "while True:\n  try: return await a()\n  except KeyError: pass"),
         (endless_powers, "await asyncio.sleep(min(0.05 * 2**failures, 1))"),
         (noisy_shields, "await asyncio.shield(a)"),
+        (fragile_timeouts, "async with asyncio.timeout(1): await a()"),
     ],
 )
 def test_a_law_finds_a_seeded_bug(law: Callable[[Function], Iterator[str]], body: str) -> None:
     (function,) = _functions("module", f"async def function():\n {body}", {})
     assert list(law(function))
+
+
+@pytest.mark.parametrize("cancelled_again", [False, True])
+async def test_a_time_limit_ends_a_wait_in_a_task_that_cleans_up(cancelled_again: bool) -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await asyncio.Future()
+    if cancelled_again:
+        asyncio.get_running_loop().call_soon(task.cancel)
+    with pytest.raises(asyncio.CancelledError if cancelled_again else TimeoutError):
+        async with TimeLimit(0):
+            await asyncio.Future()
+    while task.uncancel():
+        pass
 
 
 @pytest.mark.virtual_time

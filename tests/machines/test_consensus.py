@@ -176,7 +176,9 @@ class Candidates(Machine):
 
     async def begin(self) -> None:
         self.keys, client = Keys("/test"), cast("Any", None)
-        self.election = Election(client, self.keys, "me", ttl_s=3, on_lease=Mock(), on_change=Mock(), on_head=Mock())
+        self.election = Election(
+            client, self.keys, "me", ttl_s=3, on_lease=Mock(), on_change=Mock(), on_head=Mock(), applied_index=int
+        )
         self.history: list[dict[str, KeyValue]] = [{}]
         """The candidates at each revision."""
         self.changes: list[EtcdEvent] = []

@@ -31,6 +31,7 @@ from callboard.cli.diagnosis import diagnose, earlier, not_examined, verdict, wr
 from callboard.cli.examination import Examination, Finding, HostReport, ReplicaReport, Unanswered
 from callboard.cli.host_diagnosis import RENEW
 from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
+from callboard.futures import TimeLimit
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.wire import Channel, Code, StatusError
 from callboard.wire.over_grpc import NO_CONNECTION, NO_HANDSHAKE
@@ -255,7 +256,7 @@ async def _certificate_of(host: str, port: int, options: dict[str, Any]) -> byte
     context.set_alpn_protocols(["h2"])
     if options["tls_cert_file"] is not None:  # or the server would log and count a refused caller
         context.load_cert_chain(options["tls_cert_file"], options["tls_key_file"])
-    async with asyncio.timeout(CONNECTING_S):
+    async with TimeLimit(CONNECTING_S):
         _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
     try:
         shown: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
@@ -347,7 +348,7 @@ async def _why_unanswered(address: str, error: StatusError) -> Unanswered:
 async def _connection_failure(address: str) -> OSError | None:
     """Connect, and say nothing; servers do not log that. Returns the error if no connection comes about."""
     try:
-        async with asyncio.timeout(CONNECTING_S):
+        async with TimeLimit(CONNECTING_S):
             _, writer = await asyncio.open_connection(*parse_host_port(address))
     except OSError as error:
         return error

@@ -22,6 +22,7 @@ from callboard.cli.printing import ago, facts_of, moment, print_reply, table_of,
 from callboard.cli.types import Addresses, DurationMs, Name, stacked
 from callboard.core.log.host_history import DEPARTURES_MAX, FLAPS
 from callboard.core.log.versions import Version
+from callboard.futures import TimeLimit
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin_changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
@@ -155,7 +156,7 @@ def stream(method: str, requests: Sequence[Message], timeout_ms: int) -> Call[li
     async def call(channel: Channel) -> list[bytes]:
         stream, replies = channel.stream(f"/{SERVICE}/{method}"), []
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with TimeLimit(timeout_ms / 1000):
                 for request in requests:
                     await stream.write(request.SerializeToString())
                 await stream.end_writing()
@@ -417,14 +418,14 @@ def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **option
     reply, unconfirmed = ask_confirmed("Lookup", request, admin_pb2.LookupReply, options)
 
     def show(console: Console) -> None:
-        serves = "yes" if reply.granted else "not yet: see callboard handoff"
-        serves = "-" if not reply.incarnation else "not known" if unconfirmed else serves
+        granted = "yes" if reply.granted else "not yet: see callboard handoff"
+        granted = "-" if not reply.incarnation else "not known" if unconfirmed else granted
         row = {
             "actor": f"{actor_type}/{actor_id}",
             "host": reply.host,
             "app id": reply.app_id,
             "table version": str(Version.from_wire(reply.version)),
-            "serves it": serves,
+            "slot granted": granted,
         }
         console.print(table_of([row]))
 

@@ -456,8 +456,7 @@ async def _serve_beside(settings: ServerSettings, beside: Callable[[Replica], Aw
         if sentry is not None:
             closing.push_async_callback(sentry.close)
         replica = await start_when_possible(settings, sentry)
-        # In a task of its own: before Python 3.11.3, `asyncio.timeout` raises CancelledError in a cancelled task.
-        closing.push_async_callback(lambda: asyncio.ensure_future(replica.stop()))
+        closing.push_async_callback(replica.stop)
         other, failure = asyncio.ensure_future(beside(replica)), asyncio.ensure_future(replica.wait_failed())
         closing.callback(other.cancel)
         closing.callback(failure.cancel)

@@ -15,6 +15,7 @@ from callboard.core.log.slot_records import slot_of
 from callboard.core.log.table_view import HostEntry, TableView
 from callboard.core.native.leases import stood_still
 from callboard.forks import check_not_forked
+from callboard.futures import TimeLimit
 from callboard.host import spans
 from callboard.host.actors import NO_CHAIN, PAYLOAD_BYTES_MAX, Actor, ActorType, Chain, Method, turn_of_task, type_name
 from callboard.host.call_stream import CallStream, message_bytes_max
@@ -635,7 +636,7 @@ class Changes:
         """Return at the next `notify`, or when the time is over."""
         event = self._event
         try:
-            async with asyncio.timeout(timeout_s):
+            async with TimeLimit(timeout_s):
                 await event.wait()
         except TimeoutError:
             pass

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from callboard.futures import TimeLimit
 from callboard.host.errors import BusyError
 
 
@@ -26,7 +27,7 @@ class EarlyCalls:
         waiting[changed] = None
         self.count += 1
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with TimeLimit(timeout_ms / 1000):
                 await changed
         except TimeoutError:
             pass

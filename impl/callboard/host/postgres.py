@@ -14,6 +14,7 @@ from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from callboard.core.log.slot_records import StoreFloor
 from callboard.core.log.store_owners import FAILOVER
+from callboard.futures import TimeLimit
 from callboard.host.activation import ActorContext
 from callboard.host.checks import number_problem
 from callboard.host.stores import (
@@ -196,7 +197,7 @@ class _Session:
     async def _run(self, how: str, statement: str, *arguments: Any, timeout_ms: int = 0) -> Any:
         timeout_ms = timeout_ms or self._timeout_ms
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with TimeLimit(timeout_ms / 1000):
                 return await getattr(self._connection, how)(statement, *arguments)
         except (TimeoutError, asyncio.CancelledError) as error:
             # Before the next iteration of the event loop, in which asyncpg would begin to send its request.
@@ -615,7 +616,7 @@ class PostgresStore(StateStore):
             return
         pool, self._pool = self._pool, None
         try:
-            async with asyncio.timeout(self._timeout_ms / 1000):
+            async with TimeLimit(self._timeout_ms / 1000):
                 await pool.close()
         except TimeoutError:
             pool.terminate()

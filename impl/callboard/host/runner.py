@@ -48,6 +48,7 @@ from callboard.core.native.host_events import (
 )
 from callboard.core.native.messages import NO_INCARNATION, Gone, Hello, Tick
 from callboard.core.native.replicas import ReplicaAddresses
+from callboard.futures import TimeLimit
 from callboard.host.blocking import LateTimers
 from callboard.host.client import Changes
 from callboard.host.logs import library_logger
@@ -207,7 +208,7 @@ class HostRunner:
     async def _until(self, condition: Callable[[], bool], timeout_ms: int | None = None) -> None:
         """Wait until the condition holds, or the time is over."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
+            async with TimeLimit(None if timeout_ms is None else timeout_ms / 1000):
                 while not condition():
                     await self._changes.wait()
 

@@ -32,7 +32,7 @@ from callboard.core.native.host_events import (
     TurnsOf,
 )
 from callboard.core.native.messages import Held, SlotRun
-from callboard.futures import fail
+from callboard.futures import TimeLimit, fail
 from callboard.host import spans
 from callboard.host.activation import Activation, ActivationEndedError, ActorContext, Body
 from callboard.host.actors import ActorType, DeactivationReason, Method, Turn, enter_turn
@@ -315,7 +315,7 @@ class Runtime:
                 await self._run(activation, turn, _nothing)
                 continue
             try:
-                async with asyncio.timeout((call.deadline_ms - self.clock.now_ms()) / 1000):
+                async with TimeLimit((call.deadline_ms - self.clock.now_ms()) / 1000):
                     await (activation.closed if activation.activated else activation.ready).wait()
             except TimeoutError:
                 raise NotServedError(f"{activation.name} was not activated until the deadline") from None
@@ -855,7 +855,7 @@ class Runtime:
 async def _limited(turn: Turn, hook: str, limit_ms: int) -> AsyncIterator[None]:
     """Cancel a hook of an actor after `limit_ms`, and raise a TimeoutError that says so."""
     try:
-        async with asyncio.timeout(limit_ms / 1000) as limit:
+        async with TimeLimit(limit_ms / 1000) as limit:
             yield
     except TimeoutError as error:
         if not limit.expired():

@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 from google.protobuf.message import DecodeError
 
-from callboard.futures import shielded
+from callboard.futures import TimeLimit, shielded
 from callboard.lasting_trouble import LastingTrouble
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.failing_work import OUTAGE_S
@@ -230,7 +230,7 @@ class HostStream:
                 route.close()
             if status.code != GONE_ELSEWHERE:
                 with suppress(TimeoutError):  # what the leader sent before it ended the route
-                    async with asyncio.timeout(1):
+                    async with TimeLimit(1):
                         await self._waiting.join()
                 return status
             log.debug("the route to the leader ended", reason=status.text)

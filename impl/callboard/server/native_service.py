@@ -13,6 +13,7 @@ from callboard.consensus.interface import ProposalError
 from callboard.core.log.records import NAME_LENGTH_MAX
 from callboard.core.log.slot_records import NativeNamespace
 from callboard.core.native.leases import sign_of_life_ms, silence_ms
+from callboard.futures import TimeLimit
 from callboard.lasting_trouble import Refusals
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
@@ -122,7 +123,7 @@ class NativeService:
     async def _first_hello(self, call: ServerCall) -> host_pb2.Hello:
         timeout_s = self._settings.hello_timeout_ms / 1000
         try:
-            async with asyncio.timeout(timeout_s):
+            async with TimeLimit(timeout_s):
                 payload = await call.read()
         except TimeoutError:
             raise StatusError(Code.DEADLINE_EXCEEDED, f"no hello within {timeout_s:g} s") from None
@@ -154,7 +155,7 @@ class NativeService:
     async def _attach(self, hello: host_pb2.Hello, to_host: ToHost) -> LeaderRoute | Status:
         """Return a route to the leader; wait for a leader if there is none. A Status ends the host's stream."""
         try:
-            async with asyncio.timeout(self._settings.leader_timeout_ms / 1000):
+            async with TimeLimit(self._settings.leader_timeout_ms / 1000):
                 while True:
                     route = await self._route_to_leader(hello, to_host)
                     if not isinstance(route, str):

@@ -11,6 +11,7 @@ from callboard.core.log.records import ReplicatedState
 from callboard.core.log.slot_records import NativeNamespace
 from callboard.core.log.table_view import view_of
 from callboard.core.native.tables import TableFeed
+from callboard.futures import TimeLimit
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 
@@ -97,7 +98,7 @@ class Watch:
     async def wait(self, timeout_s: float) -> None:
         """Wait until something may have changed since the last call of `changes`, or the time is over."""
         try:
-            async with asyncio.timeout(timeout_s):
+            async with TimeLimit(timeout_s):
                 await self._next.wait()
         except TimeoutError:
             pass

@@ -22,6 +22,7 @@ from google.protobuf.message import DecodeError
 
 from callboard.addresses import joined
 from callboard.certificates import PLACEMENT, CertificateError, SidecarIdentity, check, peer_identity
+from callboard.futures import TimeLimit
 from callboard.lasting_trouble import NotYetError
 from callboard.sidecars.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
 from callboard.tls import ClientTlsFiles, RenewedCertificates, TlsFiles, private_directory
@@ -185,7 +186,7 @@ class SentryIdentity:
         """Raises OSError, and TlsFileError if the anchors cannot be used."""
         context = RenewedCertificates(ClientTlsFiles(self.settings.anchors)).current().client
         context.set_alpn_protocols(["h2"])
-        async with asyncio.timeout(ANSWER_MS / 1000):
+        async with TimeLimit(ANSWER_MS / 1000):
             reader, writer = await asyncio.open_connection(self.settings.host, self.settings.port, ssl=context)
         try:
             check(peer_identity(writer.get_extra_info("ssl_object")), self.settings.identity("dapr-sentry"))

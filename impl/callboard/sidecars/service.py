@@ -13,6 +13,7 @@ from callboard.byte_window import ByteWindow
 from callboard.certificates import SidecarIdentity
 from callboard.consensus.interface import ProposalError, ReadFailed
 from callboard.core.log.records import NAME_LENGTH_MAX
+from callboard.futures import TimeLimit
 from callboard.lasting_trouble import Refusals
 from callboard.server.leader_epoch import LeaderEpoch, NamespaceRefusedError
 from callboard.server.logs import server_logger
@@ -103,7 +104,7 @@ class SidecarService:
         self._greeting += 1
         timeout_s = self._settings.round_timeout_ms / 1000
         try:
-            async with asyncio.timeout(timeout_s):
+            async with TimeLimit(timeout_s):
                 payload = await call.read()
         except TimeoutError:
             raise StatusError(Code.DEADLINE_EXCEEDED, f"no host report within {timeout_s:g} s") from None

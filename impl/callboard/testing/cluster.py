@@ -19,6 +19,7 @@ from callboard.core.log.records import ReplicatedState
 from callboard.core.log.slot_records import HandoffSettings, NativeNamespace, StoreFloor
 from callboard.core.log.versions import COUNTER_BITS, Policy
 from callboard.core.native.host_events import Right
+from callboard.futures import TimeLimit
 from callboard.host.actors import Actor, actor_types, type_name
 from callboard.host.app import Host, HostSettings, Router
 from callboard.host.client import CallSettings, Client
@@ -255,7 +256,7 @@ class ActorTestCluster:
 
         Calls of actors have deadlines of their own: `await call` is enough.
         """
-        async with asyncio.timeout(LIMIT_MS / 1000):
+        async with TimeLimit(LIMIT_MS / 1000):
             return await awaited
 
     async def until(self, condition: Callable[[], bool], what: str = "the condition holds") -> None:

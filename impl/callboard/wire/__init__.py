@@ -9,7 +9,6 @@ Messages are bytes here: servers and clients encode and decode them. Statuses ha
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import StrEnum
@@ -18,6 +17,7 @@ from typing import Protocol, TypeAlias
 from attrs import field, frozen
 
 from callboard.certificates import ANY_REPLICA, Identity, ServingIdentity
+from callboard.futures import TimeLimit
 from callboard.tls import RenewedCertificates
 
 # gRPC's C library reads this when it is imported. It would write several lines a second to standard error while a
@@ -109,7 +109,7 @@ FIRST_MESSAGE_MS = 10_000
 async def first_message(call: ServerCall) -> bytes | None:
     """Read as `ServerCall.read` does, for FIRST_MESSAGE_MS at most. Raises StatusError if the client says nothing."""
     try:
-        async with asyncio.timeout(FIRST_MESSAGE_MS / 1000):
+        async with TimeLimit(FIRST_MESSAGE_MS / 1000):
             return await call.read()
     except TimeoutError:
         raise StatusError(Code.DEADLINE_EXCEEDED, f"no message within {FIRST_MESSAGE_MS / 1000:g} s") from None

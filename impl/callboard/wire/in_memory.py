@@ -17,6 +17,7 @@ from contextvars import copy_context
 from random import Random
 
 from callboard.certificates import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check
+from callboard.futures import TimeLimit
 from callboard.listening import AddressNotYetError
 from callboard.tls import RenewedCertificates
 from callboard.wire import (
@@ -267,7 +268,7 @@ class _Channel:
         if self._connection is not None:
             self._connection.retire()
         try:
-            async with asyncio.timeout(grace_ms / 1000):
+            async with TimeLimit(grace_ms / 1000):
                 for call in list(self._calls):
                     await call.ended()
         except TimeoutError:

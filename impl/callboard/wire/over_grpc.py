@@ -18,7 +18,7 @@ from attrs import define
 from callboard.addresses import joined, parse_host_port
 from callboard.certificates import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check, peer_identity
 from callboard.forks import grpc_begins
-from callboard.futures import shielded
+from callboard.futures import TimeLimit, shielded
 from callboard.listening import AddressNotYetError, check_can_bind
 from callboard.tls import Certificates, RenewedCertificates
 from callboard.wire import (
@@ -366,7 +366,7 @@ class GrpcChannel:
         gRPC does not say of a call that ran out of time whether it was ever sent. Raises StatusError.
         """
         try:
-            async with asyncio.timeout(min(CONNECT_MS / 1000, max(0.0, ends - asyncio.get_running_loop().time()))):
+            async with TimeLimit(min(CONNECT_MS / 1000, max(0.0, ends - asyncio.get_running_loop().time()))):
                 grpc_channel = await shielded(connection.dialled)
                 while not self._closed:
                     state = grpc_channel.get_state(try_to_connect=True)
@@ -442,7 +442,7 @@ class GrpcChannel:
     async def _server_certificate(self, certificates: Certificates) -> tuple[str, bytes]:
         """The address that answered, and the server's certificate. Raises OSError, TimeoutError, CertificateError."""
         host, port = parse_host_port(self._address)
-        async with asyncio.timeout(HANDSHAKE_MS / 1000):
+        async with TimeLimit(HANDSHAKE_MS / 1000):
             _, writer = await asyncio.open_connection(host, port, ssl=certificates.client, server_hostname="")
         try:
             connection = writer.get_extra_info("ssl_object")

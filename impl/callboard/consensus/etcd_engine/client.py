@@ -24,6 +24,7 @@ from callboard.consensus.etcd_engine.errors import (
     HistoryCompacted,
     WrongEtcd,
 )
+from callboard.futures import TimeLimit
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
 from callboard.tls import Certificates, ClientTlsFiles, RenewedCertificates
 
@@ -265,7 +266,7 @@ class EtcdClient:
             fragment=True,
         )
         try:
-            async with asyncio.timeout(self._attempt_timeout_s):
+            async with TimeLimit(self._attempt_timeout_s):
                 await call.write(rpc.WatchRequest(create_request=request))
                 answer = await call.read()
             while isinstance(answer, rpc.WatchResponse):

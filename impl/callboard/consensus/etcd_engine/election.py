@@ -20,6 +20,7 @@ from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, p
 from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, HistoryCompacted
 from callboard.consensus.etcd_engine.layout import Candidate, Head, Keys, decode, encode, end_of
 from callboard.consensus.etcd_engine.snapshots import Fence
+from callboard.futures import TimeLimit
 from callboard.lasting_trouble import LastingTrouble
 from callboard.protos.generated import etcd_kv_pb2, etcd_rpc_pb2
 
@@ -58,7 +59,7 @@ class Election:
         on_lease: Callable[[int], None],
         on_change: Callable[[], None],
         on_head: Callable[[int], None],
-        applied_index: Callable[[], int] = int,
+        applied_index: Callable[[], int],
         clock: Callable[[], float] = boot_clock,
     ) -> None:
         self._client = client
@@ -201,7 +202,7 @@ class Election:
             self._on_change()
             self._wake.clear()
             try:
-                async with asyncio.timeout(pause_s):
+                async with TimeLimit(pause_s):
                     await self._wake.wait()
             except TimeoutError:
                 pass
@@ -230,7 +231,7 @@ class Election:
         answer = await self._client.txn([], steps, timeout_ms=self._ttl_s * 500)
         self.hear(answer, applied_before)
 
-    def hear(self, answer: etcd_rpc_pb2.TxnResponse, applied_before: int = 0) -> None:
+    def hear(self, answer: etcd_rpc_pb2.TxnResponse, applied_before: int) -> None:
         """Take over the candidates and the head from an answer of etcd. Raises as `Head.check`."""
         self._fresh_until = self._clock() + self._ttl_s
         candidates, head = (response.response_range.kvs for response in answer.responses)

@@ -32,7 +32,7 @@ from callboard.consensus.interface import (
     ReadFailed,
     StateMachine,
 )
-from callboard.futures import shielded
+from callboard.futures import TimeLimit, shielded
 from callboard.tls import TlsFileError
 
 logger = logging.getLogger(__name__)
@@ -374,7 +374,7 @@ class EtcdEngine:
             if farewell and self._proposer.is_open:
                 self._proposer.close()
                 try:
-                    async with asyncio.timeout(FAREWELL_MS / 1000):
+                    async with TimeLimit(FAREWELL_MS / 1000):
                         await self._proposer.settled.wait()
                 except TimeoutError:
                     logger.warning("a transaction has no known outcome at shutdown; its callers get OutcomeUnknown")

@@ -13,6 +13,7 @@ from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, LogEntry
 from callboard.consensus.etcd_engine.snapshots import read_manifest, read_snapshot
 from callboard.consensus.feeding import apply_safely
 from callboard.consensus.interface import StateMachine
+from callboard.futures import TimeLimit
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +85,7 @@ class LogFollower:
         while self.applied_index < index:
             progress = self._progress
             try:
-                async with asyncio.timeout(0.3):
+                async with TimeLimit(0.3):
                     await progress.wait()
             except TimeoutError:
                 if not self._loading.locked():

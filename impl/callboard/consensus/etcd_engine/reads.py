@@ -13,7 +13,7 @@ from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable,
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import Head, Keys, decode, end_of
 from callboard.consensus.interface import ReadFailed
-from callboard.futures import fail, shielded
+from callboard.futures import TimeLimit, fail, shielded
 
 RETRY_PAUSE_S = 0.05
 
@@ -34,7 +34,7 @@ class ConfirmedReads:
         """See `Engine.confirm_read`."""
         failure = "no read of the log's head was answered"
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with TimeLimit(timeout_ms / 1000):
                 while True:
                     if self._closed is not None:
                         raise ReadFailed(self._closed)

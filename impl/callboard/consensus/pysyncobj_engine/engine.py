@@ -31,7 +31,7 @@ from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
-from callboard.futures import shielded
+from callboard.futures import TimeLimit, shielded
 
 logger = logging.getLogger(__name__)
 
@@ -155,7 +155,7 @@ class PysyncobjEngine:
         proposal = core.propose(command, lambda outcome: _resolve(future, outcome))
         self._wake.set()
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with TimeLimit(timeout_ms / 1000):
                 outcome = await future
         except TimeoutError:
             if core.withdraw(proposal):
@@ -176,7 +176,7 @@ class PysyncobjEngine:
         ticket = core.confirm_read(lambda outcome: _resolve(future, outcome))
         self._wake.set()
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with TimeLimit(timeout_ms / 1000):
                 outcome = await future
         except TimeoutError:
             raise ReadFailed(f"not confirmed within {timeout_ms} ms") from None

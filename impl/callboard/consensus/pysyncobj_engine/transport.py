@@ -29,6 +29,7 @@ from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS, BadMessage
 from callboard.consensus.pysyncobj_engine.identity import Directory, LinkHello, PeerRefused
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
+from callboard.futures import TimeLimit
 from callboard.lasting_trouble import Refusals
 from callboard.listening import AddressError, AddressNotYetError, Listener, computer_of
 
@@ -244,7 +245,7 @@ class RaftLinks:
     async def _dial(self, peer: Peer) -> None:
         writer: asyncio.StreamWriter | None = None
         try:
-            async with asyncio.timeout(self._options.handshake_ms / 1000):
+            async with TimeLimit(self._options.handshake_ms / 1000):
                 reader, writer = await self._connect(
                     peer.host,
                     peer.port,
