@@ -24,6 +24,8 @@ class Gathered:
     runs: int = 0
     traces: list[Trace] = field(factory=list)
     left_out: Counter[str] = field(factory=Counter)
+    not_judged: int = 0
+    """Projections beyond the number that was asked for."""
 
 
 Projection = Callable[[str], Trace]
@@ -55,7 +57,8 @@ class Subject:
         wanted = len(into.traces) + count
         for projection in self.projections(records):
             if len(into.traces) == wanted:
-                return
+                into.not_judged += 1
+                continue
             try:
                 trace = projection(label)
             except NotProjectableError as error:

@@ -137,6 +137,8 @@ def print_result(result: Result, console: Console) -> None:
     console.print(table)
     for reason, count in gathered.left_out.items():
         console.print(f"left out {count} times: {reason}", markup=False)
+    if gathered.not_judged:
+        console.print(f"not judged: {gathered.not_judged} further traces of these runs; see --slots", markup=False)
     for problem in result.zero:
         console.print(f"{result.name}: {problem}", markup=False)
     if result.zero:
@@ -177,7 +179,7 @@ def shown_line(line: dict[str, Any]) -> str:
     type=click.IntRange(1, 64),
     default=PROJECTIONS_PER_RUN,
     show_default=True,
-    help="Or incarnations, of each run.",
+    help="How many slots (Leases: incarnations) of each run are judged, the busiest first.",
 )
 def traces(*, names: Sequence[str], source: str, runs: int, seed: int, slots: int) -> None:
     """Check traces of the code against the specification. Exit code 1: something is wrong; 2: a bad setup."""

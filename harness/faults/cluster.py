@@ -7,6 +7,7 @@ engine it has a member of etcd beside it, at NAME.etcd; members of etcd talk to 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -154,17 +155,21 @@ class FaultCluster:
 
     async def wait_members(self) -> None:
         """Wait until the members are exactly the running hosts. Names do not suffice: a killed host stays a member for
-        a while, under the name of its successor."""
+        a while, under the name of its successor. The leader must have heard of each member since this call began, or it
+        may still remove the member for its silence."""
+        begun_s = time.monotonic()
 
         async def joined() -> bool:
             assert all(host.pid for host in self.hosts.values())
             with suppress(Exception):
+                waited_ms = 1000 * (time.monotonic() - begun_s)
                 members = await (await self.group.leader(deadline_s=2)).members(NAMESPACE)
                 wanted = {name for host in self.hosts.values() for name in host.members()}
                 if {member.name for member in members} == wanted:
                     lines = (line for host in self.hosts.values() for line in host.trace(host.started_ns))
                     running = {line["incarnation"] for line in lines if line["kind"] == "table"}
-                    return all(member.incarnation in running for member in members)
+                    heard = all(each.state == "connected" and each.heard_ago_ms < waited_ms for each in members)
+                    return heard and all(member.incarnation in running for member in members)
             return False
 
         await wait_until(joined, what=f"members {', '.join(self.hosts)}")

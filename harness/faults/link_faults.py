@@ -63,8 +63,8 @@ async def partition(spec: FaultSpec, world: World) -> Course:
     "black_hole"), or connections are refused."""
     hit = await picked(spec, world)
     links = links_of(hit, world, from_replicas=spec.parameters.get("from") == "replicas")
+    asked = await wait_answering(links) if links else []
     yield ",".join(hit) if links else ""
-    asked = await wait_answering(links)
     try:
         await to_each(links, Link.refuse if spec.parameters.get("style") == "refuse" else Link.silence)
         if await answering(asked):
@@ -78,9 +78,9 @@ async def partition(spec: FaultSpec, world: World) -> Course:
 async def resets(spec: FaultSpec, world: World) -> Course:
     """Connections are reset again and again, at any moment."""
     hit = await picked(spec, world)
-    yield ",".join(hit) if spec.target != "all" else "every link"
     links = links_of(hit, world) if spec.target != "all" else list(world.cluster.links.values())
-    asked = await wait_answering(links)
+    asked = await wait_answering(links) if links else []
+    yield ",".join(hit) if spec.target != "all" else "every link"
 
     async def reset() -> None:
         await to_each(links, Link.end_by_resets)

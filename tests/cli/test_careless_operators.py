@@ -83,10 +83,11 @@ async def answers_browsers(reader: asyncio.StreamReader, writer: asyncio.StreamW
     writer.close()
 
 
-async def test_a_change_that_nobody_answered_can_be_repeated_under_its_id() -> None:
+@pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.CANCELLED])
+async def test_a_change_that_nobody_answered_can_be_repeated_under_its_id(code: Code) -> None:
     async def dies(_request: bytes, _call: ServerCall) -> bytes:
         """As a replica that is killed after it has read the request."""
-        raise StatusError(Code.UNAVAILABLE, "Socket closed")
+        raise StatusError(code, "Socket closed")
 
     service = Service(SERVICE, unary={"MarkHost": dies, "DeleteNamespace": dies})
     async with served(service) as server:

@@ -156,6 +156,13 @@ async def test_reminders_beyond_the_bounds_of_a_host_wait_in_the_store(hosts: Ho
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck", 0, 1 << 16, 1 << 60)) == ()
 
 
+async def test_a_refused_reminder_leaves_nothing_in_the_host(hosts: Hosts) -> None:
+    host = hosts.add()
+    with pytest.raises(ActorFailedError, match="StoreError"):
+        await host.actor(Sleeper).remind("x" * 10_000, 1000)
+    assert not host.runtime.reminders._entries
+
+
 async def test_times_that_passed_come_once(hosts: Hosts) -> None:
     first = hosts.add()
     await first.actor(Sleeper).remind("tick", 1000, 1000)

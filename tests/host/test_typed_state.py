@@ -256,6 +256,66 @@ async def test_an_added_field_keeps_the_first_value_that_was_made_for_it() -> No
         assert (await store.load(ActorKey("test", "Customer", "b"), 0)).value == complete, "constants cause no save"
 
 
+TODAY = [0]
+
+
+def today() -> int:
+    return TODAY[0]
+
+
+@dataclass
+class Trial:
+    began: int = field(default_factory=today)
+
+
+@dataclass
+class NestedTrial:
+    trial: Trial = field(default_factory=Trial)
+
+
+@dataclass
+class LateTrial:
+    began: int = 0
+
+    def __post_init__(self) -> None:
+        self.began = self.began or today()
+
+
+@attrs.define
+class AttrsTrial:
+    began: int = attrs.Factory(today)
+
+
+class StructTrial(msgspec.Struct, rename="upper"):
+    began: int = msgspec.field(default_factory=today)
+
+
+class ModelTrial(pydantic.BaseModel):
+    began: int = pydantic.Field(default_factory=today)
+
+
+@pytest.mark.parametrize("kind", [Trial, NestedTrial, LateTrial, AttrsTrial, StructTrial, ModelTrial])
+@pytest.mark.parametrize("is_added", [False, True])
+async def test_a_default_that_changes_slowly_is_computed_once(kind: type[Any], is_added: bool) -> None:
+    class Customer(Actor):
+        trial = persistent(kind)
+
+        @method
+        async def show(self) -> str:
+            self.context.deactivate()
+            return repr(self.trial)
+
+    store = MemoryStore()
+    if is_added:
+        earlier = MARK + msgspec.msgpack.encode((1, {}))
+        await store.save(ActorKey("test", "Customer", "a"), earlier, expected_version=0, fence=0)
+    async with ActorTestCluster(actors=[Customer], store=store) as cluster:
+        TODAY[0] = 1
+        first = await cluster.client.actor(Customer, "a").show()
+        TODAY[0] = 2
+        assert await cluster.client.actor(Customer, "a").show() == first
+
+
 @dataclass
 class Event:
     at: float = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import textwrap
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, ClassVar
 
@@ -14,6 +15,7 @@ import callboard.testing
 from callboard.core.log.slot_records import HandoffSettings
 from callboard.host import (
     Actor,
+    ActorQuery,
     BadCallError,
     CallError,
     CallSettings,
@@ -27,7 +29,7 @@ from callboard.host import (
     method,
 )
 from callboard.host.limits import ANSWER_MS
-from callboard.testing import ActorTestCluster, settle
+from callboard.testing import ActorTestCluster, run, settle
 
 HANDOFF = HandoffSettings()
 
@@ -98,6 +100,36 @@ async def test_a_killed_hosts_actors_come_back_when_its_lease_is_over() -> None:
         assert await waiting_for(waiting) == 2
         assert cluster.clock.now_ms() - began_ms >= HANDOFF.failure_timeout_ms - HANDOFF.tick_ms
         assert await cart.fence() > before
+
+
+def test_a_killed_host_does_nothing_when_the_test_ends(caplog: pytest.LogCaptureFixture) -> None:
+    class Closing(Actor):
+        @method
+        async def wait(self) -> AsyncIterator[int]:
+            yield 1
+            await asyncio.sleep(5)
+
+        @method
+        async def work(self) -> None:
+            try:
+                await asyncio.sleep(5)
+            finally:
+                await self.context.save(b"late")
+
+    store = MemoryStore()
+
+    async def kill() -> None:
+        async with ActorTestCluster(actors=[Closing], store=store) as cluster:
+            results = cluster.client.actor(Closing, "a").wait()
+            await anext(results)
+            working = asyncio.ensure_future(cluster.client.actor(Closing, "b").work())
+            await settle()
+            await cluster.kill(cluster.owner(Closing, "a"))
+            await asyncio.gather(working, return_exceptions=True)
+
+    run(kill())
+    assert asyncio.run(store.list_actors(ActorQuery("test", "Closing"))) == ()
+    assert not [record for record in caplog.records if record.name == "asyncio"]
 
 
 async def waiting_for(task: asyncio.Task[int]) -> int:

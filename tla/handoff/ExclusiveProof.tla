@@ -2,7 +2,7 @@
 (* Why SingleActivation holds for any number of hosts, slots and versions.   *)
 (* Each step of ExclusiveHandoff that begins where all these lemmas hold     *)
 (* ends where they hold: `make prove` shows this from the text of the        *)
-(* modules, and TLC checks the lemmas on all states of its models too.       *)
+(* modules, and TLC checks the lemmas in MCExclusiveHandoff_Lemmas* too.     *)
 (* tla/Proofs.md explains them.                                              *)
 EXTENDS ExclusiveHandoff
 

@@ -121,4 +121,4 @@ def explain_one(suite: Suite, tools: Tools, build: Path, name: str, console: Con
         )
         raise TlaError(f"{name} has no counterexample: {reason} (see {outcome.run.output_file})")
     title = f"{outcome.task.module}: {outcome.task.name} violates {outcome.verdict.violated}"
-    print_steps(title, outcome.run.output, console)
+    print_steps(title, outcome.verdict.violated, outcome.run.output, console)

@@ -77,7 +77,7 @@ def steps_of(trace: Sequence[TraceState]) -> list[Step]:
     return steps
 
 
-def print_steps(title: str, output: Output, console: Console) -> None:
+def print_steps(title: str, violated: str, output: Output, console: Console) -> None:
     """Print a counterexample; of the first state only what is not empty."""
     table = Table("step", "action", "what changed", title=title, title_justify="left", show_lines=True)
     for step in steps_of(output.trace):
@@ -89,7 +89,6 @@ def print_steps(title: str, output: Output, console: Console) -> None:
     console.print(table)
     if output.loop:
         console.print(f"and then: {output.loop}")
-    violated = output.violated or "nothing"
     console.print(f"violated: {violated}", markup=False)
 
 

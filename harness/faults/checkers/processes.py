@@ -126,7 +126,7 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
     anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
     anew_ns += [note.at_ns for note in history.notes_of("stall")]
     for fault in history.faults:
-        host = ",".join(name for name in fault.target.split(",") if name != "c1")  # "h1,c1" silences h1 alone
+        host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))  # no callers
         others = [each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns]
         calm_ns = max((each.ended_ns for each in others), default=0)
         is_busy = any(

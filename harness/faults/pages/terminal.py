@@ -76,8 +76,9 @@ def picture(view: View) -> Iterator[str]:
 
     axis, step = "", step_of(view.last_s, 6)
     for at_s in (number * step for number in range(int(view.last_s / step) + 1)):
-        axis = f"{axis:{cell(at_s)}}{at_s:g}"
-    yield f"{'seconds':>{NAME}} {axis:.{CELLS}}"
+        if len(longer := f"{axis:{cell(at_s)}}{at_s:g}") <= CELLS:
+            axis = longer
+    yield f"{'seconds':>{NAME}} {axis}"
     for fault in view.faults():
         name = f"{fault.kind} {fault.target}".partition(" (")[0]
         yield row(name, [(view.seconds(fault.begun_ns), view.seconds(fault.ended_ns), "▒" if fault.effect else "·")])

@@ -33,7 +33,7 @@ from callboard.cli.host_diagnosis import RENEW
 from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
 from callboard.futures import TimeLimit
 from callboard.protos.generated import actors_pb2, admin_pb2
-from callboard.wire import Channel, Code, StatusError
+from callboard.wire import NO_ANSWER, Channel, Code, StatusError
 from callboard.wire.over_grpc import NO_CONNECTION, NO_HANDSHAKE
 
 CONNECTING_S = 2.0
@@ -188,7 +188,7 @@ async def _unanswered(address: str, error: StatusError, options: dict[str, Any])
     text = " ".join(error.text.split())
     if error.code is Code.UNIMPLEMENTED:
         return ReplicaReport(address, problem="is another service than a replica", remedy="Correct the address.")
-    if error.code not in {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED}:
+    if error.code not in NO_ANSWER:
         return ReplicaReport(address, problem=f"refuses to answer: {text}", remedy="Use a certificate that may read.")
     failure = await _connection_failure(address)
     if isinstance(failure, ConnectionRefusedError):

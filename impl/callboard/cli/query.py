@@ -29,12 +29,11 @@ from callboard.server.admin_changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ON
 from callboard.server.admin_service import SERVICE
 from callboard.server.host_history import recent_losses
 from callboard.tls import ClientTlsFiles, RenewedCertificates
-from callboard.wire import Channel, Code, StatusError
+from callboard.wire import NO_ANSWER, Channel, Code, StatusError
 from callboard.wire.over_grpc import NO_CONNECTION, GrpcWire
 
 _WAIT = DurationMs("1ms", "1h")
 
-_NO_ANSWER = {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED}
 _NOT_DONE = (ONLY_THE_LEADER, NOTHING_CHANGED)
 """An error with one of these texts means that surely nothing was changed."""
 
@@ -216,7 +215,7 @@ def ask(call: Call[Reply], options: dict[str, Any], *, waits: bool = True) -> Re
                 continue
             if code is Code.UNIMPLEMENTED:
                 text = "another service than a replica's answers there, or an older version"
-            elif ONLY_THE_LEADER not in text and code not in _NO_ANSWER:
+            elif ONLY_THE_LEADER not in text and code not in NO_ANSWER:
                 raise RefusedError(f"{address}: {code}: {text}") from None
             elif error.sent and not any(words in text for words in _NOT_DONE):
                 may_be_done = True

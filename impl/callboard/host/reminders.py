@@ -152,6 +152,7 @@ class Reminders:
         reminder = Reminder(
             key, name, due_ms, times.period_ms, payload, self.system.token(), times.schedule, set_ms=now_ms
         )
+        check_reminder(reminder)
         if await self._is_planned(activation, reminder) or await self._succeeds_delivered(activation, reminder):
             return
         store = self.turns.store_at_gate(activation)
@@ -170,7 +171,6 @@ class Reminders:
         put it off at each activation, also at the activation for its own delivery."""
         if activation.activated or (reminder.period_ms is None and reminder.schedule is None):
             return False
-        check_reminder(reminder)
         stored, plan = await self._load(activation, reminder.name), attrgetter("period_ms", "schedule", "payload")
         return stored is not None and plan(stored) == plan(reminder)
 
@@ -182,7 +182,6 @@ class Reminders:
             _note_replaced(activation, reminder.name)
             return False
         self.turns.store_at_gate(activation)  # raises as it would for a write
-        check_reminder(reminder)
         if delivery.offered is not None:
             await self._shut_out(activation, delivery)
         is_open = delivery.stored is not None and (delivery.offered is None or delivery.rolled_back)

@@ -15,6 +15,7 @@ from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union, get_args
 import attrs
 
 _QUALIFIERS = ("Final", "Required", "NotRequired", "ReadOnly")
+_POST_INITS = ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")
 
 
 @attrs.define(eq=False, repr=False)
@@ -156,6 +157,26 @@ def attributes(kind: Any) -> dict[str, str] | None:
     if attrs.has(kind):
         return {each.name: each.name for each in attrs.fields(kind) if not each.name.startswith("_")}
     return None
+
+
+def computed_fields(kind: Any) -> list[str]:
+    """The stored names of a class's fields whose default a function chooses, as `date.today` does."""
+    factories: dict[str, Any] = {}
+    if is_model(kind):
+        factories = {name: each.default_factory for name, each in kind.__pydantic_fields__.items()}
+    elif hasattr(kind, "__struct_defaults__"):  # those of the last fields
+        defaults = zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False)
+        factories = {name: getattr(each, "factory", None) for name, each in defaults}
+    elif dataclasses.is_dataclass(kind):
+        factories = {each.name: each.default_factory for each in dataclasses.fields(kind)}
+    elif attrs.has(kind):
+        factories = {each.name: getattr(each.default, "factory", None) for each in attrs.fields(kind)}
+    has_hook = any(getattr(kind, hook, None) for hook in _POST_INITS)
+    return [
+        stored
+        for name, stored in (attributes(kind) or {}).items()
+        if has_hook or (computed_fields(made) if isinstance(made := factories.get(name), type) else callable(made))
+    ]
 
 
 def type_parameters(kind: type) -> dict[str, Any]:

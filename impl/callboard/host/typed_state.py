@@ -29,7 +29,7 @@ from attrs import define, field
 from callboard.host.encoding import decode_plain, encode, text_about
 from callboard.host.registration import checked_codec
 from callboard.host.round_trip import encoding_problem, stray_attribute, takes_any_attribute
-from callboard.host.shapes import substituted
+from callboard.host.shapes import computed_fields, substituted
 from callboard.host.stores import ActorKey, StoreError
 from callboard.host.unknown_fields import UnknownFields, unknown_fields
 
@@ -93,6 +93,8 @@ class Persistent:
             try:
                 self.codec = checked_codec(kind, stored=True)
                 self.codec.check(self.decode(None))
+                self._is_computed = bool(computed_fields(self.codec.shape.kind))
+                self._computed = {encode(name) for each in self.codec.shape.kinds for name in computed_fields(each)}
                 parts = self.codec.shape.parts.values()
                 self.has_open_parts = any(takes_any_attribute(each) for part in parts for each in part.kinds)
             except Exception as error:
@@ -133,13 +135,15 @@ class Persistent:
         """Return the encoding that a loaded value keeps until somebody changes it.
 
         This is not always the stored one, because sets have no order. Values that an earlier version stored count as
-        changed, and so does a value with an id or a time that it would not have if it were loaded again: that of a new
+        changed, and so does a value with an id or a date that it might not have if it were loaded again: that of a new
         actor, or the default of a field that was added to the class.
         """
         if stored is None:
-            return self.encode(self.decode(None))
-        if not stored.startswith(self._begin) or self.encode(value) == stored:
+            return b"" if self._is_computed else self.encode(self.decode(None))
+        if not stored.startswith(self._begin) or (encoded := self.encode(value)) == stored:
             return stored
+        if any(encoded.count(name) > stored.count(name) for name in self._computed):  # such a field was added
+            return b""
         return self.encode(self.decode(stored))
 
     def unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:

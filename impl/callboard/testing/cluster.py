@@ -24,7 +24,7 @@ from callboard.host.actors import Actor, actor_types, type_name
 from callboard.host.app import Host, HostSettings, Router
 from callboard.host.client import CallSettings, Client
 from callboard.host.limits import RuntimeLimits
-from callboard.host.stores import MemoryStore, StateStore, check_store
+from callboard.host.stores import MemoryStore, StateStore, StoreError, check_store
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
@@ -40,6 +40,7 @@ from callboard.testing.virtual_time import (
     VirtualTime,
     advance,
     call_outside,
+    current_process,
     settle,
     step,
     virtual_time_of_running_loop,
@@ -551,6 +552,8 @@ class _SharedStore:
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         def access(*arguments: Any, **named: Any) -> Awaitable[Any]:
+            if (process := current_process()) is not None and (process.frozen or not process.alive):
+                raise StoreError(f"{process.name} does not run")  # a `finally` block, which is freed at the test's end
             accessed = getattr(self._store, name)(*arguments, **named)
             task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, accessed)
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be left to ask

@@ -638,6 +638,8 @@ class VirtualTime(asyncio.BaseEventLoop):
                 warnings.simplefilter("ignore")
                 for process in self._held_processes:
                     _call_in(process, process._close_coroutines)
+                    for generator in process._held_generators:  # or asyncio's own loop would close them at its end
+                        self._asyncgens.discard(generator)  # type: ignore[attr-defined]
         finally:
             logging.disable(disabled)
         for handle in [*self._soon, *(timer for _, _, timer in self._timers)]:

@@ -61,6 +61,9 @@ class Status:
 
 OK = Status(Code.OK)
 
+NO_ANSWER = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED})
+"""The codes of calls that a server neither answered nor refused. CANCELLED: the server stopped meanwhile."""
+
 
 class StatusError(Exception):
     """A call ends with a status that is not OK. Methods of servers raise it, and clients get it.

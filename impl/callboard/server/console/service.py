@@ -19,7 +19,7 @@ from callboard.server.console.view import Json, cluster
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.requests import decoded, unary
 from callboard.tls import RenewedCertificates
-from callboard.wire import Channel, Code, ServerCall, Service, Status, StatusError
+from callboard.wire import NO_ANSWER, Channel, Code, ServerCall, Service, Status, StatusError
 
 if TYPE_CHECKING:
     from callboard.server.admin_service import AdminService
@@ -69,7 +69,7 @@ class ConsoleService:
         try:
             return await self._ask_leader(method, request, operator)
         except StatusError as error:
-            if method != "state" or error.code not in {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.UNIMPLEMENTED}:
+            if method != "state" or error.code not in {*NO_ANSWER, Code.UNIMPLEMENTED}:
                 raise
             return await self._state(_fields(request), operator, f"the leader does not answer ({error.text})")
 
