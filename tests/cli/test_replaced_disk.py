@@ -53,7 +53,7 @@ async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
 def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_that(lost: str, command: str) -> None:
     reports = []
     for own in "12345":
-        reply = admin_pb2.StatusReply(replica_id=f"r{own}")
+        reply = admin_pb2.StatusReply(replica_id=f"r{own}", commit_index=0 if own in lost else 9)
         for other in sorted(set("12345") - {own}):
             empty = next((each for each in (own, other) if each in lost), None)
             trouble = f"replica r{empty} comes with directory x: its disk was lost or exchanged" if empty else ""
@@ -61,6 +61,18 @@ def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_
         reports.append(ReplicaReport(f"h:{own}", reply))
     findings = [each for each in diagnose(Examination(reports, "no")) if "another data directory" in str(each)]
     assert [each.command for each in findings] == [f"callboard {command}"] * len(lost)
+
+
+@pytest.mark.parametrize("trouble", ["its disk was lost or exchanged", "cluster id 'a' of r2 is not b"])
+def test_doctor_advises_to_begin_again_if_a_directory_changed_at_the_first_start(trouble: str) -> None:
+    reports = []
+    for own, other in (("r1", "r2"), ("r2", "r1")):
+        reply = admin_pb2.StatusReply(replica_id=own)
+        reply.health.peers.add(replica_id=other, trouble=trouble)
+        reports.append(ReplicaReport(f"{own}:1", reply))
+    findings = str(list(diagnose(Examination(reports, "no"))))
+    assert "move all their data directories away" in findings
+    assert "replica replace" not in findings
 
 
 def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticket() -> None:

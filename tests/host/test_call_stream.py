@@ -9,7 +9,7 @@ import pytest
 
 from callboard.certificates import Identity
 from callboard.host import call_stream
-from callboard.host.call_stream import REPLY_BYTES_MAX, UNREAD_MS, ReplySize, ReplySizes, ServedCalls
+from callboard.host.call_stream import DEPTHS_MAX, REPLY_BYTES_MAX, UNREAD_MS, ReplySize, ReplySizes, ServedCalls
 from callboard.host.results import AHEAD_MAX, Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance
@@ -42,11 +42,16 @@ class Caller:
         self.answered += len(read.replies)
         self.failures += [each.failure for each in map(InvokeReply.FromString, read.replies) if each.failure.text]
 
-    def call(self, methods: Iterable[str], first: int = 1, results_wait_ms: int = 0) -> None:
+    def call(self, methods: Iterable[str], first: int = 1, results_wait_ms: int = 0, depth: int = 0) -> None:
         """One message with calls."""
         requests = [
             InvokeRequest(
-                actor_type="A", method=method, number=number, timeout_ms=600_000, results_wait_ms=results_wait_ms
+                actor_type="A",
+                method=method,
+                number=number,
+                timeout_ms=600_000,
+                results_wait_ms=results_wait_ms,
+                depth=depth,
             )
             for number, method in enumerate(methods, first)
         ]
@@ -185,6 +190,23 @@ async def test_calls_that_wait_for_a_later_call_leave_room_for_it(caller: Caller
     caller.call(["waits"] * 100 + ["wakes"])
     await advance(10_000)
     assert caller.answered == 101
+    serving.cancel()
+
+
+@pytest.mark.parametrize("depth", range(DEPTHS_MAX - 1))
+async def test_outer_calls_leave_room_for_the_inner_ones_that_they_wait_for(
+    caller: Caller, actors: Actors, depth: int
+) -> None:
+    sizes = {("A", "waits"): ReplySize(MB, MB), ("A", "wakes"): ReplySize(MB, MB)}
+    serving = asyncio.ensure_future(ServedCalls(caller, actors.answer, MB, 2 * MB, sizes).serve())
+    caller.reads.set()
+    caller.call(["waits"] * 100, depth=depth)
+    caller.call(["wakes"], first=101, depth=depth + 1)
+    await advance(1000)
+    assert caller.answered == 101
+    caller.call(["wakes"], first=102, depth=1000)
+    await advance(1000)
+    assert caller.answered == 102
     serving.cancel()
 
 

@@ -113,13 +113,11 @@ Serve(h, p, v) ==
 -----------------------------------------------------------------------------
 (* Hosts.                                                                    *)
 
-\* The newest table, whatever was skipped.
+\* Any newer table, whatever was skipped: also one that is no longer the newest.
 \* @actor: host h
 Install(h) ==
     /\ alive[h]
-    /\ h \in members
-    /\ table[h] < version
-    /\ table' = [table EXCEPT ![h] = version]
+    /\ \E v \in (table[h] + 1)..version : table' = [table EXCEPT ![h] = v]
     /\ UNCHANGED <<version, pending, members, owner, since, right, alive, reported>>
 
 \* A part that the table took away is let go: the rest after the drain, the actor when its turn is over.

@@ -249,6 +249,15 @@ def _links(found: Examination) -> Iterator[Finding]:
                 "Give all the same --etcd-prefix, and --etcd-endpoints of one etcd only.",
             )
         return
+    troubles = " ".join(peer.trouble for reply in replies.values() for peer in reply.health.peers if not peer.connected)
+    is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies.values())
+    if is_empty and ("its disk was lost or exchanged" in troubles or "cluster id" in troubles):
+        yield Finding(
+            "The replicas have no data, and refuse each other: a data directory has changed since some of them met.",
+            "If this is the cluster's first start, stop all replicas, move all their data directories away, and start "
+            "them again. Otherwise start them with their former directories, or restore a backup.",
+        )
+        return
     refused = {name for name, reply in replies.items() if any(each.problems for each in reply.health.certificates)}
     lost: set[str] = set()
     told: set[frozenset[str]] = set()

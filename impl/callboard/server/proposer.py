@@ -71,7 +71,8 @@ class Proposer:
 
         Raises:
             NotApplied: surely without effect.
-            OutcomeUnknown: no attempt was answered; the command may still take effect, until a later one has.
+            OutcomeUnknown: no attempt was answered; the command may still take effect, until one has that began when
+                neither this nor an earlier command was open.
         """
         sequence = self._next_sequence
         self._next_sequence += 1
@@ -83,8 +84,8 @@ class Proposer:
         try:
             answer, index = await self._attempts(Request(command, identity, operator))
         finally:
-            # Nobody asks again for the answer to a request that was given up, so the log need not keep it. The next
-            # command overtakes such a request (SessionOrder in tla/).
+            # Nobody asks again for the answer to a request that was given up, so the log need not keep it. A later
+            # command overtakes such a request, unless an earlier one is still open (SessionOrder in tla/).
             self._unanswered.discard(sequence)
         if answer.code is AnswerCode.EXPIRED_SESSION:
             raise NotApplied(f"session {self._session} expired before its request {sequence}")
