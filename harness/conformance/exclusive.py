@@ -193,6 +193,8 @@ class _Projection(Projection):
         self._line("StartEpoch", e=self.epochs[record["epoch"]])
 
     def _applied_Commit(self, record: Record) -> None:
+        if set(record["tombstones"]) - self.names.keys():
+            raise NotProjectableError("the namespace takes a state store over, with a tombstone for its former hosts")
         hosting = {who for who, *kinds in record["hosting"] if self.kind in kinds} & self.relevant
         joiners, leavers = hosting - self.members, self.members - hosting
         returned = joiners & self.issued

@@ -96,6 +96,10 @@ def test_a_directory_without_identity_is_only_new_if_it_is_empty() -> None:
         fresh("a", disks["a"])
     with pytest.raises(EngineStartError, match="member"):
         fresh("a", SimDisk({"member": b""}))
+    foreign = SimDisk({"report.tmp": b"precious"})
+    with pytest.raises(EngineStartError, match=r"report\.tmp"):
+        fresh("a", foreign)
+    assert list(foreign.names()) == ["report.tmp"]
     assert not fresh("a", SimDisk({"lock": b"", "lost+found": b"", "identity.tmp": b"torn"})).identity.formed
 
 

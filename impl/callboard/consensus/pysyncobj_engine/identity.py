@@ -22,6 +22,7 @@ from pathlib import Path
 import msgspec
 
 from callboard.consensus.disk import (
+    TEMPORARY_SUFFIX,
     WITHOUT_STATE,
     DirectoryLock,
     Disk,
@@ -139,11 +140,10 @@ class Directory:
     def open(cls, disk: Disk, replica_id: str, peer_ids: tuple[str, ...]) -> Directory:
         """Open or create; a new directory is created only where there is nothing at all. Raises EngineStartError if it
         is foreign, damaged or incomplete."""
-        remove_leftovers(disk)
         replicas = sorted((replica_id, *peer_ids))
         names = disk.names()
         if IDENTITY_FILE not in names:
-            strangers = sorted(name for name in names if name not in WITHOUT_STATE)
+            strangers = sorted(set(names) - WITHOUT_STATE - {IDENTITY_FILE + TEMPORARY_SUFFIX})
             if strangers:
                 raise EngineStartError(
                     f"the data directory holds {', '.join(strangers[:3])} but no file {IDENTITY_FILE}: "
@@ -154,6 +154,7 @@ class Directory:
         else:
             identity = decode(disk.read(IDENTITY_FILE))
         _check_owner(identity, replica_id, replicas)
+        remove_leftovers(disk)  # only now: the directory is this replica's
         directory = cls(disk, identity)
         if not identity.formed:
             directory._refuse_old_journal(names)
