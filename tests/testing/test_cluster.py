@@ -132,6 +132,17 @@ def test_a_killed_host_does_nothing_when_the_test_ends(caplog: pytest.LogCapture
     assert not [record for record in caplog.records if record.name == "asyncio"]
 
 
+async def test_an_actor_gets_the_text_of_an_id_that_is_an_enum() -> None:
+    class Named(Actor):
+        @method
+        async def id_type(self) -> str:
+            return type(self.context.actor_id).__name__
+
+    async with ActorTestCluster(actors=[Named]) as cluster:
+        (host,) = cluster.hosts.values()
+        assert await host.client.actor(Named, DeactivationReason.IDLE).id_type() == "str"
+
+
 async def waiting_for(task: asyncio.Task[int]) -> int:
     return await task
 

@@ -58,9 +58,13 @@ class DeactivationReason(StrEnum):
     """Why an activation ends."""
 
     IDLE = "idle"
+    """The actor had no turn for its idle timeout."""
     MOVED = "moved"
+    """The cluster has given the actor to another host."""
     LEASE = "lease"
+    """The host's lease is about to end, because no leader has renewed it."""
     LEAVING = "leaving"
+    """The host leaves the cluster."""
     STORE = "store"
     """An access to the store failed, so that the actor's memory may differ from the store."""
     REQUESTED = "requested"

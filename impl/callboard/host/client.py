@@ -238,7 +238,7 @@ class Client:
             raise BadCallError(str(error)) from None
         if timeout_ms is not None and not isinstance(timeout_ms, int):
             raise BadCallError(f"timeout_ms: {timeout_ms!r:.80} is not a whole number")
-        return cast("A", made(self, actor_id, timeout_ms))
+        return cast("A", made(self, str.__str__(actor_id), timeout_ms))  # of an enum its text, as other hosts get it
 
     def owner(self, actor_type: str, actor_id: str) -> HostEntry | None:
         """The actor's owner by the local table; None if it has none. Raises TypeError unless both arguments are str."""

@@ -398,7 +398,7 @@ async function changeHost(name, action) {
     note("change", reply.text || `${name} ${change.done}.`, "done");
     setTimeout(() => note("change", ""), DONE_MS);
   } catch (error) {
-    note("change", `${name} was not changed: ${error.message}`);
+    note("change", `${name}: ${error.message}`);
   }
   poll();
 }
