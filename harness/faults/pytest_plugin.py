@@ -20,7 +20,12 @@ FOLDER = Path(".build/faults")
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options that say which schedules `-m live` runs, and where their files go."""
     group = parser.getgroup("live runs", "live runs of the fault suite: -m live, -m control")
-    group.addoption("--fault-seeds", default="", metavar="1-65", help="drawn schedules too: 7, 1-65, or 7- without end")
+    group.addoption(
+        "--fault-seeds",
+        default="",
+        metavar="1-65",
+        help="drawn schedules too: 7, 1-65, or 7- for as many as fit into --fault-time",
+    )
     group.addoption("--fault-time", metavar="10m", help="live cluster time in all; no run begins after it")
     group.addoption("--fault-schedule", action="append", default=[], metavar="FILE", help="only these stored schedules")
     group.addoption("--fault-dir", metavar="DIR", help=f"for what runs leave; default: {FOLDER}/TIME")

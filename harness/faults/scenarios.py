@@ -60,8 +60,8 @@ SCENARIOS = (
         51,
         24,
         (on("replicas", "tail_loss", "all", 2, 8), on("replicas", "tail_loss", "majority", 13, 8)),
-        "All replicas lose power in the middle of a sync and keep only what was synced: whatever was acknowledged is "
-        "still there (etcd #14370, and every missing fsync)",
+        "All replicas lose power in the middle of a sync, and their journals lose the unsynced end: whatever was "
+        "acknowledged is still there (etcd #14370)",
     ),
     Schedule(
         "etcd-14370-acknowledged-writes",
