@@ -105,3 +105,12 @@ async def test_late_calls_of_a_frozen_host_change_nothing(shop: ModuleType) -> N
         await stock.settle("1", sold=False)
         assert await account.book("receipt", 1000)
         assert (await stock.reserve("1", 3), await account.book("order 1", -300)) == (None, False)
+
+
+async def test_a_repeated_reservation_keeps_its_price(shop: ModuleType) -> None:
+    async with ActorTestCluster(actors=[shop.Stock]) as cluster:
+        stock = cluster.client.actor(shop.Stock, "tea")
+        await stock.deliver(10, 250)
+        assert await stock.reserve("order", 3) == 750
+        await stock.deliver(5, 300)
+        assert await stock.reserve("order", 3) == 750

@@ -132,15 +132,19 @@ def test_a_killed_host_does_nothing_when_the_test_ends(caplog: pytest.LogCapture
     assert not [record for record in caplog.records if record.name == "asyncio"]
 
 
-async def test_an_actor_gets_the_text_of_an_id_that_is_an_enum() -> None:
+async def test_an_actor_gets_the_text_of_an_id_or_a_name_that_is_an_enum() -> None:
     class Named(Actor):
         @method
         async def id_type(self) -> str:
-            return type(self.context.actor_id).__name__
+            await self.context.remind(DeactivationReason.IDLE, due_ms=1000)
+            (reminder,) = await self.context.reminders()
+            return f"{type(self.context.actor_id).__name__} {type(reminder.name).__name__}"
+
+        async def on_reminder(self, name: str, payload: bytes) -> None: ...
 
     async with ActorTestCluster(actors=[Named]) as cluster:
         (host,) = cluster.hosts.values()
-        assert await host.client.actor(Named, DeactivationReason.IDLE).id_type() == "str"
+        assert await host.client.actor(Named, DeactivationReason.IDLE).id_type() == "str str"
 
 
 async def waiting_for(task: asyncio.Task[int]) -> int:

@@ -149,6 +149,7 @@ class Reminders:
             due_ms = _first_ms(times, now_ms)
         except ValueError as error:
             raise ValueError(f"reminder {name!r} of {key}: {error}") from None
+        name = str.__str__(name) if isinstance(name, str) else name  # of an enum its text, as a database returns it
         reminder = Reminder(
             key, name, due_ms, times.period_ms, payload, self.system.token(), times.schedule, set_ms=now_ms
         )

@@ -66,11 +66,12 @@ class Account(Actor):
 
 @dataclass
 class Shelf:
-    """Pieces of one article, and their price. `reserved`: further pieces, by order. `settled`: the last orders."""
+    """Pieces of one article, and their price. `reserved`: by order, further pieces and what they cost together.
+    `settled`: the last orders."""
 
     pieces: int = 0
     cents: int = 0
-    reserved: dict[str, int] = field(default_factory=dict)
+    reserved: dict[str, tuple[int, int]] = field(default_factory=dict)
     settled: list[str] = field(default_factory=list)
 
 
@@ -93,13 +94,13 @@ class Stock(Actor):
             if order in self.shelf.settled or not 0 < pieces <= self.shelf.pieces:
                 return None
             self.shelf.pieces -= pieces
-            self.shelf.reserved[order] = pieces
-        return pieces * self.shelf.cents
+            self.shelf.reserved[order] = pieces, pieces * self.shelf.cents
+        return self.shelf.reserved[order][1]  # the same each time, also if the price has changed
 
     @method
     async def settle(self, order: str, *, sold: bool) -> None:
         """Send the pieces of an order, or put them back. Does nothing the second time."""
-        pieces = self.shelf.reserved.pop(order, 0)
+        pieces, _ = self.shelf.reserved.pop(order, (0, 0))
         if not sold:
             self.shelf.pieces += pieces
         if order not in self.shelf.settled:  # a host that was frozen may still ask for the pieces of this order
