@@ -290,7 +290,8 @@ class _Run:
         async with asyncio.TaskGroup() as running:
             for specs in lanes.values():
                 running.create_task(self._lane(specs, world, begun))
-            await self._run_for(Phase.DURING, self.schedule.duration_s, callers)
+            ends_s = (spec.at_s + spec.duration_s for spec in self.schedule.faults)
+            await self._run_for(Phase.DURING, max([self.schedule.duration_s, *ends_s]), callers)
 
     async def _lane(self, specs: Sequence[FaultSpec], world: World, begun: float) -> None:
         for spec in specs:

@@ -371,7 +371,7 @@ SingleActivation ==
 
 (* Liveness. Fairness is assumed of what processes do by themselves and of *)
 (* the network for hosts that are not cut off: they repeat their reports,  *)
-(* the leader answers, messages that are neither lost nor cut off arrive.  *)
+(* the leader answers, of the messages in flight some of each kind arrive. *)
 (* Nothing is assumed of starts, crashes, partitions, losses, compaction.  *)
 Fairness ==
     \A h \in Hosts :

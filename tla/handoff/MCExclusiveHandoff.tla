@@ -179,7 +179,7 @@ NeverTwoPending == \A s \in Slots : Cardinality(pending[s]) < 2
 NeverServedBesideZombie ==
     ~\E i, j \in Incarnations, s \in Slots :
         (i # j /\ HostOf[i] = HostOf[j] /\ Holds(i, s) /\ right[j][s].live /\ process[j] = "running")
-\* The same incarnation serves the same slot twice with another one between.
+\* A slot comes back to an earlier owner, after another one has served it.
 NeverReturned ==
     ~\E i, j \in Incarnations, s \in Slots :
         (i # j /\ Holds(i, s) /\ right[i][s].fence >= 3 /\ right[j][s].fence \in 2..(right[i][s].fence - 1)

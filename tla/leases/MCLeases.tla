@@ -46,9 +46,8 @@ NeverAnsweredByDeposed ==
 \* Two leaders, one of them deposed, both have waited long enough for a host.
 NeverGoneInTwoEpochs ==
     ~\E r, q \in Replicas, h \in Hosts : leads[r] # leads[q] /\ Gone(r, h) /\ Gone(q, h)
-\* A lease goes on over the end of what the first answer gave.
-NeverRenewedTwice ==
-    ~\E h \in Hosts : Len(sentAt[h]) = 2 /\ base[h] = sentAt[h][2] /\ GateOpen(h) /\ HostNow(h) - sentAt[h][1] >= Lease
+\* An answer extends a lease that has not run out.
+NeverRenewedTwice == [][\A h \in Hosts : GateOpen(h) => base'[h] = base[h]]_vars
 \* A host slept with a turn running until its gate was shut.
 NeverPausedOverTheGate == ~\E h \in Hosts : turn[h].state = "running" /\ ~GateOpen(h)
 \* A host is gone by its own word, well before the wait is over.

@@ -5,10 +5,18 @@ EXTENDS LeasesProof
 
 CONSTANTS MaxRenewals, MaxEpoch
 
-SIMProofNext ==
+Bounded ==
     /\ ProofNext
     /\ epoch' <= MaxEpoch
     /\ \A h \in Hosts : Len(sentAt'[h]) <= MaxRenewals
+
+\* TLC draws one of the disjuncts, and takes each value of `share` for one. With equal shares, hosts would stop and
+\* leaders would resign before any lease is granted.
+Ends == <<stopped, out, leads>>' # <<stopped, out, leads>>
+SIMProofNext ==
+    \/ \E share \in 1..12 : Bounded /\ now' = now /\ ~Ends
+    \/ \E share \in 1..3 : Bounded /\ now' # now
+    \/ Bounded /\ Ends
 
 SIMProofSpec == ProofInit /\ [][SIMProofNext]_proofVars
 =============================================================================

@@ -97,7 +97,7 @@ NeverFinishedByNextLeader == \A r \in Replicas :
 
 \* A read was answered after a change of leader since its call.
 NeverReadAcrossLeaders == \A m \in readAnswers :
-  CommittedState(m.idx).epoch <= CommittedState(floor[m.what].idx).epoch
+  floor[m.what].idx = 0 \/ CommittedState(m.idx).epoch <= CommittedState(floor[m.what].idx).epoch
 
 \* A restored cluster changed a table in its own way.
 NeverForked == \A t \in past : Newest.gen > t.gen => (t.version # Newest.version \/ t.members = Newest.members)

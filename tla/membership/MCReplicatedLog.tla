@@ -48,5 +48,5 @@ NeverTwoLeaders == \A r, s \in Replicas :
 \* Power was lost under a leader, and a value that it had not synced was committed all the same.
 NeverCommittedUnsynced == \A r \in Replicas, n \in 1..Len(committed) :
   ~(committed[n].kind = "value" /\ Len(synced[r]) < n /\ committed[n].term = term[r]
-     /\ vote[r] = r /\ role[r] = "follower" /\ Len(log[r]) < n)
+     /\ (\E m \in appends : m.from = r) /\ role[r] = "follower" /\ Len(log[r]) < n)
 =============================================================================

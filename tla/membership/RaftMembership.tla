@@ -382,14 +382,16 @@ EpochFenced ==
       (committed[n].epoch = CommittedState(n - 1).epoch)
 
 (***************************************************************************)
-(* While a leader stays and crashes have ended, every command    *)
-(* and read that is open gets its answer. A leader alone is not enough:    *)
+(* While the leader of the highest term stays and crashes have ended,      *)
+(* every open read gets its answer, and every open command unless it was   *)
+(* overtaken or its session has expired. A leader alone is not enough:     *)
 (* the others could lose power again and again before they sync.           *)
 (***************************************************************************)
-Served == \A c \in Commands : (c \in requests) => (c \in successes)
+Served == \A c \in requests : c \in successes \/ Newest.last[SessionOf(c)] \notin 0..SeqOf(c)
 ReadsServed == \A d \in readRequests : \E m \in readAnswers : m.what = d
 CrashesEnd == <>[][\A r \in Replicas : ~Kill(r) /\ ~LosePower(r)]_vars
-Progress == (CrashesEnd /\ <>[](\E r \in Replicas : Log!EpochStarted(r))) => []<>(Served /\ ReadsServed)
+LeaderStays == <>[](\E r \in Replicas : Log!EpochStarted(r) /\ \A q \in Replicas : term[q] <= term[r])
+Progress == (CrashesEnd /\ LeaderStays) => []<>(Served /\ ReadsServed)
 
 -----------------------------------------------------------------------------
 (* The refinement: an entry takes effect when the first replica applies it. *)

@@ -85,8 +85,8 @@ def config() -> None:
 def check(file: Path) -> None:
     """Check FILE for `callboard serve --config FILE`, and start nothing.
 
-    Flags from the environment count too. Ports and the data directory are not tried. Exit codes: 0 the settings are
-    valid, 1 a certificate is unusable or expires soon, 2 the settings are wrong.
+    Flags from the environment count too. Ports, the data directory, and etcd's authority, key and password are not
+    tried. Exit codes: 0 the settings are valid, 1 a certificate is unusable or expires soon, 2 the settings are wrong.
     """
     from callboard.cli.main import command_named
     from callboard.cli.serve import settings_from_flags  # it needs this module for its own flag

@@ -50,6 +50,9 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
     if not state.namespaces and not state.native:
         source = data_dir or "the cluster"
         raise RefusedError(f"{source} has no namespaces: there is nothing to back up, and {file} was not written")
+    moved = state.successor and f"The cluster has moved: use --address {','.join(state.successor.addresses)}"
+    if moved and data_dir is None and file.is_file():
+        raise RefusedError(f"this group has ended, and its last state does not replace {file}. {moved}")
     if file == STANDARD_STREAM:
         sys.stdout.buffer.write(content)
         sys.stdout.flush()
@@ -62,12 +65,9 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
             "If several replicas are left, restore the backup with the highest epoch, and\n"
             "of those the one with the highest applied index."
         )
-    elif state.successor is not None:
+    elif moved:
         # A job that still has the former addresses has to fail, or it replaces all useful backups by this state.
-        raise RefusedError(
-            f"{file} has only the last state of a group that has ended. "
-            f"The cluster has moved: use --address {','.join(state.successor.addresses)}"
-        )
+        raise RefusedError(f"{file} has only the last state of a group that has ended. {moved}")
     else:
         _record(state, options)
 

@@ -55,9 +55,8 @@ class Conversation(Actor):
                 answer += word
                 yield word
         finally:
-            said = [*self.said, question, answer]
-            await self.context.save(json.dumps(said).encode())
-            self.said = said
+            self.said = [*self.said, question, answer]
+            await asyncio.shield(self.context.save(json.dumps(self.said).encode()))  # the reader may leave meanwhile
 
     @method(interleave=True)
     async def stop(self) -> None:
