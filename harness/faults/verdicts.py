@@ -20,9 +20,9 @@ MEANING = {
     "saves": "each change was in the state store before its answer",
     "grants": "no right to actors is given to two hosts",
     "gate": "no host touches the state of an actor that it has no right to",
-    "tables": "all see the same tables, and never an older one after a newer",
+    "tables": "hosts and watches see the same tables, and never go back",
     "replicas": "replicas agree, and forget nothing that they have promised",
-    "logs": "no process wrote of a bug in itself",
+    "logs": "no replica or host wrote of a bug in itself",
     "processes": "no process ended by itself",
     "recovery": "everything works again soon after the faults",
 }

@@ -8,7 +8,7 @@ from harness.faults.history import History
 
 def check_tables(history: History) -> CheckResult:
     """No connection or incarnation gets an older or equal version after a newer one, and one version has one digest: at
-    the replicas, at callers and at hosts."""
+    the replicas, on the suite's own watches and at hosts."""
     newest: dict[tuple[str, int], int] = {}
     digests: dict[int, tuple[str, str]] = {}
     figures = {"installed": 0}
