@@ -429,7 +429,7 @@ class World:
         """`GoneImpliesGateShut`: a host that the log takes for gone can do nothing any more."""
         if before.epoch != after.epoch:
             others = [each for each in self.replicas.values() if each.alive and each.name != after.epoch_holder]
-            if any(each.replica.leads() for each in others):
+            if any(hasattr(each, "replica") and each.replica.leads() for each in others):  # some may not have run yet
                 self.saw(Goal.TWO_LEADERS)
         was, now = before.native.get(self.plan.namespace), after.native.get(self.plan.namespace)
         if was is None or now is None or was is now:

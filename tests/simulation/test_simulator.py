@@ -41,6 +41,12 @@ def test_every_property_holds(seed: int) -> None:
     assert not result.violated, result.text
 
 
+def test_a_caller_keeps_no_stream_to_an_incarnation_of_a_former_cluster() -> None:
+    """In this run a cluster begins anew, and gives the incarnations of two hosts to each other."""
+    result = run_seed(3501)
+    assert not result.violated, result.text
+
+
 def test_quiet_runs_notice_each_kind_of_waste() -> None:
     """The faults here stand for bugs."""
     faults = (

@@ -6,6 +6,7 @@ import asyncio
 import functools
 from asyncio import _get_running_loop  # None where no loop runs
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from operator import attrgetter
 from typing import Any, Protocol, TypeVar, cast
 
 from attrs import define, field, frozen
@@ -451,10 +452,12 @@ class Client:
             self._hints.clear()
         self._followed = view.version
         self._hints = {key: hint for key, hint in self._hints.items() if hint.version > view.version}
-        stay = {*view.hosts, *(hint.owner.incarnation for hint in self._hints.values())}
-        self._unreached = {owner: why for owner, why in self._unreached.items() if owner.incarnation in stay}
+        # With the name, because a cluster that begins anew gives the same incarnations to other hosts.
+        member = attrgetter("incarnation", "name")
+        stay = {member(each) for each in (*view.hosts.values(), *(hint.owner for hint in self._hints.values()))}
+        self._unreached = {owner: why for owner, why in self._unreached.items() if member(owner) in stay}
         for owner in self._open.values():  # in this order, and not in a set's: a simulation is the same in each process
-            if owner.incarnation not in stay and owner not in self._gone:
+            if member(owner) not in stay and owner not in self._gone:
                 self._give_up_in(leave_ms + GONE_MS, owner)
 
     def _give_up_in(self, patience_ms: int, owner: HostEntry) -> None:
