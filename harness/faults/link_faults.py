@@ -45,13 +45,13 @@ async def answering(links: Iterable[Link]) -> list[Link]:
     return list(compress(asked, await asyncio.gather(*(link.answers() for link in asked))))
 
 
-async def wait_answering(links: Iterable[Link]) -> list[Link]:
-    """Wait until a server answers through some of the links, and return these. Raises TimeoutError."""
+async def wait_answering(links: list[Link]) -> list[Link]:
+    """Wait until a server answers through some of the links, if there are any, and return these. Raises TimeoutError."""
     found: list[Link] = []
 
     async def some() -> bool:
         found[:] = await answering(links)
-        return bool(found)
+        return bool(found) or not links
 
     await wait_until(some, deadline_s=ANSWER_DEADLINE_S, what="a server that answers through a link")
     return found
@@ -63,7 +63,7 @@ async def partition(spec: FaultSpec, world: World) -> Course:
     "black_hole"), or connections are refused."""
     hit = await picked(spec, world)
     links = links_of(hit, world, from_replicas=spec.parameters.get("from") == "replicas")
-    asked = await wait_answering(links) if links else []
+    asked = await wait_answering(links)
     yield ",".join(hit) if links else ""
     try:
         await to_each(links, Link.refuse if spec.parameters.get("style") == "refuse" else Link.silence)
@@ -79,7 +79,7 @@ async def resets(spec: FaultSpec, world: World) -> Course:
     """Connections are reset again and again, at any moment."""
     hit = await picked(spec, world)
     links = links_of(hit, world) if spec.target != "all" else list(world.cluster.links.values())
-    asked = await wait_answering(links) if links else []
+    asked = await wait_answering(links)
     yield ",".join(hit) if spec.target != "all" else "every link"
 
     async def reset() -> None:

@@ -1,4 +1,4 @@
-"""Ends and awaits futures whose waiters may give up, and limits waits, alike on each version of Python."""
+"""Helpers for futures and timeouts that behave alike on each supported version of Python."""
 
 from __future__ import annotations
 

@@ -162,14 +162,15 @@ def test_a_whole_cluster_has_to_write_within_its_bound() -> None:
 
 
 def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> None:
-    def verdict(*notes: Note, faults: tuple[Fault, ...] = (), until_s: int = 20) -> Verdict:
-        pause = Fault("pause", "x", 10 * S * MS, until_s * S * MS, effect="stopped")
+    def verdict(*notes: Note, faults: tuple[Fault, ...] = (), until_s: int = 20, hit: str = "x") -> Verdict:
+        pause = Fault("pause", hit, 10 * S * MS, until_s * S * MS, effect="stopped")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S), *notes)
         written = operation("write", 10 * S * MS + 1, 11 * S * MS, 7)
         return check_recovery(evolve(history(*notes, operations=(written,)), faults=(pause, *faults))).verdict
 
     assert verdict() is verdict(note("granted", 21 * S, host="y")) is Verdict.INVALID
     assert verdict(note("granted", 15 * S, host="y")) is verdict(until_s=17) is Verdict.VALID
+    assert verdict(hit="x,c1,c2") is Verdict.INVALID
     assert verdict(note("stall", 15 * S, late_ms=500)) is Verdict.VALID
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
 

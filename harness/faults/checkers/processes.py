@@ -126,7 +126,8 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
     anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
     anew_ns += [note.at_ns for note in history.notes_of("stall")]
     for fault in history.faults:
-        host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))  # no callers
+        # A fault that also hits callers, such as a partition of "h1,c2", still silences only one host.
+        host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))
         others = [each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns]
         calm_ns = max((each.ended_ns for each in others), default=0)
         is_busy = any(

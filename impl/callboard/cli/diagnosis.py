@@ -31,6 +31,8 @@ NOTES_MAX = 5
 """Of one kind."""
 WAIT_IS_LONG_MS = 2000
 """Slots that wait for less are not reported."""
+DISK_LOST = "its disk was lost or exchanged"
+"""A replica says this of a peer that comes with another data directory."""
 BACKUP_IS_OLD_MS = 26 * 3_600_000
 """As in the alert CallboardBackupOld: a day, and two hours for a daily job to run."""
 
@@ -251,7 +253,7 @@ def _links(found: Examination) -> Iterator[Finding]:
         return
     troubles = " ".join(peer.trouble for reply in replies.values() for peer in reply.health.peers if not peer.connected)
     is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies.values())
-    if is_empty and ("its disk was lost or exchanged" in troubles or "cluster id" in troubles):
+    if is_empty and (DISK_LOST in troubles or "cluster id" in troubles):
         yield Finding(
             "The replicas have no data, and refuse each other: a data directory has changed since some of them met.",
             "If this is the cluster's first start, stop all replicas, move all their data directories away, and start "
@@ -263,7 +265,7 @@ def _links(found: Examination) -> Iterator[Finding]:
     told: set[frozenset[str]] = set()
     for name, reply in sorted(replies.items()):
         for peer in reply.health.peers:
-            if peer.replica_id in replies and not peer.connected and "its disk was lost or exchanged" in peer.trouble:
+            if peer.replica_id in replies and not peer.connected and DISK_LOST in peer.trouble:
                 lost.add(peer.replica_id if f"replica {peer.replica_id} comes with" in peer.trouble else name)
     # After `callboard replica replace` the others have a higher peer set than any new directory.
     unticketed = {

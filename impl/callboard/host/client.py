@@ -239,7 +239,8 @@ class Client:
             raise BadCallError(str(error)) from None
         if timeout_ms is not None and not isinstance(timeout_ms, int):
             raise BadCallError(f"timeout_ms: {timeout_ms!r:.80} is not a whole number")
-        return cast("A", made(self, str.__str__(actor_id), timeout_ms))  # of an enum its text, as other hosts get it
+        # A member of an enum becomes a plain str, as it does on its way to another host.
+        return cast("A", made(self, str.__str__(actor_id), timeout_ms))
 
     def owner(self, actor_type: str, actor_id: str) -> HostEntry | None:
         """The actor's owner by the local table; None if it has none. Raises TypeError unless both arguments are str."""

@@ -149,7 +149,8 @@ class Reminders:
             due_ms = _first_ms(times, now_ms)
         except ValueError as error:
             raise ValueError(f"reminder {name!r} of {key}: {error}") from None
-        name = str.__str__(name) if isinstance(name, str) else name  # of an enum its text, as a database returns it
+        if isinstance(name, str):  # a member of an enum becomes a plain str, as it does in a database
+            name = str.__str__(name)
         reminder = Reminder(
             key, name, due_ms, times.period_ms, payload, self.system.token(), times.schedule, set_ms=now_ms
         )

@@ -160,11 +160,12 @@ def attributes(kind: Any) -> dict[str, str] | None:
 
 
 def computed_fields(kind: Any) -> list[str]:
-    """The stored names of a class's fields whose default a function chooses, as `date.today` does."""
+    """Return the stored names of the fields whose default a function such as `date.today` computes, also within the
+    default's own fields. In a class with `__post_init__` or its like, these are all fields."""
     factories: dict[str, Any] = {}
     if is_model(kind):
         factories = {name: each.default_factory for name, each in kind.__pydantic_fields__.items()}
-    elif hasattr(kind, "__struct_defaults__"):  # those of the last fields
+    elif hasattr(kind, "__struct_defaults__"):  # only the last fields of a Struct have defaults
         defaults = zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False)
         factories = {name: getattr(each, "factory", None) for name, each in defaults}
     elif dataclasses.is_dataclass(kind):

@@ -93,9 +93,10 @@ class Persistent:
             try:
                 self.codec = checked_codec(kind, stored=True)
                 self.codec.check(self.decode(None))
-                self._is_computed = bool(computed_fields(self.codec.shape.kind))
-                self._computed = {encode(name) for each in self.codec.shape.kinds for name in computed_fields(each)}
-                parts = self.codec.shape.parts.values()
+                shape = self.codec.shape
+                self._first_value_is_computed = bool(computed_fields(shape.kind))
+                self._computed_names = {encode(name) for each in shape.kinds for name in computed_fields(each)}
+                parts = shape.parts.values()
                 self.has_open_parts = any(takes_any_attribute(each) for part in parts for each in part.kinds)
             except Exception as error:
                 text = _line(text_about(_name(kind), error))
@@ -139,11 +140,11 @@ class Persistent:
         actor, or the default of a field that was added to the class.
         """
         if stored is None:
-            return b"" if self._is_computed else self.encode(self.decode(None))
+            return b"" if self._first_value_is_computed else self.encode(self.decode(None))
         if not stored.startswith(self._begin) or (encoded := self.encode(value)) == stored:
             return stored
-        if any(encoded.count(name) > stored.count(name) for name in self._computed):  # such a field was added
-            return b""
+        if any(encoded.count(name) > stored.count(name) for name in self._computed_names):
+            return b""  # the stored value lacks a field whose default was just computed
         return self.encode(self.decode(stored))
 
     def unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:

@@ -71,8 +71,8 @@ class Proposer:
 
         Raises:
             NotApplied: surely without effect.
-            OutcomeUnknown: no attempt was answered; the command may still take effect, until one has that began when
-                neither this nor an earlier command was open.
+            OutcomeUnknown: no attempt was answered; the command may still take effect. A later command prevents that
+                once it is applied, if it was proposed after this command and all earlier ones had ended.
         """
         sequence = self._next_sequence
         self._next_sequence += 1

@@ -553,7 +553,8 @@ class _SharedStore:
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         def access(*arguments: Any, **named: Any) -> Awaitable[Any]:
             if (process := current_process()) is not None and (process.frozen or not process.alive):
-                raise StoreError(f"{process.name} does not run")  # a `finally` block, which is freed at the test's end
+                # At the end of a test, Python runs the `finally` blocks of killed and frozen hosts. They must not write.
+                raise StoreError(f"{process.name} does not run")
             accessed = getattr(self._store, name)(*arguments, **named)
             task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, accessed)
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be left to ask

@@ -28,7 +28,6 @@ from callboard.consensus.disk import (
     Disk,
     RealDisk,
     prepare_directory,
-    remove_leftovers,
     write_atomically,
 )
 from callboard.consensus.interface import EngineStartError
@@ -154,7 +153,6 @@ class Directory:
         else:
             identity = decode(disk.read(IDENTITY_FILE))
         _check_owner(identity, replica_id, replicas)
-        remove_leftovers(disk)  # only now: the directory is this replica's
         directory = cls(disk, identity)
         if not identity.formed:
             directory._refuse_old_journal(names)
