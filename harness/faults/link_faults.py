@@ -46,7 +46,7 @@ async def answering(links: Iterable[Link]) -> list[Link]:
 
 
 async def wait_answering(links: list[Link]) -> list[Link]:
-    """Wait until a server answers through some of the links, if there are any, and return these. Raises TimeoutError."""
+    """Wait until a server answers through some of the links, if any, and return these. Raises TimeoutError."""
     found: list[Link] = []
 
     async def some() -> bool:

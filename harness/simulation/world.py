@@ -396,7 +396,11 @@ class World:
     async def stop_replica(self, name: str) -> bool:
         """End the process of a replica in good order. Returns whether that was done: the process may die before."""
         process = self.replicas[name]
-        if await self.done_in(process, process.replica.stop()) is None:
+
+        async def stop() -> None:  # a process that was started in this instant has no `replica` before its first step
+            await process.replica.stop()
+
+        if await self.done_in(process, stop()) is None:
             return False
         self._check_tasks(process)
         self.kill_replica(name)
@@ -429,7 +433,7 @@ class World:
         """`GoneImpliesGateShut`: a host that the log takes for gone can do nothing any more."""
         if before.epoch != after.epoch:
             others = [each for each in self.replicas.values() if each.alive and each.name != after.epoch_holder]
-            if any(hasattr(each, "replica") and each.replica.leads() for each in others):  # some may not have run yet
+            if any(each.replica.leads() for each in others):
                 self.saw(Goal.TWO_LEADERS)
         was, now = before.native.get(self.plan.namespace), after.native.get(self.plan.namespace)
         if was is None or now is None or was is now:

@@ -553,7 +553,7 @@ class _SharedStore:
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         def access(*arguments: Any, **named: Any) -> Awaitable[Any]:
             if (process := current_process()) is not None and (process.frozen or not process.alive):
-                # At the end of a test, Python runs the `finally` blocks of killed and frozen hosts. They must not write.
+                # At the end of a test, Python runs the `finally` blocks of killed and frozen hosts.
                 raise StoreError(f"{process.name} does not run")
             accessed = getattr(self._store, name)(*arguments, **named)
             task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, accessed)
