@@ -23,6 +23,8 @@ MCPropose(d) ==
   /\ term[d] = 1   \* later leaders append an entry as they begin
   /\ Raft!Propose(d)
 
+MCNoPropose(d) == FALSE
+
 (* A single new directory is admitted from the start: that allows all that it can do otherwise, in fewer states. *)
 MCAdmitted(d) == IF Cardinality(New) = 1 THEN TRUE ELSE Raft!Admitted(d)
 MCMeet(d) == Cardinality(New) > 1 /\ Raft!Meet(d)
