@@ -57,10 +57,17 @@ class Authority:
     """Issues certificates that are valid for a day.
 
     `issuer`: the authority above this one. `names`: in its own certificate. `signs`: whether that has the key usage of
-    authorities.
+    authorities. `usage`: the only extended key usage of the certificates that it issues; None for all.
     """
 
-    def __init__(self, *names: Name, issuer: Authority | None = None, signs: bool = True) -> None:
+    def __init__(
+        self,
+        *names: Name,
+        issuer: Authority | None = None,
+        signs: bool = True,
+        usage: x509.ObjectIdentifier | None = None,
+    ) -> None:
+        self._usage = usage
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"authority {id(self)}")])
         above = issuer or self
@@ -72,8 +79,8 @@ class Authority:
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName(_general_names(names)), critical=False)
         if signs:
-            usage = dict.fromkeys(("digital_signature", "key_cert_sign", "crl_sign"), True)
-            builder = builder.add_extension(x509.KeyUsage(**dict.fromkeys(KEY_USAGES, False) | usage), critical=True)
+            uses = dict.fromkeys(("digital_signature", "key_cert_sign", "crl_sign"), True)
+            builder = builder.add_extension(x509.KeyUsage(**dict.fromkeys(KEY_USAGES, False) | uses), critical=True)
         self.own_pem = builder.sign(above._key, hashes.SHA256()).public_bytes(Encoding.PEM)
         self.certificate_pem: bytes = self.own_pem if issuer is None else issuer.certificate_pem
         """What others trust: the certificate of the highest authority."""
@@ -88,13 +95,14 @@ class Authority:
 
     def certify(self, key: CertificatePublicKeyTypes, *names: Name, valid: dt.timedelta = DAY) -> bytes:
         """A certificate in PEM for somebody else's key, with those of the authorities between."""
-        certificate = (
+        builder = (
             self._builder(x509.Name([]), key, valid)
             .add_extension(x509.SubjectAlternativeName(_general_names(names)), critical=True)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
-            .sign(self._key, hashes.SHA256())
         )
-        return certificate.public_bytes(Encoding.PEM) + self._chain_pem
+        if self._usage is not None:
+            builder = builder.add_extension(x509.ExtendedKeyUsage([self._usage]), critical=False)
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM) + self._chain_pem
 
     def write(self, folder: Path, *names: Name, kind: str = "ECDSA", valid: dt.timedelta = DAY) -> HostTls:
         """Write authority, certificate and key files into `folder`, which need not exist."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import sqlite3
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -130,6 +132,21 @@ def _collect_store(store: Path, recorder: Recorder) -> None:
             who = {"host": host, "incarnation": incarnation, "access": access, "appended": appended}
             at_ns = at_ms * 1_000_000 - between_ns
             recorder.note("store", at_ns=at_ns, actor=actor, fence=fence, accepted=bool(accepted), **who)
+
+
+@contextmanager
+def callers_logged(path: Path, recorder: Recorder) -> Iterator[None]:
+    """Write the log of this process, in which the callers live, to `path`. Note its bad lines at the end."""
+    handler = logging.FileHandler(path)
+    handler.setFormatter(logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s"))
+    logging.getLogger().addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.getLogger().removeHandler(handler)
+        handler.close()
+        for bad in bad_lines(path):
+            recorder.note("log", process="callers", line=bad)
 
 
 def bad_lines(path: Path) -> list[str]:

@@ -29,7 +29,7 @@ from harness.faults.checkers.processes import FAILURE
 from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ELECTION_MS, FaultCluster
 from harness.faults.history import Fault, History, Outcome, Phase, Recorder, load, save
-from harness.faults.observers import collect, observe
+from harness.faults.observers import callers_logged, collect, observe
 from harness.faults.pages.run import PAGE, cluster_of, run_page
 from harness.faults.pages.view import View
 from harness.faults.schedules import LASTING, FaultSpec, Schedule, again
@@ -179,8 +179,9 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     recorder, bug = Recorder(), BUGS.get(schedule.bug)
     # Faults can outlast the schedule's duration. At worst they run one after the other, from the latest `at_s` on.
     faults_s = max([0, *(each.at_s for each in schedule.faults)]) + sum(each.duration_s for each in schedule.faults)
+    seeded = put_in(bug) if bug and bug.part == "client" else nullcontext()  # callers live in this process
     try:
-        with put_in(bug) if bug and bug.part == "client" else nullcontext():  # callers live in this process
+        with callers_logged(directory / "callers.log", recorder), seeded:
             async with asyncio.timeout(max(schedule.duration_s, faults_s) + PATIENCE_S):
                 await _Run(directory, schedule, recorder, say).go()
     except Exception as error:

@@ -22,7 +22,7 @@ MEANING = {
     "gate": "no host touches the state of an actor that it has no right to",
     "tables": "hosts and watches see the same tables, and never go back",
     "replicas": "replicas agree, and forget nothing that they have promised",
-    "logs": "no replica or host wrote of a bug in itself",
+    "logs": "no replica, host or caller wrote of a bug in itself",
     "processes": "no process ended by itself",
     "recovery": "everything works again soon after the faults",
 }

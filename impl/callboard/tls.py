@@ -263,7 +263,7 @@ def _refusal(found: Certificates) -> str | None:
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = found.asks.wrap_bio(to_server, to_client, server_side=True)
     client = found.client.wrap_bio(to_client, to_server)
-    for side in (client, server, client):
+    for side in (client, server, client, server):  # the server sees the client's certificate last
         try:
             side.do_handshake()
         except ssl.SSLWantReadError:

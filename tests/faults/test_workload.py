@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import random
 import subprocess
@@ -23,7 +24,7 @@ from harness.faults.callers import Caller, Callers, DidNotHappenError, called, s
 from harness.faults.cluster import FaultCluster
 from harness.faults.disk_faults import lose_tail
 from harness.faults.history import Outcome, Recorder
-from harness.faults.observers import bad_lines
+from harness.faults.observers import bad_lines, callers_logged
 from harness.faults.process_faults import MEASURED_FROM_NS, measured_ppm
 from harness.faults.schedules import Schedule
 from harness.faults.workload_host import Journal, State, Trace, TracedHost, real_ns
@@ -91,6 +92,16 @@ def test_of_a_traceback_in_a_log_the_exception_is_kept(tmp_path: Path) -> None:
     assert bad_lines(log) == ["Traceback (most recent call last): KeyError: 1"]
     log.write_text("2026-01-01T00:00:00.000Z WARNING slow\n2026-01-01T00:00:00.000Z ERROR of a host\n")
     assert bad_lines(log) == ["2026-01-01T00:00:00.000Z ERROR of a host"]
+
+
+def test_the_errors_that_callers_log_during_a_run_are_noted(tmp_path: Path) -> None:
+    recorder, logger = Recorder(), logging.getLogger("asyncio")
+    with callers_logged(tmp_path / "log", recorder):
+        logger.warning("slow")
+        logger.error("Task exception was never retrieved")
+    logger.error("after the run")
+    (note,) = recorder.history().notes_of("log")
+    assert note.fields["line"].endswith("[ERROR] asyncio: Task exception was never retrieved")
 
 
 @pytest.mark.parametrize(

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from attrs import evolve
+from cryptography.x509 import ObjectIdentifier
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from callboard.server.settings import ServerSettings
-from callboard.tls import RenewedCertificates, TlsFileError
+from callboard.tls import RenewedCertificates, TlsFileError, examined
 from tests.certificates import Authority, Name
 from tests.certificates import replica as replica_identity
 from tests.server.support import memory_settings, report_of, serving, sidecar
@@ -51,6 +54,13 @@ def test_unusable_files_are_named(authority: Authority, tmp_path: Path, which: s
     with pytest.raises(TlsFileError, match=r"bad\.pem") as refused:
         RenewedCertificates(evolve(authority.write(tmp_path, "x"), **dict[str, Any]({which: bad})))
     assert "\n" not in str(refused.value)
+
+
+@pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: ObjectIdentifier) -> None:
+    identity = replica_identity("r1")
+    _, problems = examined(Authority(usage=usage).write(tmp_path, identity), time.time(), identity)
+    assert any("certificate purpose" in problem for problem in problems)
 
 
 def test_a_key_that_does_not_fit_is_named(tmp_path: Path, authority: Authority) -> None:
