@@ -129,7 +129,11 @@ def operators() -> list[Command | Request]:
     create = CreateNamespace("sidecars")
     return [
         *(StartEpoch("r1", "n1"), AnnounceService(1, "r1", "10.0.0.1:50005"), AnnounceService(1, "r1", "")),
-        *(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4), keeps("h1", "db"), keeps("h2", "file")),
+        *(
+            CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, restored_store_id="db"),
+            keeps("h1", "db"),
+            keeps("h2", "file"),
+        ),
         *(asks("one", removal), asks("one", removal), asks("one", create, b"another request."), asks("two", create)),
         *(asks("", create), asks("three", create, b"short"), asks("four", DeleteNamespace("nowhere"))),
         *(keeps("h4", "file", "other", 7 << 32, 9000), keeps("h5", "file", "third", 9 << 32, 1), TakeStore("carts")),

@@ -10,9 +10,9 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import CommitNativeBatch, RemoveTombstones, TakeStore
+from callboard.core.log.commands import CommitNativeBatch, CreateNativeNamespace, RemoveTombstones, TakeStore
 from callboard.core.log.records import AnswerCode
-from callboard.core.log.slot_records import FORMER_LIFE, LEASE_MS_MAX, NativeHostRecord, StoreFloor
+from callboard.core.log.slot_records import FORMER_LIFE, LEASE_MS_MAX, NativeHostRecord, OwnedStore, StoreFloor
 from callboard.core.log.store_owners import (
     FAILOVER,
     FENCE_MAX,
@@ -268,6 +268,16 @@ def test_another_store_needs_the_word_of_an_operator(former: str, present: str, 
     assert bool(changed_store_problem("shop", log.namespace, host("b", NONE, present))) == refused
     log.add(TakeStore("shop"))
     assert changed_store_problem("shop", log.namespace, host("b", NONE, present)) is None
+
+
+def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
+    log = NativeLog()
+    log.add(CreateNativeNamespace("restored", Policy.EXCLUSIVE, restored_store_id="db"))
+    restored = log.state.native["restored"]
+    assert changed_store_problem("restored", restored, host("a", NONE, "file"))
+    assert evolve(restored, stores=(OwnedStore("file", NONE),)).store_id == "file"
+    log.add(TakeStore("restored"))
+    assert log.state.native["restored"].store_id == ""
 
 
 @pytest.mark.parametrize("may_change", [False, True])

@@ -19,10 +19,12 @@ from callboard.core.log.commands import (
     CommitNativeBatch,
     CreateNamespace,
     CreateNativeNamespace,
+    TakeStore,
 )
 from callboard.core.log.records import ReplicatedState
-from callboard.core.log.slot_records import HostMark, NativeHostRecord
+from callboard.core.log.slot_records import HostMark, NativeHostRecord, StoreFloor
 from callboard.core.log.snapshot import digest, encode_state
+from callboard.core.log.store_owners import changed_store_problem
 from callboard.core.log.versions import Policy
 from callboard.host import Host, MemoryStore
 from callboard.server import admin_service
@@ -157,6 +159,25 @@ async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_for
         assert min(namespace.rights["Cart"].fences) > max(before.rights["Cart"].fences)
         [former_life] = namespace.tombstones
         assert set(namespace.rights["Cart"].pending.values()) == {(former_life,)}, "a slot may be granted at once"
+
+
+async def test_a_restored_namespace_refuses_hosts_with_another_store_until_an_operator_allows_it() -> None:
+    right = NativeHostRecord("h1", "h1:7301", ("Cart",), "p", store_id="db", store_floor=StoreFloor())
+    wrong = evolve(right, store_id="other")
+    async with serving() as source:
+        leader_epoch = await source.wait_for_leader_epoch()
+        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (right,)))
+        content = encode_state(source.state)
+    async with serving() as between:  # no host joins before the next backup
+        await restore(between, content, 0)
+        content = encode_state(between.state)
+    async with serving() as target:
+        await restore(target, content, 0)
+        assert changed_store_problem("carts", target.state.native["carts"], right) is None
+        assert "has its state in store db" in str(changed_store_problem("carts", target.state.native["carts"], wrong))
+        await (await target.wait_for_leader_epoch()).proposer.propose(TakeStore("carts"))
+        assert changed_store_problem("carts", target.state.native["carts"], wrong) is None
 
 
 async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile(tmp_path: Path) -> None:

@@ -81,12 +81,13 @@ class CreateNamespace:
 @frozen
 class CreateNativeNamespace:
     """Create a namespace for native hosts: 2^slot_bits slots for each actor type, and its times, which never
-    change. The first committed policy wins."""
+    change. The first committed policy wins. `restored_store_id`: the namespace's state store in a backup."""
 
     namespace: str
     policy: Policy
     slot_bits: int = SLOT_BITS_DEFAULT
     settings: HandoffSettings = Factory(HandoffSettings)
+    restored_store_id: str = ""
 
 
 @frozen

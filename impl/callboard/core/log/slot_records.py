@@ -291,7 +291,7 @@ class NativeNamespace:
     raises, in the same form as versions (generation in the high 32 bits). `members`, `marks` and `history` are
     by host name, `tombstones` by incarnation, `tables` and `rights` by actor type; all sorted by key. A type's table
     stays when its last host leaves, because its fences must go on rising. `stores`: those that the namespace has taken,
-    at the end the one that its hosts use.
+    at the end the one that its hosts use. `restored_store_id`: its store in the backup that it was restored from.
     """
 
     policy: Policy
@@ -306,6 +306,12 @@ class NativeNamespace:
     rights: dict[str, SlotRights] = Factory(dict)
     stores: tuple[OwnedStore, ...] = ()
     history: dict[str, HostHistory] = Factory(dict)
+    restored_store_id: str = ""
+
+    @property
+    def store_id(self) -> str:
+        """The store in which the namespace has its state; empty if it has none."""
+        return self.stores[-1].store_id if self.stores else self.restored_store_id
 
     @property
     def slots(self) -> int:

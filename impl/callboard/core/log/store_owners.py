@@ -66,7 +66,7 @@ def store_problem(policy: Policy, members: Mapping[str, NativeMember], host: Nat
 def changed_store_problem(name: str, namespace: NativeNamespace, host: NativeHostRecord) -> str | None:
     """One line if the namespace has left its state in another store than the host's, else None. Also when no host runs:
     actors would silently begin anew."""
-    last = namespace.stores[-1].store_id if namespace.stores else ""
+    last = namespace.store_id
     if not last or last.startswith(IN_MEMORY) or host.store_id in {"", last}:
         return None
     return (
