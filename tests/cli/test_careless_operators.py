@@ -67,6 +67,7 @@ WRONG_USAGE: list[tuple[tuple[str, ...], str]] = [
     (("remove", " "), "' ' is no name"),
     (("restore", "nowhere.backup"), "cannot read nowhere.backup"),
     (("resize", "/dev/null", "--to=127.0.0.1:1", "--yes"), "/dev/null is no file: it could not keep the last state"),
+    (("resize", "-", "--to=127.0.0.1:1", "--yes"), "- is no file: it could not keep the last state"),
     (("replica", "ticket", "--data-dir=x", "--id=../x"), "replica id '../x' is not 1 to 253 letters, digits"),
     (("serve", "--id=../x", "--initial-cluster=../x=127.0.0.1:8201"), "replica id '../x' is not"),
     (("serve", "--initial-cluster=a=127.0.0.1:1,b=127.0.0.1:1,c=127.0.0.1:2"), "'a' and 'b' have one address"),

@@ -159,6 +159,7 @@ NeverServedAfterLeaseRanOut ==
         /\ Holds(i, s)
         /\ right[j][s].live /\ ~lease[j] /\ right[j][s].fence < right[i][s].fence
 \* Version, owner and since from one leader, the grant from the next.
+MovesUnderFirstLeader == version' # version => epoch = 1
 NeverHandedOverAcrossLeaders ==
     ~\E i \in Incarnations, s \in Slots :
         /\ Holds(i, s) /\ heard[i] = 2

@@ -40,9 +40,7 @@ StandsStill == 0..Fast
 
 \* A deposed leader answers a round that was confirmed while it led.
 NeverAnsweredByDeposed ==
-    ~\E r \in Replicas, h \in Hosts :
-        leads[r] # 0 /\ leads[r] < epoch /\ round[r].state = "confirmed" /\ round[r].items = {}
-        /\ \E q \in Replicas : (leads[q] = epoch /\ GateOpen(h))
+    [][\A r \in Replicas, h \in Hosts : SendAnswer(r, h) => leads[r] = epoch]_vars
 \* Two leaders, one of them deposed, both have waited long enough for a host.
 NeverGoneInTwoEpochs ==
     ~\E r, q \in Replicas, h \in Hosts : leads[r] # leads[q] /\ Gone(r, h) /\ Gone(q, h)

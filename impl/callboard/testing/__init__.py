@@ -25,9 +25,10 @@ While a cluster is open, the event loop keeps virtual time for everything that r
 clock stands still while anything has something to do, and then goes to the next timer. This works under `asyncio.run`
 and pytest-asyncio. On other event loops than asyncio's own (uvloop), run the test by `callboard.testing.run(main())`.
 
-Actors may use threads and real sockets, for example a store in PostgreSQL. While a function runs in a thread, or a
-socket waits for an answer (for a second at most), the clock runs no faster than outside, so that calls do not time out.
-The clock does not wait for asyncio's subprocesses: run a subprocess in a thread.
+Actors may use threads and real sockets, for example a store in PostgreSQL. While a function runs under
+`asyncio.to_thread` or `run_in_executor`, or a socket waits for an answer (for a second at most), the clock runs no
+faster than outside, so that calls do not time out. The clock does not wait for asyncio's subprocesses, nor for threads
+that a library starts itself, as aiosqlite does.
 """
 
 from callboard.core.log.slot_records import HandoffSettings

@@ -3,9 +3,9 @@
     async with virtual_time():
         await asyncio.sleep(3600)  # returns at once
 
-Threads and real sockets work there as ever, and get the time that they need: while a function runs in a thread, or a
-socket waits for an answer, the clock runs no faster than outside. A socket that got no answer for a second is taken for
-one that expects none. Timers that were set before go on counting real time.
+Threads and real sockets work there as ever, and get the time that they need: while a function runs in an executor, or
+a socket waits for an answer, the clock runs no faster than outside. A socket that got no answer for a second is taken
+for one that expects none. Timers that were set before go on counting real time.
 """
 # ruff: noqa: SLF001 - the loops of asyncio have no public way to replace their clock
 
