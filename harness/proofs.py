@@ -37,7 +37,7 @@ def exclusive() -> Theory:
     per_host: Callable[[Shape], Shape] = lambda shape: function(incarnations, shape)  # noqa: E731
     hosts = subset(incarnation)
     released = Kind({"kind": "released", "from": incarnation, "slot": slot, "upto": number})
-    request = Kind({"kind": "request", "from": incarnation, "slot": slot, "since": number, "last": number})
+    request = Kind({"kind": "request", "from": incarnation, "slot": slot, "move": number, "last": number})
     grant = Kind({"kind": "grant", "slot": slot, "to": incarnation, "since": number, "fence": number, "epoch": number})
     tables = Kind(
         {"kind": "table", "version": number},

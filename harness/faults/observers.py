@@ -29,7 +29,7 @@ PERIOD_S = 0.1
 STALL_MS = 150
 LOG_LINES_MAX = 50
 BAD_LINE = re.compile(r"\[(error|critical|exception)|Z (ERROR|CRITICAL) |" + LEAKS.pattern, re.IGNORECASE)
-TRACEBACK = re.compile(r"(Traceback \(most recent call last\):)\n(?:[ +|].*\n)*")
+TRACEBACK = re.compile(r"( *)(Traceback \(most recent call last\):)\n(?:\1[ +|].*\n)*")  # replicas indent all of it
 
 
 async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
@@ -151,7 +151,7 @@ def callers_logged(path: Path, recorder: Recorder) -> Iterator[None]:
 
 def bad_lines(path: Path) -> list[str]:
     """Errors, and what speaks of a bug first: no number of ordinary errors may hide it. Tracebacks are left out."""
-    lines = TRACEBACK.sub(r"\1 ", path.read_text(errors="replace")).splitlines()
+    lines = TRACEBACK.sub(r"\2 ", path.read_text(errors="replace")).splitlines()
     found = [line for line in lines if BAD_LINE.search(line)]
     found.sort(key=lambda line: not LEAKS.search(line))
     return [line[:500] for line in found[:LOG_LINES_MAX]]

@@ -26,6 +26,8 @@ async def _replaced(server: WebServer, world: World, old: set[int]) -> str:
     """Wait until these workers are gone, and the hosts of others have joined in their place."""
     before = server.members()
     await wait_until(lambda: not old & server.workers(), what=f"workers {sorted(old)} are gone")
+    for worker in old:
+        world.recorder.note("process", name=f"{server.name}-{worker}", what="killed")
     await world.cluster.wait_members()
     return f"{', '.join(sorted(server.members() - before))} joined instead"
 

@@ -90,6 +90,8 @@ def test_of_a_traceback_in_a_log_the_exception_is_kept(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text('x\nTraceback (most recent call last):\n  File "a.py", line 1, in f\n    f()\nKeyError: 1\ny\n')
     assert bad_lines(log) == ["Traceback (most recent call last): KeyError: 1"]
+    log.write_text('x\n  Traceback (most recent call last):\n    File "a.py", line 1, in f\n  KeyError: 1\ny\n')
+    assert bad_lines(log) == ["Traceback (most recent call last):   KeyError: 1"]
     log.write_text("2026-01-01T00:00:00.000Z WARNING slow\n2026-01-01T00:00:00.000Z ERROR of a host\n")
     assert bad_lines(log) == ["2026-01-01T00:00:00.000Z ERROR of a host"]
 

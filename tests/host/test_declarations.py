@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ from callboard.host import (
     persistent,
     run,
 )
+from callboard.host.actors import ActorType
 from callboard.testing import ActorTestCluster
 
 
@@ -315,3 +317,16 @@ def test_a_program_whose_host_cannot_start_ends_with_one_line() -> None:
     with pytest.raises(SystemExit) as ended:
         run(main())
     assert ended.value.code == "listen: nobody can dial 0.0.0.0:7301; `advertise` names an address of this host"
+
+
+def test_annotations_that_no_call_needs_may_have_names_that_only_type_checkers_know() -> None:
+    """Python 3.14 evaluates annotations late without the import from `__future__`."""
+    source = """
+class Job(Actor):
+    pool: Pool
+    def __init__(self, pool: Pool | None = None) -> None: ...
+    async def on_deactivate(self, reason: Reason) -> None: ...
+"""
+    names: dict[str, Any] = {"Actor": Actor}
+    exec(compile(source, "job.py", "exec", dont_inherit=sys.version_info >= (3, 14)), names)  # noqa: S102
+    assert ActorType.of(names["Job"]).name == "Job"

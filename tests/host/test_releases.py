@@ -244,3 +244,15 @@ def test_a_copy_that_has_moved_keeps_newer_fields(key: Any) -> None:
     assert unknown is not None
     items = [replace(items[1], pieces=2), item(key)]
     assert [each.note for each in new.decode(old.with_fields([unknown], items, old.encode(items))[0])] == ["b", ""]
+
+
+def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> None:
+    item = make_dataclass("Item", [("id", str), ("reply_to", str, "")])
+    newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
+    old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
+    stored = new.encode([newer_item("first", note="a")])
+    items = old.decode(stored)
+    unknown = old.unknown_fields(items, stored)
+    assert unknown is not None
+    items.append(item("second", reply_to=items[0].id))
+    assert [each.note for each in new.decode(old.with_fields([unknown], items, old.encode(items))[0])] == ["a", ""]

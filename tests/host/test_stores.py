@@ -302,6 +302,17 @@ async def test_postgres_of_a_newer_format(database_server: PostgresServer) -> No
     assert "has format 9; this callboard knows formats up to 1" in text
 
 
+async def test_postgres_whose_tables_were_dropped_is_a_new_store(database_server: PostgresServer) -> None:
+    dsn = database_server.new_database()
+    former, new = PostgresStore(dsn), PostgresStore(dsn)
+    former_id = await former.open()
+    async with former._transaction() as connection:
+        await connection.execute("DROP TABLE callboard_store, callboard_actor, callboard_reminder, callboard_floor")
+    await former.close()
+    assert await new.open() != former_id
+    await new.close()
+
+
 async def test_hosts_may_open_a_new_database_at_once(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     stores = [PostgresStore(dsn, connections_max=1) for _ in range(8)]

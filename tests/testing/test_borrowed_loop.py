@@ -179,6 +179,14 @@ async def test_calls_do_not_time_out_while_a_socket_waits_for_an_answer(opened: 
         assert await cluster.client.actor(Patient, "a", timeout_ms=20_000).wait(10) == "done"
 
 
+async def test_the_rest_of_a_large_answer_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "REST_S", 60)  # on a busy computer too
+    large = b"x" * module.LARGE_BYTES + b"\n"
+    async with virtual_time(), Connection() as connection, asyncio.timeout(YEAR_S):
+        connection.writer.write(large + b"rest\n")
+        assert [await connection.reader.readline() for _ in range(2)] == [large, b"rest\n"]
+
+
 async def test_a_socket_that_gets_no_answer_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ANSWER_S", 0.01)
     async with virtual_time(), Connection() as connection:

@@ -75,6 +75,12 @@ class Tickets(Actor):
             self.last += 1
             yield self.last
 
+    @method
+    async def up_to(self, most: int) -> AsyncIterator[int]:
+        while self.last < most:
+            yield self.last + 1
+            self.last += 1
+
 
 async def working(cluster: ActorTestCluster, actor_id: str = "a") -> asyncio.Task[None]:
     """A call whose turn runs."""
@@ -122,6 +128,17 @@ async def test_a_stream_saves_only_one_change_ahead_of_its_reader() -> None:
         await cluster.advance(1000)
         await stream.aclose()  # type: ignore[attr-defined]
         assert await tickets.take(1) == 3
+
+
+async def test_the_end_of_a_stream_saves_no_further_change_ahead_of_its_reader() -> None:
+    async with ActorTestCluster([Tickets], hosts=1) as cluster:
+        tickets = cluster.client.actor(Tickets, "a")
+        stream = tickets.up_to(2)
+        assert await anext(stream) == 1
+        await cluster.advance(1000)
+        await stream.aclose()  # type: ignore[attr-defined]
+        assert [each async for each in tickets.up_to(3)] == [2, 3]
+        assert await tickets.take(0) == 3
 
 
 async def test_early_calls_are_bounded_and_give_their_place_back_however_they_end() -> None:

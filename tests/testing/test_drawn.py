@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Annotated, Any
@@ -58,6 +59,9 @@ class Order(pydantic.BaseModel):
     site: pydantic.HttpUrl
     options: pydantic.Json[list[int]]
     extra: pydantic.JsonValue
+    tags: defaultdict[str, list[int]]
+    counts: Counter[str]
+    recent: deque[int]
     parts: list[Order] = []
 
 

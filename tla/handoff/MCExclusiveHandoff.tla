@@ -94,7 +94,7 @@ Useful(m) ==
              /\ right[m.to][m.slot].fence < m.fence
              /\ (EpochsMatter => heard[m.to] <= m.epoch)
       [] m.kind = "released" -> (m.upto >= since[m.slot] /\ m.from \in pending[m.slot])
-      [] m.kind = "request" -> (m.since = since[m.slot] /\ m.last = fence[m.slot])
+      [] m.kind = "request" -> (m.move = since[m.slot] /\ m.last = fence[m.slot])
       [] m.kind = "farewell" -> m.from \in tombs \cup members
       [] m.kind = "epoch" -> (HearEpochs /\ \E i \in Incarnations : (~Spent(i) /\ heard[i] < m.epoch))
       [] OTHER -> TRUE

@@ -138,7 +138,8 @@ def lint_text(text: str, name: str, extended: str = "") -> list[str]:
     if not module.variables or not roots:
         return [f"{name}: no VARIABLES or no Next to check"]
     for action in _actions(module, roots, own, faults, name):
-        faults += [f"{name}:{line}: {fault}" for line, fault in _check_action(module, action)]
+        for line, fault in _check_action(module, action):  # a line beyond `own` is one of an extended module
+            faults.append(f"{name}:{line if line <= own else action.line}: {fault}")
     return list(dict.fromkeys(faults))
 
 

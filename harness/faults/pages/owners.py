@@ -53,7 +53,7 @@ def rights(view: View, actor: str) -> list[Right]:
             if note.kind == "granted":
                 held[place] = (fields["fence"], at_s)
         elif note.kind == "process" and fields["what"] in {"killed", "exited", "started"}:
-            for place in [one for one in held if one[0] == fields["name"]]:
+            for place in [one for one in held if fields["name"] in {one[0], one[0].partition("-")[0]}]:  # h1-PID
                 end(place, at_s, f"process {fields['what']}")
     for place in tuple(held):
         end(place, view.last_s, "")

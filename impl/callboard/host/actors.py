@@ -18,6 +18,7 @@ import asyncio
 import contextvars
 import functools
 import inspect
+import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from enum import StrEnum
@@ -295,7 +296,10 @@ class ActorType:
         """Raises TypeError for a class that no host can run."""
         _check_class(actor_class)
         made = cls(type_name(actor_class), actor_class)
-        for name, function in inspect.getmembers(actor_class, inspect.isroutine):
+        for name in dir(actor_class):
+            function = None if name == "__annotations__" else getattr(actor_class, name, None)  # see `_signature`
+            if not inspect.isroutine(function):
+                continue
             mark: _Mark | None = getattr(function, "__callboard_method__", None)
             if mark is None:
                 if any(getattr(vars(base).get(name), "__callboard_method__", None) for base in actor_class.__mro__):
@@ -315,7 +319,7 @@ class ActorType:
         if declared:
             made.persistent = declared[0].with_types(type_arguments(actor_class).get(declared[0].owner, {}))
             return made
-        for parameter in inspect.signature(actor_class).parameters.values():
+        for parameter in _signature(actor_class).parameters.values():
             if isinstance(parameter.default, Persistent):  # attrs and slots take the defaults of fields off the class
                 raise TypeError(
                     f"{actor_class.__qualname__}.{parameter.name} became a field of the class, which no host would "
@@ -324,9 +328,18 @@ class ActorType:
         return made
 
 
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Python 3.14 evaluates annotations when they are read, and some have names that exist only for type checkers."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
 def _method(actor_class: type[Actor], name: str, function: Callable[..., Any], mark: _Mark) -> Method:
     """Read the signature of a method. Raises TypeError if no call could fit it."""
-    title, signature = function.__qualname__, inspect.signature(function)
+    title, signature = function.__qualname__, _signature(function)
     try:
         hints = get_type_hints(function, localns=type_parameters(actor_class) or None, include_extras=True)
     except NameError as error:
@@ -385,11 +398,11 @@ def _check_class(actor_class: object) -> None:
         raise TypeError(problem)
     for hook, parameters in _HOOKS.items():
         try:
-            inspect.signature(getattr(actor_class, hook)).bind(*parameters)
+            _signature(getattr(actor_class, hook)).bind(*parameters)
         except TypeError:
             raise TypeError(f"{name}.{hook} needs the parameters ({', '.join(parameters)})") from None
     try:
-        inspect.signature(actor_class).bind()
+        _signature(actor_class).bind()
     except TypeError as error:
         raise TypeError(f"{name}: hosts make instances without arguments: {error}") from None
 

@@ -138,8 +138,9 @@ A floor holds for the history in which it was set; in another one `callboard_flo
 
 `callboard_fence_check` writes its row also if the fence stays. Under REPEATABLE READ, a later host that has waited for
 that row then fails; after a mere lock it would go on, and read without the earlier host's last commit."""
-_LACKS_SCHEMA = "SELECT to_regproc('callboard_floor_of') IS NULL"
-"""Names the newest part of the schema. Only the first host of a release that adds to it needs the right to do so."""
+_LACKS_SCHEMA = "SELECT to_regproc('callboard_floor_of') IS NULL OR to_regclass('callboard_store') IS NULL"
+"""Names the newest part of the schema, and a table that somebody may have dropped to begin anew. Only the first host of
+a release that adds to the schema needs the right to do so."""
 _NO_DSN = (
     "dsn is no address of a database: in a password, write / as %2F, ? as %3F, # as %23 and % as %25; "
     "a port is a number up to 65535"

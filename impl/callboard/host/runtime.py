@@ -216,6 +216,8 @@ class Runtime:
                 self._pass_gate(activation, self.clock.now_ms())
                 await results.put(result, changed=changed)
                 turn.extend(self.clock.now_ms() + results.wait_ms)
+        if attribute is not None and not called.interleaves and attribute.changed():
+            await results.change_read()  # the turn's end saves a change too
 
     def _activation_for(self, call: Invocation, called: Method) -> Activation | NotAdmitted:
         """Return the activation that may run this call now: the actor's present one, which may be about to end, or a

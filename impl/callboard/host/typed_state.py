@@ -58,9 +58,10 @@ def persistent(kind: type[T], *, version: int = 1, upgrade: Upgrade | None = Non
     `kind`: a class that can be made without arguments: a dataclass, an attrs or msgspec class, a pydantic model, or a
     type like `dict[str, int]`. An actor without stored state begins with `kind()`.
 
-    You can add and remove fields that have a default. For every other change raise `version`, and give a function
-    `upgrade(version, stored)`, which converts a value that an earlier version stored for the present class. `stored`
-    consists of dicts, lists, strings and numbers; in version 0 it is the bytes that `context.save` wrote.
+    You can add and remove fields that have a default, except in a `NamedTuple`. For every other change raise `version`,
+    and give a function `upgrade(version, stored)`, which converts a value that an earlier version stored for the
+    present class. `stored` consists of dicts, lists, strings and numbers; in version 0 it is the bytes that
+    `context.save` wrote.
 
     Raises:
         TypeError: `kind` needs arguments or cannot be stored, or `upgrade` is missing.
@@ -80,7 +81,7 @@ class Persistent:
         """Whether objects within the value accept attributes that are no fields."""
         self._begin = MARK + b"\x92" + encode(version)
         """The first bytes of each value that this version stores: the mark, an array of two, and the version."""
-        if not callable(kind) and not isinstance(kind, TypeVar):
+        if not callable(getattr(kind, "__value__", kind)) and not isinstance(kind, TypeVar):  # `type X = ...` has one
             raise TypeError(
                 f"persistent takes a class whose objects can be made without arguments, not {kind!r:.80}: "
                 "make the value a field, with a default, of a dataclass"

@@ -6,9 +6,9 @@ to another actor. They belong to the object that they came with: they stay with 
 a list, or moves the object, and go when it removes the object.
 
 An application may also replace an object instead of changing it. So a new object takes over the unknown fields of a
-former one if it shares a value with it that no other object has, as a copy by `dataclasses.replace` does. It also takes
-them over if the former one is gone, and it has that one's place: the same attribute, the same key of a dict, or in a
-list the same neighbour before it and at least one equal field.
+former one if one attribute has the same value in both and in no other object, as after
+`dataclasses.replace`. It also takes them over if the former one is gone, and it has that one's place: the same
+attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal field.
 """
 
 from __future__ import annotations
@@ -54,15 +54,16 @@ class UnknownFields:
         self._nodes = {id(node.value): node for node in root.within()}
         """By the `id` of the value, which stays that value's because the node refers to it."""
         self._fields = {node: fields for node in self._nodes.values() if (fields := _unknown(node))}
-        owned = [(own, node) for node in self._nodes.values() for own in _own_values(node)] if self._fields else []
-        owners = Counter(id(own) for own, _ in owned)
-        self._origins: dict[int, tuple[Any, _Node]] = {
-            id(own): (own, node)
-            for own, node in owned
+        nodes = self._nodes.values() if self._fields else ()
+        owned = [(name, own, node) for node in nodes for name, own in _own_values(node)]
+        owners = Counter((name, id(own)) for name, own, _ in owned)
+        self._origins: dict[tuple[Any, int], tuple[Any, _Node]] = {
+            key: (own, node)
+            for name, own, node in owned
             # What the application has assigned may be a constant, which it gives to other objects later.
-            if owners[id(own)] == 1 and (not earlier or any(id(own) in each._origins for each in earlier))  # noqa: SLF001
+            if owners[key := (name, id(own))] == 1 and (not earlier or any(key in each._origins for each in earlier))  # noqa: SLF001
         }
-        """By the `id` of an attribute's value that no other object has: where a copy of the object got it from."""
+        """By an attribute and the `id` of a value that no other object has there: where a copy got the value from."""
 
     def __bool__(self) -> bool:
         return bool(self._fields)
@@ -89,7 +90,8 @@ class UnknownFields:
         """The node of the very same object, or of the one that it is a copy of."""
         if id(node.value) in self._nodes:
             return self._nodes[id(node.value)]
-        origins = (self._origins[id(own)][1] for own in _own_values(node) if id(own) in self._origins)
+        keys = ((name, id(own)) for name, own in _own_values(node))
+        origins = (self._origins[key][1] for key in keys if key in self._origins)
         return next((each for each in origins if type(each.value) is type(node.value)), None)
 
 
@@ -217,15 +219,16 @@ def _unknown(node: _Node) -> dict[str, Any]:
     return {name: part for name, part in plain.items() if name != tag and name not in known.values()}
 
 
-def _own_values(node: _Node) -> list[Any]:
-    """The values of an object's attributes that show whether another object is a copy of it. A field that its encoding
-    does not have has the default value, which other objects have too."""
+def _own_values(node: _Node) -> list[tuple[Any, Any]]:
+    """The names and values of an object's attributes that show whether another object is a copy of it. A field that its
+    encoding does not have has the default value, which other objects have too."""
     if not isinstance(node.plain, dict):
         return []
     if isinstance(node.value, Mapping):
-        return [part for part in node.value.values() if not _is_shared(part)]
+        return [(name, part) for name, part in node.value.items() if not _is_shared(part)]
     stored = (attributes(node.value.__class__) or {}).items()
-    return [part for own, name in stored if name in node.plain and not _is_shared(part := getattr(node.value, own))]
+    parts = [(name, getattr(node.value, own)) for own, name in stored if name in node.plain]
+    return [(name, part) for name, part in parts if not _is_shared(part)]
 
 
 def _is_shared(value: Any) -> bool:

@@ -28,12 +28,15 @@ from callboard.testing.virtual_time import VirtualTime, call_outside, settle, un
 
 ANSWER_S = 1.0
 """The time for which a real socket counts as waiting for an answer after it sent something."""
+LARGE_BYTES = 4096
+REST_S = 0.2
+"""The time for which a real socket counts as waiting for the rest of an answer after it received `LARGE_BYTES`."""
 
 Result = TypeVar("Result")
 Args = TypeVarTuple("Args")
 
-_asked_s: dict[int, float] = {}
-"""When a real socket sent something that was not answered yet, by file descriptor."""
+_awaited_s: dict[int, float] = {}
+"""Until when a real socket counts as waiting for an answer, by file descriptor."""
 
 
 def run(main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Result:
@@ -127,10 +130,10 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
         now_s, open_files = time.monotonic(), self._selector.get_map()
         if self._threads or (len(open_files) > 1 and self._next_due_s() == math.inf):  # one file is the loop's own
             return math.inf
-        for file, since_s in list(_asked_s.items()):
-            if now_s >= since_s + ANSWER_S or file not in open_files:
-                del _asked_s[file]
-        return max(_asked_s.values(), default=now_s - ANSWER_S) + ANSWER_S - now_s
+        for file, until_s in list(_awaited_s.items()):
+            if now_s >= until_s or file not in open_files:
+                del _awaited_s[file]
+        return max(_awaited_s.values(), default=now_s) - now_s
 
     def _look_outside(self, patience_s: float) -> bool:
         """Wait so long for sockets, threads and the timers of real time. Returns whether something came."""
@@ -139,7 +142,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
         events = self._selector.select(None if patience_s == math.inf else patience_s)
         for key, mask in events:
             if mask & selectors.EVENT_READ:
-                _asked_s.pop(key.fd, None)
+                _awaited_s.pop(key.fd, None)
         self._process_events(events)
         while self._scheduled and self._scheduled[0].when() <= time.monotonic():
             self._ready.append(heappop(self._scheduled))
@@ -166,7 +169,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
     def _add_reader(self, fd: int, callback: Callable[..., object], *args: Any, **named: Any) -> Any:
         handle = super()._add_reader(fd, callback, *args, **named)  # type: ignore[misc]
         if not _watch(handle):
-            _asked_s[fd] = time.monotonic()  # somebody waits for an answer already
+            _awaited_s[fd] = time.monotonic() + ANSWER_S  # somebody waits for an answer already
         return handle
 
 
@@ -181,14 +184,28 @@ def _watch(reader: Any) -> bool:
 
 
 class _Socket(socket.socket):
-    """Notes when it sent something."""
+    """Notes when it sent something, or received what may be only a part of an answer."""
 
     __slots__ = ()
 
     def send(self, *args: Any) -> int:
-        _asked_s[self.fileno()] = time.monotonic()
+        _awaited_s[self.fileno()] = time.monotonic() + ANSWER_S
         return super().send(*args)
 
     def sendmsg(self, *args: Any) -> int:
-        _asked_s[self.fileno()] = time.monotonic()
+        _awaited_s[self.fileno()] = time.monotonic() + ANSWER_S
         return super().sendmsg(*args)
+
+    def recv(self, *args: Any) -> bytes:
+        received = super().recv(*args)
+        self._received(len(received))
+        return received
+
+    def recv_into(self, *args: Any, **named: Any) -> int:
+        count = super().recv_into(*args, **named)
+        self._received(count)
+        return count
+
+    def _received(self, count: int) -> None:
+        if count >= LARGE_BYTES:
+            _awaited_s.setdefault(self.fileno(), time.monotonic() + REST_S)

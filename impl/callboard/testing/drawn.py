@@ -17,6 +17,7 @@ import dataclasses
 import enum
 import importlib.util
 import re
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -242,13 +243,14 @@ def _made_of(shape: Shape, parts: dict[Any, st.SearchStrategy[Any]], depth: int)
         return st.tuples(*parts.values())
     limits = _limits(shape)
     least = limits.get("min_length", 0)
-    if kind in CONTAINERS:
+    if kind in CONTAINERS or is_a(kind, (dict, deque)):  # pydantic makes defaultdicts, counters and deques of these
+        made = CONTAINERS.get(kind, dict if is_a(kind, dict) else list)
         sizes = {"min_size": least, "max_size": limits.get("max_length", least + ITEMS_MAX * (depth < DEPTH_MAX))}
-        if CONTAINERS[kind] is dict:
-            return st.dictionaries(parts[0].filter(_is_key), parts[1], **sizes)
-        if CONTAINERS[kind] in (set, frozenset):
-            return st.sets(parts[0].filter(_is_key), **sizes).map(CONTAINERS[kind])
-        return st.lists(*parts.values(), **sizes).map(CONTAINERS[kind])
+        if made is dict:
+            return st.dictionaries(parts[0].filter(_is_key), parts.get(1, st.integers(0, 9)), **sizes)
+        if made in (set, frozenset):
+            return st.sets(parts[0].filter(_is_key), **sizes).map(made)
+        return st.lists(*parts.values(), **sizes).map(made)
     if kind is str:
         texts = st.text(min_size=least, max_size=limits.get("max_length", least + 8))
         return st.from_regex(limits["pattern"], fullmatch=True) if "pattern" in limits else texts

@@ -124,6 +124,8 @@ async def talk(socket: WebSocket) -> None:
             await socket.send_text("")
     except WebSocketDisconnect:
         pass
+    except CallError as error:  # 1013 tells the browser to try again later
+        await socket.close(1013 if error.definite and not isinstance(error, BadCallError) else 1011)
 
 
 async def not_answered(_request: Request, error: Exception) -> Response:
