@@ -27,7 +27,7 @@ from callboard.cli import host_diagnosis
 from callboard.cli.diagnosis import _id_of, diagnose, not_examined, verdict
 from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
-from callboard.consensus.etcd_engine.settings import IN_CONTACT
+from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
 from callboard.core.log.host_history import FLAPS
 from callboard.core.log.slot_records import StoreFloor
 from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
@@ -98,6 +98,10 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         assert "it is new, and begins when all 3 replicas run" in " ".join(result.stdout.split())
         third.start()
         await says(cluster.addresses, 0)
+
+        moved = (first.data_dir / "journal").rename(tmp_path / "moved")  # made after the start, when all had met
+        await says(cluster.addresses, 1, r"replica-1 runs, but loses its data when it ends")
+        moved.rename(first.data_dir / "journal")
 
         third.kill()
         not_running = r"replica-3 at \S+ does not run: nothing listens there\. -> Start it \(`callboard serve`\)"
@@ -344,8 +348,22 @@ def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
         assert verdict(Examination([ReplicaReport("h:1", reply)])).startswith(begin)
 
 
+@pytest.mark.parametrize(
+    ("alarms", "begin"),
+    [("none", "No replica leads"), ("memberID:7 alarm:NOSPACE ", "etcd has raised the alarm NOSPACE")],
+)
+def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
+    reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_details={ALARMS: alarms})
+    found = Examination([ReplicaReport("h:1", reply)])
+    assert verdict(found).startswith("The cluster does not serve: no replica leads")
+    assert [each.what[: len(begin)] for each in diagnose(found)] == [begin]
+    assert verdict(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster serves")
+
+
 def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
-    replies = [admin_pb2.StatusReply(replica_id=name, engine_needs="etcd") for name in ("r1", "r2")]
+    replies = [
+        admin_pb2.StatusReply(replica_id=name, engine_needs="etcd", leading=name == "r1") for name in ("r1", "r2")
+    ]
     for (reply, other), contact in zip(permutations(replies), ("yes", "no"), strict=True):
         reply.health.peers.add(replica_id=other.replica_id)
         reply.engine_details[IN_CONTACT] = contact

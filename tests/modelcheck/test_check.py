@@ -54,3 +54,10 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path, name: str, check
     )
     (tmp_path / f"{name}.cfg").write_text(f"INIT Init NEXT Next {checked}\n")
     assert said in check(tmp_path, f"{name}.tla").stdout
+
+
+def test_a_model_without_a_state_does_not_pass(tmp_path: Path) -> None:
+    (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nVARIABLE x\nInit == x \\in {}\nNext == x' = x\n====\n")
+    (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next\n")
+    done = check(tmp_path, "Own.tla")
+    assert (done.returncode, "has no initial state" in done.stderr) == (1, True)

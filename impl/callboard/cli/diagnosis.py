@@ -6,6 +6,7 @@ again as a missing link of the others.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -15,7 +16,7 @@ from callboard.addresses import moved_addresses
 from callboard.cli.examination import Examination, Finding, ReplicaReport, Unanswered, in_namespace, removal
 from callboard.cli.host_diagnosis import RENEW, host_findings, refusals
 from callboard.cli.printing import ago, duration, listed, moment, times_text
-from callboard.consensus.etcd_engine.settings import IN_CONTACT, NOT_JOINED
+from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT, NOT_JOINED
 from callboard.core.log.commands import ConfirmEpoch, StartEpoch
 from callboard.core.log.slot_records import FORMER_LIFE
 from callboard.core.log.versions import Policy
@@ -58,6 +59,7 @@ def diagnose(found: Examination) -> list[Finding]:
     rules = (
         _silent_replicas,
         _links,
+        _etcd,
         _restore,
         _certificates,
         _disks,
@@ -127,6 +129,15 @@ def writes_fail(found: Examination) -> bool:
     return any(work.startswith((StartEpoch.__name__, ConfirmEpoch.__name__)) for work in failing)
 
 
+def nobody_leads(found: Examination) -> bool:
+    """Whether all replicas on etcd answered, and none of them led, then or when asked for its slots. etcd confirms
+    reads also without a leader of the replicas."""
+    replies = found.replies.values()
+    if found.unconfirmed or found.handoff is not None or len(replies) < _group_size(found):
+        return False
+    return all(reply.engine_needs and not reply.leading and not reply.restore_awaited for reply in replies)
+
+
 def verdict(found: Examination) -> str:
     """Say in one sentence whether the cluster serves, and which replica leads."""
     replies, size = found.replies, _group_size(found)
@@ -149,6 +160,8 @@ def verdict(found: Examination) -> str:
         return "This group of replicas runs, but serves nobody."
     if writes_fail(found):
         return "The cluster does not serve: its leader cannot write. Hosts lose their leases, and calls to actors fail."
+    if nobody_leads(found):
+        return "The cluster does not serve: no replica leads. Hosts lose their leases, and calls to actors fail."
     leader = next((name for name, reply in replies.items() if reply.leading), "")
     leader = leader or next((reply.leader for reply in replies.values() if reply.leader), "an unknown replica")
     members = [each for each in found.hosts if each.is_member]
@@ -235,6 +248,23 @@ def _reasons_against(found: Examination, replica_id: str) -> str | None:
     if any(peer.connected for peer in peers):
         return None
     return "; ".join(sorted({peer.trouble for peer in peers if peer.trouble}))
+
+
+def _etcd(found: Examination) -> Iterator[Finding]:
+    """Report etcd's alarms, under which it takes no writes; or else that no replica leads although etcd answers."""
+    details = (reply.engine_details.get(ALARMS, "") for reply in found.replies.values())
+    alarms = sorted(set(re.findall(r"alarm:(\w+)", " ".join(details))))
+    if alarms:
+        yield Finding(
+            f"etcd has raised the alarm {', '.join(alarms)}, and takes no writes.",
+            "NOSPACE means that its quota is used up: raise the quota, or compact and defragment. Then clear it:",
+            "etcdctl alarm disarm",
+        )
+    elif found.replies and nobody_leads(found):
+        yield Finding(
+            "No replica leads, perhaps because a leader is being elected.",
+            "Ask again in ten seconds. If this lasts, look at the logs of the replicas.",
+        )
 
 
 def _links(found: Examination) -> Iterator[Finding]:

@@ -27,7 +27,7 @@ from callboard.certificates import (
     problems_of,
     read_der,
 )
-from callboard.cli.diagnosis import diagnose, earlier, not_examined, verdict, writes_fail
+from callboard.cli.diagnosis import diagnose, earlier, nobody_leads, not_examined, verdict, writes_fail
 from callboard.cli.examination import Examination, Finding, HostReport, ReplicaReport, Unanswered
 from callboard.cli.host_diagnosis import RENEW
 from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
@@ -63,7 +63,9 @@ def doctor(context: click.Context, /, output: str, **options: Any) -> None:
     found = asyncio.run(examine(options))
     findings = diagnose(found)
     admits = not any(reply.restore_awaited for reply in found.replies.values())
-    serves = bool(found.replies) and not found.unconfirmed and admits and not writes_fail(found)
+    serves = (
+        bool(found.replies) and not found.unconfirmed and admits and not (writes_fail(found) or nobody_leads(found))
+    )
     if output == "json":
         said = {"serves": serves, "verdict": verdict(found), "findings": [asdict(each) for each in findings]}
         click.echo(json.dumps(said | {"not_examined": not_examined(found), "earlier": earlier(found)}, indent=2))

@@ -16,7 +16,7 @@ from callboard.consensus.etcd_engine.joining import check_directory, join_cluste
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
 from callboard.consensus.etcd_engine.reads import ConfirmedReads
-from callboard.consensus.etcd_engine.settings import IN_CONTACT, NOT_JOINED, EtcdSettings
+from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT, NOT_JOINED, EtcdSettings
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
@@ -319,7 +319,7 @@ class EtcdEngine:
                 self._about_etcd = (
                     ("etcd version", answer.version),
                     ("etcd database bytes", f"{answer.dbSize}, in use {answer.dbSizeInUse}"),
-                    ("etcd alarms", ", ".join(answer.errors) or "none"),
+                    (ALARMS, ", ".join(answer.errors) or "none"),
                 )
             except (EtcdUnreachable, EtcdRefused) as error:
                 self._about_etcd = (("etcd version", f"unknown: {error}"),)

@@ -12,6 +12,8 @@ from callboard.addresses import first_exposed, parse_host_port, parse_host_ports
 from callboard.consensus.interface import Engine, EngineNotYetError, EngineSettings, StateMachine, flag
 from callboard.tls import ClientTlsFiles
 
+ALARMS = "etcd alarms"
+"""The key in a replica's status details that has the errors in etcd's own status, or "none"."""
 IN_CONTACT = "in contact with etcd"
 """The key in a replica's status details that says whether etcd answers this replica: "yes" or "no"."""
 NOT_JOINED = "not joined yet"
