@@ -30,7 +30,7 @@ def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
     ("module", "mutant", "gap"),
     [
         ("ExclusiveHandoff", "pending_forgets_earlier_owners", "EarlierGrantsAreSpent after Upsert"),
-        ("ExclusiveHandoff", "closing_counts_as_farewell", "ExclusiveHandoff.tla:204:33: no kind of elements that"),
+        ("ExclusiveHandoff", "closing_counts_as_farewell", "ExclusiveHandoff.tla:205:33: no kind of elements that"),
         ("RetainedActors", "log_forgets_retained_actors", "OthersAreClear after Confirm"),
         ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendAnswer"),
     ],
