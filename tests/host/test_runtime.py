@@ -148,7 +148,8 @@ async def all_doors_open_at_the_end() -> AsyncIterator[None]:
     yield
     for door in Worker.doors.values():
         door.set()
-    await asyncio.gather(*Worker.host.calls, return_exceptions=True)
+    if hasattr(Worker, "host"):  # A test with a cluster of its own may be the first one that runs.
+        await asyncio.gather(*Worker.host.calls, return_exceptions=True)
 
 
 def host_of(*actors: type[Actor], limits: RuntimeLimits | None = None, given: bool = True) -> LoneHost:
