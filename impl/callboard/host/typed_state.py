@@ -58,9 +58,10 @@ def persistent(kind: type[T], *, version: int = 1, upgrade: Upgrade | None = Non
     `kind`: a class that can be made without arguments: a dataclass, an attrs or msgspec class, a pydantic model, or a
     type like `dict[str, int]`. An actor without stored state begins with `kind()`.
 
-    You can add and remove fields that have a default, except in a `NamedTuple`. For every other change raise `version`,
-    and give a function `upgrade(version, stored)`, which converts a value that an earlier version stored for the
-    present class. `stored` consists of dicts, lists, strings and numbers; in version 0 it is the bytes that
+    You can add and remove fields that have a default, except in a `NamedTuple` or a `Struct` with `array_like=True`.
+    For every other change raise `version`, and give a function `upgrade(version, stored)`, which converts a value that
+    an earlier version stored for the present class.
+    `stored` consists of dicts, lists, strings and numbers; in version 0 it is the bytes that
     `context.save` wrote.
 
     Raises:
