@@ -349,6 +349,15 @@ def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
 
 
 @pytest.mark.parametrize(
+    ("alarms", "command"),
+    [("alarm:NOSPACE", "etcdctl alarm disarm"), ("alarm:CORRUPT", ""), ("alarm:NOSPACE alarm:CORRUPT", "")],
+)
+def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, command: str) -> None:
+    reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_details={ALARMS: alarms})
+    assert [each.command for each in diagnose(Examination([ReplicaReport("h:1", reply)]))] == [command]
+
+
+@pytest.mark.parametrize(
     ("alarms", "begin"),
     [("none", "No replica leads"), ("memberID:7 alarm:NOSPACE ", "etcd has raised the alarm NOSPACE")],
 )

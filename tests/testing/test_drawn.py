@@ -62,6 +62,8 @@ class Order(pydantic.BaseModel):
     tags: defaultdict[str, list[int]]
     counts: Counter[str]
     recent: deque[int]
+    any_counts: Counter  # type: ignore[type-arg]
+    any_recent: deque  # type: ignore[type-arg]
     parts: list[Order] = []
 
 

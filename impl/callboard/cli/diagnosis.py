@@ -254,12 +254,12 @@ def _etcd(found: Examination) -> Iterator[Finding]:
     """Report etcd's alarms, under which it takes no writes; or else that no replica leads although etcd answers."""
     details = (reply.engine_details.get(ALARMS, "") for reply in found.replies.values())
     alarms = sorted(set(re.findall(r"alarm:(\w+)", " ".join(details))))
-    if alarms:
-        yield Finding(
-            f"etcd has raised the alarm {', '.join(alarms)}, and takes no writes.",
-            "NOSPACE means that its quota is used up: raise the quota, or compact and defragment. Then clear it:",
-            "etcdctl alarm disarm",
-        )
+    what = f"etcd has raised the alarm {', '.join(alarms)}, and takes no writes."
+    if alarms == ["NOSPACE"]:
+        remedy = "Its quota is used up: raise the quota, or compact and defragment. Then clear the alarm:"
+        yield Finding(what, remedy, "etcdctl alarm disarm")
+    elif alarms:
+        yield Finding(what, "Repair or replace the member that `etcdctl alarm list` names before you clear the alarm.")
     elif found.replies and nobody_leads(found):
         yield Finding(
             "No replica leads, perhaps because a leader is being elected.",

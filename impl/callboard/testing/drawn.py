@@ -246,6 +246,7 @@ def _made_of(shape: Shape, parts: dict[Any, st.SearchStrategy[Any]], depth: int)
     if kind in CONTAINERS or is_a(kind, (dict, deque)):  # pydantic makes defaultdicts, counters and deques of these
         made = CONTAINERS.get(kind, dict if is_a(kind, dict) else list)
         sizes = {"min_size": least, "max_size": limits.get("max_length", least + ITEMS_MAX * (depth < DEPTH_MAX))}
+        parts = parts or {0: st.text(max_size=8)}  # a bare `deque` or `Counter` does not say what it holds
         if made is dict:
             return st.dictionaries(parts[0].filter(_is_key), parts.get(1, st.integers(0, 9)), **sizes)
         if made in (set, frozenset):
