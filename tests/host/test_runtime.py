@@ -144,11 +144,11 @@ class Open(Worker):
 
 @pytest.fixture(autouse=True)
 async def all_doors_open_at_the_end() -> AsyncIterator[None]:
-    """Some turns resist their cancellation until then."""
+    """Let all waiting turns end after the test, since some of them ignore their cancellation."""
     yield
     for door in Worker.doors.values():
         door.set()
-    if hasattr(Worker, "host"):  # A test with a cluster of its own may be the first one that runs.
+    if hasattr(Worker, "host"):  # Only `host_of` sets the attribute, and not every test calls `host_of`.
         await asyncio.gather(*Worker.host.calls, return_exceptions=True)
 
 

@@ -251,7 +251,10 @@ def _reasons_against(found: Examination, replica_id: str) -> str | None:
 
 
 def _etcd(found: Examination) -> Iterator[Finding]:
-    """Report etcd's alarms, under which it takes no writes; or else that no replica leads although etcd answers."""
+    """Report the alarms of etcd, which then takes no writes. Without an alarm, report if no replica leads.
+
+    Only NOSPACE gets a command: clearing CORRUPT would let a damaged member of etcd serve the log again.
+    """
     details = (reply.engine_details.get(ALARMS, "") for reply in found.replies.values())
     alarms = sorted(set(re.findall(r"alarm:(\w+)", " ".join(details))))
     what = f"etcd has raised the alarm {', '.join(alarms)}, and takes no writes."

@@ -60,9 +60,8 @@ def persistent(kind: type[T], *, version: int = 1, upgrade: Upgrade | None = Non
 
     You can add and remove fields that have a default, except in a `NamedTuple` or a `Struct` with `array_like=True`.
     For every other change raise `version`, and give a function `upgrade(version, stored)`, which converts a value that
-    an earlier version stored for the present class.
-    `stored` consists of dicts, lists, strings and numbers; in version 0 it is the bytes that
-    `context.save` wrote.
+    an earlier version stored for the present class. `stored` consists of dicts, lists, strings and numbers; in version
+    0 it is the bytes that `context.save` wrote.
 
     Raises:
         TypeError: `kind` needs arguments or cannot be stored, or `upgrade` is missing.
