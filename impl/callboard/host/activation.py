@@ -482,8 +482,9 @@ class ActorContext:
         same name, even one that is overdue. Only the reminder that `on_reminder` is handling stays until its delivery
         succeeds, and is replaced then: so each attempt has to set it anew. In `on_activate`, a repeating reminder keeps
         its next time if its period or schedule and its payload are unchanged. A reminder is delivered at least once:
-        module `callboard.host.reminders` says when. Raises StoreError, OutcomeUnknownError; ValueError for impossible
-        times; TypeError if the actor has no `on_reminder`.
+        module `callboard.host.reminders` says when. Raises ValueError for an impossible `due_ms` or `schedule`;
+        StoreError, also for a `period_ms` or `payload` that no store takes; OutcomeUnknownError; TypeError if the actor
+        has no `on_reminder`.
         """
         self._runtime.client.check_loop()
         await self._runtime.reminders.save(self._activation, name, Times(due_ms, period_ms, schedule), payload)
