@@ -41,7 +41,7 @@ BENCHMARKS = (
     commands.piece("bench_state"),
     commands.piece("bench_slots"),
     commands.piece("bench_engines"),
-    commands.piece("bench_hosts --hosts 3000 --seconds 120 --churn 0.2"),
+    commands.piece("bench_hosts --hosts 1000 --seconds 120 --churn 0.2"),
     commands.piece("bench_sidecars"),
     commands.piece("bench_crashes"),
     commands.piece("bench_deploys"),
