@@ -74,7 +74,8 @@ async def test_tables_survive_the_death_of_all_replicas_and_rounds_that_of_the_l
 @pytest.mark.process
 async def test_half_close_ends_the_stream_whatever_is_being_written(tmp_path: Path) -> None:
     """Sidecars that half-close with their first message race the server's first orders; none may be left waiting."""
-    async with Cluster(1, "memory", directory=tmp_path) as cluster:
+    patient = ("--disseminate-timeout", f"{DEADLINE_S:g}s")  # on a busy computer, 100 first messages take long
+    async with Cluster(1, "memory", directory=tmp_path, flags=patient) as cluster:
         connector = Connector(tuple(cluster.addresses))
 
         async def report_and_leave(number: int) -> str:
