@@ -39,6 +39,13 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
+def test_units_that_keep_running_keep_their_sockets_where_systemd_deletes_no_old_files() -> None:
+    units = [text for unit in (DEPLOY / "systemd").glob("*.service") if "oneshot" not in (text := unit.read_text())]
+    assert units
+    for text in units:
+        assert re.search(r"^RuntimeDirectory=(\S+)$.*^Environment=TMPDIR=%t/\1$", text, re.MULTILINE | re.DOTALL), text
+
+
 def manifests() -> dict[tuple[str, str], Any]:
     """By kind and name."""
     found = (each for path in KUBERNETES.glob("*.yaml") for each in yaml.safe_load_all(path.read_text()))
