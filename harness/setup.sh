@@ -34,8 +34,9 @@ debian_install() { # debian_install PACKAGE... : by apt-get when root; else says
 new_enough() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }
 
 find_python() {
-    local candidate
-    for candidate in "${CALLBOARD_PYTHON:-}" python3 python3.13 python3.12 python3.11; do
+    local candidate system=/usr/bin/python3 # distributions optimise their Python; pyenv by default does not
+    "$system" -c 'import ensurepip' 2>/dev/null || system= # Debian's makes no .venv without the package python3-venv
+    for candidate in "${CALLBOARD_PYTHON:-}" "$system" python3 python3.13 python3.12 python3.11; do
         if [ -n "$candidate" ] && command -v "$candidate" >/dev/null && new_enough "$candidate"; then
             echo "$candidate"
             return
