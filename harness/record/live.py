@@ -7,6 +7,8 @@ from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 
+from attrs import evolve
+
 from harness.faults import runner
 from harness.faults.campaign import find
 from harness.faults.scenarios import CONTROLS, SCENARIOS
@@ -47,8 +49,11 @@ def run(schedule: Schedule) -> Result:
 
 
 def run_control(control: Schedule) -> Result:
-    """Run a control until a checker finds its bug."""
+    """Run a control until a checker finds its bug, and then once without the bug."""
     reports = asyncio.run(find(control, _folder(control), print))
-    last = reports[-1]
-    row = [f"`{control.name}`", f"`{last.caught_by}`" if last.passed else "nobody", str(len(reports))]
-    return Result(problems=last.problems, counts={"controls": 1, "caught": int(last.passed)}, rows=[row])
+    last, problems, without = reports[-1], list[str](), "-"
+    if control.bug:
+        problems = [f"without the bug: {each}" for each in run(evolve(control, bug="", expect=(), finding="")).problems]
+        without = "failed" if problems else "passed"
+    row = [f"`{control.name}`", f"`{last.caught_by}`" if last.passed else "nobody", str(len(reports)), without]
+    return Result(problems=[*last.problems, *problems], counts={"controls": 1, "caught": int(last.passed)}, rows=[row])

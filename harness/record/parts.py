@@ -89,10 +89,11 @@ PARTS = (
         "controls",
         "Controls",
         lambda _: live.controls(),
-        7,
+        14,
         "{caught} of {controls} caught",
-        "Real processes have a seeded bug, or a fault beyond callboard's promises, which a checker has to find.",
-        ("control", "found by", "runs"),
+        "Real processes have a seeded bug, or a fault beyond callboard's promises, which a checker has to find. "
+        "Without the bug, the same schedule has to pass.",
+        ("control", "found by", "runs", "without the bug"),
     ),
     Part(
         "model",
