@@ -258,6 +258,8 @@ async def test_all_that_a_process_creates_belongs_to_it() -> None:
 
 def test_nothing_of_a_killed_process_runs_while_the_simulation_goes_on(caplog: pytest.LogCaptureFixture) -> None:
     """Not even what Python runs when it frees a coroutine."""
+    gc.collect()  # futures of earlier tests may log when Python frees them
+    caplog.clear()
     course: list[str] = []
 
     async def generate() -> AsyncIterator[int]:
