@@ -226,6 +226,8 @@ async def test_a_field_that_hides_the_persistent_attribute_is_refused(decorate: 
         assert await cluster.client.actor(plain, "a").add() == 1
         with pytest.raises(AttributeError, match=r"Plain\.cents is no method: callers need a @method"):
             _ = cluster.client.actor(plain, "a").cents
+        with pytest.raises(AttributeError, match=r"a reference cannot set Plain\.cents: callers need a @method"):
+            cluster.client.actor(plain, "a").cents = 3
 
 
 async def test_classes_of_one_name_can_live_side_by_side() -> None:

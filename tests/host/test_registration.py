@@ -337,6 +337,16 @@ CHANGES: dict[str, Callable[[Room, Any], Any]] = {
 }
 
 
+def test_a_save_checks_the_constraints_of_a_dataclass_within_a_model() -> None:
+    inner = make_dataclass("Inner", [("items", list[int], field(default_factory=list, metadata={"max_length": 2}))])
+    outer = pydantic.create_model("Outer", inner=(inner, inner([])))
+    declared, value = Persistent(outer, 1, None), outer(inner=inner([1, 2]))
+    former = declared.encode(value)
+    value.inner.items.append(3)  # type: ignore[attr-defined]
+    with pytest.raises(Exception, match="at most 2 items"):
+        declared.check(value, declared.encode(value), former)
+
+
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_save_checks_what_has_changed_and_little_else(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
     declared, checked, check = Persistent(Room, 1, None), [], Codec.check

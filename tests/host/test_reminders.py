@@ -532,6 +532,8 @@ async def test_mistakes_are_named(hosts: Hosts) -> None:
         await host.actor(Sleeper).remind("r", -1)
     with pytest.raises(ActorFailedError, match=r"StoreError: .*period_ms 0 is not a whole number between 1 and"):
         await host.actor(Sleeper).remind("r", 1, 0)
+    with pytest.raises(ActorFailedError, match=r"StoreError: reminder 'r\\x00'"):
+        await host.actor(Sleeper).cancel("r\0")
     for schedule, text in (
         ("0 25 * * * UTC", "schedule '0 25 .* UTC': Bad hour"),
         ("0 9 * * * Mars/Olympus", "'Mars/Olympus' is no time zone"),

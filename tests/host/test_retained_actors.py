@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 
 import pytest
 
@@ -43,6 +44,10 @@ class Export(Actor):
             Export.running[actor_id] -= 1
         return actor_id
 
+    @method(interleave=True)
+    async def write_beside(self) -> str:
+        return await self.write()
+
     @method
     async def ask(self) -> int:
         Export.most = max(Export.most, Export.running[self.context.actor_id] + 1)
@@ -55,9 +60,13 @@ def nothing_has_run() -> None:
     Talk.turns = Talk.most = 0
 
 
-async def writing(cluster: ActorTestCluster, actor_id: str) -> asyncio.Task[str]:
-    """An export that runs."""
-    turn = asyncio.ensure_future(cluster.client.actor(Export, actor_id, timeout_ms=2 * TURN_MS).write())
+both_kinds_of_methods = pytest.mark.parametrize("name", ["write", "write_beside"])
+
+
+async def writing(cluster: ActorTestCluster, actor_id: str, name: str) -> asyncio.Task[str]:
+    """An export that runs in the method of this name."""
+    export = cluster.client.actor(Export, actor_id, timeout_ms=2 * TURN_MS)
+    turn: asyncio.Task[str] = asyncio.ensure_future(getattr(export, name)())
     await cluster.advance(1000)
     return turn
 
@@ -150,30 +159,32 @@ async def test_a_slow_last_turn_loses_no_state(change: str) -> None:
         assert [await game.hit() for game in games] == [2] * 20
 
 
+@both_kinds_of_methods
 async def test_a_turn_beyond_the_limit_of_a_stop_is_cut_off_and_the_actor_does_not_wait_for_the_lease(
-    caplog: pytest.LogCaptureFixture,
+    name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with ActorTestCluster(actors=[Export], hosts=2, leave_timeout_ms=MINUTE_MS) as cluster:
-        turn = await writing(cluster, "a")
+        turn = await writing(cluster, "a", name)
         began_ms = cluster.clock.now_ms()
         await cluster.stop(cluster.owner(Export, "a"))
         assert await cluster.client.actor(Export, "a").ask() == 1
         assert cluster.clock.now_ms() - began_ms < MINUTE_MS + LEASE_MS
         with pytest.raises(OutcomeUnknownError):
             await turn
-    assert any("turns are cancelled" in each.message and "Export/a.write" in each.message for each in caplog.records)
+    assert any("turns are cancelled" in each.message and f"Export/a.{name}" in each.message for each in caplog.records)
 
 
-async def test_operators_see_a_moved_turn_and_cancel_it(caplog: pytest.LogCaptureFixture) -> None:
+@both_kinds_of_methods
+async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytest.LogCaptureFixture) -> None:
     """Only that one."""
     async with ActorTestCluster(actors=[Export], hosts=2, replicas=3) as cluster:
         await move_to(cluster, Export, "host-1")
-        turns = [await writing(cluster, each) for each in "ab"]
+        turns = [await writing(cluster, each, name) for each in "ab"]
         await move_to(cluster, Export, "host-2")
         await cluster.advance(MINUTE_MS)
         loads = [runner.moved_turns(each) for runner, each in told(cluster)]
         assert [[(turn.actor_id, turn.method) for turn in named] for named in loads if named] == [
-            [("a", "write"), ("b", "write")]
+            [("a", name), ("b", name)]
         ]
         assert all(MINUTE_MS <= turn.runs_ms <= 2 * MINUTE_MS for named in loads for turn in named)
         request = admin_pb2.CancelTurnRequest(namespace="test", actor_type="Export", actor_id="a")
@@ -224,6 +235,12 @@ class Talk(Actor):
             return self.heard
         finally:
             Talk.turns -= 1
+
+    @method(interleave=True)
+    async def poll(self, seconds: int) -> bool:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.ask.wait(), seconds)
+        return self.stopped
 
     @method
     async def hear(self, word: str) -> int:
@@ -285,3 +302,32 @@ async def listening(cluster: ActorTestCluster) -> AsyncIterator[str]:
     yield await first
     async for word in heard:
         yield word
+
+
+async def test_a_stop_reaches_an_interleaving_call_that_holds_up_a_move() -> None:
+    async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
+        await move_to(cluster, Talk, "host-1")
+        poll = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=TURN_MS).poll(600))
+        await cluster.advance(1000)
+        await move_to(cluster, Talk, "host-2")
+        await cluster.client.actor(Talk, "a").go_on(stop=True)
+        assert await poll
+        assert await cluster.client.actor(Talk, "a").hear("new here") == 1
+
+
+async def test_interleaving_calls_that_overlap_do_not_hold_up_a_move_for_ever() -> None:
+    async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
+        await move_to(cluster, Talk, "host-1")
+        talk, polls = cluster.client.actor(Talk, "a", timeout_ms=MINUTE_MS), list[asyncio.Task[bool]]()
+
+        async def poll_each_second() -> None:
+            while True:
+                polls.append(asyncio.ensure_future(talk.poll(4)))
+                await asyncio.sleep(1)
+
+        polling = asyncio.ensure_future(poll_each_second())
+        await cluster.advance(2500)
+        await move_to(cluster, Talk, "host-2")
+        assert await talk.hear("new here") == 1
+        polling.cancel()
+        assert not any(await asyncio.gather(*polls))

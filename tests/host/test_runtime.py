@@ -406,6 +406,41 @@ async def test_timers_that_always_run_do_not_keep_their_actor_active(
         assert "timer" not in caplog.text
 
 
+async def test_a_timer_that_hangs_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    class Poller(Actor):
+        async def poll(self) -> None:
+            while True:  # noqa: ASYNC110
+                await asyncio.sleep(1)
+
+        @method
+        async def start(self) -> None:
+            self.context.start_timer("poll", self.poll, due_ms=0)
+
+    host = LoneHost(Poller)
+    host.give()
+    await host.actor(Poller).start()
+    await advance(60_000)
+    (logged,) = caplog.messages
+    assert "the turn of a timer runs for long" in logged
+    assert "Poller/a.timer 'poll'" in logged
+
+
+async def test_a_task_factory_runs_no_turn_within_another_one() -> None:
+    """Python 3.11 has no eager tasks, so this factory only checks what would be their first step."""
+    began: list[bool] = []
+
+    def factory(loop: asyncio.AbstractEventLoop, steps: Any, **options: Any) -> asyncio.Task[Any]:
+        if steps.__qualname__ == "Runtime._steps":
+            steps.send(None)
+            began.append(steps.cr_frame is None or steps.cr_frame.f_locals["turn"].task is not None)
+        return asyncio.Task(steps, loop=loop, **options)
+
+    host = host_of()
+    asyncio.get_running_loop().set_task_factory(factory)
+    await host.actor(Worker).stop_ticking()
+    assert began == [False]
+
+
 async def test_calls_of_on_activate_outlast_the_first_caller() -> None:
     class Catalog(Actor):
         @method

@@ -190,6 +190,31 @@ async def test_a_deleted_actor_begins_anew() -> None:
         assert await cart.peek() == {"ended: requested": 1}, "what on_deactivate changes is saved"
 
 
+async def test_a_call_that_changes_a_deleted_actor_fails() -> None:
+    class Room(Actor):
+        said = persistent(list[str])
+
+        @method
+        async def close(self) -> None:
+            await self.context.delete()
+            self.said.append("closed")
+            await asyncio.sleep(1)
+
+        @method(interleave=True)
+        async def say(self, words: list[str]) -> None:
+            self.said += words
+
+    async with ActorTestCluster(actors=[Room]) as cluster:
+        room = cluster.client.actor(Room, "a")
+        await room.say(["hello"])
+        closing = asyncio.ensure_future(room.close())
+        await cluster.advance(500)
+        await room.say([])
+        with pytest.raises(ActorFailedError, match="Room/a has deleted its state"):
+            await room.say(["still here?"])
+        await closing
+
+
 @dataclass
 class Price:
     cents: int = 0

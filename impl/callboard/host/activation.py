@@ -106,9 +106,16 @@ class Activation:
         return f"{self.key.actor_type}/{self.key.actor_id}"
 
     @property
+    def busy_with(self) -> Turn | None:
+        """The turn for which the activation's end has to wait: `running`, or else the oldest turn of an interleaving
+        method that does not stream. None if there is no such turn."""
+        return self.running or next((turn for turn, streams in self.beside.items() if not streams), None)
+
+    @property
     def method(self) -> str:
         """The method that runs, for messages."""
-        return "on_activate" if not self.activated or self.running is None else self.running.what
+        turn = self.busy_with or next(iter(self.beside), None)
+        return turn.what if self.activated and turn is not None else "on_activate"
 
     @property
     def turn_name(self) -> str:
@@ -117,8 +124,15 @@ class Activation:
 
     @property
     def ends(self) -> bool:
-        """Whether the activation is ending, and at most `on_deactivate` still runs."""
-        return self.closing is not None and (self.running is None or self.deactivates)
+        """Whether the activation is ending, and takes no interleaving call any more.
+
+        An actor that has moved takes such calls beside its last turns, so that a caller can stop these. Calls that it
+        has taken after `running` ended do not count as last turns: else calls that overlap would prevent the move.
+        """
+        if self.closing is None or self.running is not None:
+            return self.deactivates
+        has_moved = self.closing in (DeactivationReason.MOVED, DeactivationReason.LEAVING)
+        return not has_moved or (last := self.busy_with) is None or last.is_late
 
     def is_waited_for_by(self, chain: Chain) -> bool:
         """Whether the turn that runs waits for a call of this chain."""
@@ -127,10 +141,12 @@ class Activation:
         return self.running.chain.chain_id == chain.chain_id and self.name in chain.path
 
     def takes_in(self, called: Method, chain: Chain) -> bool:
-        """Whether a call belongs within or beside the turn that runs, also if the actor has moved."""
-        if self.running is None or self.deactivates:
+        """Whether a call belongs within or beside a turn that runs, also if the actor has moved."""
+        if self.busy_with is None or self.ends:
             return False
-        return called.interleaves or self.is_waited_for_by(chain)
+        if called.interleaves:
+            return self.running is not None or not called.streams  # streams are cancelled when `running` ends
+        return self.is_waited_for_by(chain)
 
     def reenters(self, chain: Chain) -> bool:
         """Whether a call of this chain may run within the running turn, which waits for it. Raises ReentrancyError if

@@ -486,6 +486,8 @@ class Turn:
     """Runs the turn."""
     began: bool = False
     """The method may have run."""
+    is_late: bool = False
+    """The method interleaves, and began when its actor had moved and only other interleaving methods still ran."""
     cancelled: bool = False
     """The host has cancelled the turn. Code of the actor may cancel the turn's task too, which counts as a failure."""
     lease_ends: bool = False
@@ -495,7 +497,7 @@ class Turn:
     handled: bool = False
     """`on_reminder` has returned, and the turn only stores the end of the delivery."""
     timer: asyncio.TimerHandle | None = None
-    """Ends the caller's wait at the deadline."""
+    """Ends the caller's wait at the deadline, or logs the long turn of an actor's timer."""
     attribute: PersistentAttribute | None = None
     received: list[UnknownFields] = field(factory=list)
     """Fields that this release does not know, in the arguments and in results of calls."""

@@ -489,6 +489,7 @@ class _Reference:
     """
 
     __kind: ActorType
+    __target: tuple[Client, str, str, int]
 
     def __init_subclass__(cls, kind: ActorType) -> None:
         """Give the class a method for each of the actor's. It has the name of that one, by which Python warns if an
@@ -500,7 +501,13 @@ class _Reference:
 
     def __init__(self, client: Client, actor_id: str, timeout_ms: int | None) -> None:
         timeout_ms = client.settings.timeout_ms if timeout_ms is None else timeout_ms
-        self.__target = client, self.__kind.name, actor_id, timeout_ms
+        self.__dict__["_Reference__target"] = client, self.__kind.name, actor_id, timeout_ms  # without `__setattr__`
+
+    def __setattr__(self, name: str, value: object) -> None:
+        """Refuse an assignment, which would not reach the actor. A test may replace a method."""
+        if name not in self.__kind.methods:
+            raise AttributeError(f"a reference cannot set {self.__kind.name}.{name}: callers need a @method for that")
+        super().__setattr__(name, value)
 
     def __getattr__(self, name: str) -> Any:
         """Say what is wrong with a name that is no method of the actor."""

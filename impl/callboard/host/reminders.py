@@ -54,6 +54,7 @@ from callboard.host.stores import (
     StoreError,
     StoreUnavailableError,
     check_reminder,
+    check_reminder_name,
     positions,
     reminders_of,
 )
@@ -196,6 +197,7 @@ class Reminders:
         return tuple(successor if successor and each.name == successor.name else each for each in stored)
 
     async def cancel(self, activation: Activation, name: str) -> bool:
+        check_reminder_name(name)
         key = activation.key
         store = self.turns.store_at_gate(activation)
         _note_replaced(activation, name)

@@ -246,7 +246,7 @@ def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any
         return kind() if kind in (set, frozenset) and payload == former else value
     if shape.kind is not kind and not (kind is dict and is_typed_dict(shape.kind)):
         return value
-    if _checks_itself(kind):
+    if _checks_itself(kind) or _has_constrained_fields(kind):
         return value
     if getattr(kind, "__pydantic_root_model__", False):
         return value.model_copy(update={"root": _changed(value.root, shape.part("root"), payload, former)})
@@ -301,6 +301,13 @@ def _header(payload: Payload) -> tuple[type | None, int, int]:
         begin = 5 if view[0] & 1 else 3
         return list if view[0] < 0xDE else dict, begin, int.from_bytes(view[1:begin])
     return None, 0, 0
+
+
+@cache
+def _has_constrained_fields(kind: Any) -> bool:
+    """Whether a dataclass may have constraints outside of its annotations: within a model, pydantic takes them from a
+    field's `metadata`."""
+    return dataclasses.is_dataclass(kind) and any(each.metadata for each in dataclasses.fields(kind))
 
 
 @cache

@@ -75,7 +75,7 @@ log = library_logger(__name__)
 Result = TypeVar("Result")
 
 OVERDUE_MS = 10_000
-"""How long after the deadline of its call a turn may still run before the host logs its name."""
+"""How long a turn may run after the deadline of its call, or that of a timer in all, before the host logs its name."""
 HOOK_MS = 600_000
 """The longest time for `on_activate`, and for `on_deactivate`: the actor's calls wait meanwhile."""
 CHAIN_MAX = 1_000
@@ -370,6 +370,7 @@ class Runtime:
         """Begin a turn, in a task that has the context variables of the activation, and none of the caller."""
         if beside:
             activation.beside[turn] = activation.kind.methods[turn.method].streams
+            turn.is_late = activation.closing is not None and activation.running is None
         else:
             activation.running = activation.running or turn
             activation.turns[turn] = None
@@ -379,6 +380,8 @@ class Runtime:
 
     async def _steps(self, activation: Activation, turn: Turn, body: Body) -> None:
         """Run a turn, give its caller the result or the error, and begin the actor's next turn."""
+        if activation.loop.get_task_factory() is not None:
+            await asyncio.sleep(0)  # an eager task would run within `_start`, so each turn within the one before
         enter_turn(turn)
         turn.task = asyncio.current_task(activation.loop)
         turn.since_ms = began_ms = self.clock.now_ms()
@@ -430,10 +433,15 @@ class Runtime:
             raise failed
 
     def _limit(self, turn: Turn) -> None:
-        """Start the timer for the call's deadline, as the turn waits for something. Most turns never do."""
+        """Start the timer for the call's deadline, as the turn waits for something. Most turns never do. The turn of an
+        actor's timer has no deadline, and is only logged if it lasts long."""
         if turn.timer is None and turn.deadline_ms is not None:
             left_s = (turn.deadline_ms - self.clock.now_ms()) / 1000
             turn.timer = asyncio.get_running_loop().call_later(left_s, self._expire, turn)
+        elif turn.timer is None and turn.is_timer:
+            text = "the turn of a timer runs for long: the actor's calls wait meanwhile"
+            warn = partial(self.warnings.warn, text, turn=turn.name, ms=OVERDUE_MS)
+            turn.timer = asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, warn)
 
     def _was_debugged(self, turn: Turn) -> bool:
         """At a turn's deadline: under `callboard dev`, give the turn the time of a whole call after the last stall of
@@ -671,10 +679,10 @@ class Runtime:
         milliseconds since it began."""
         now_ms = self.clock.now_ms()
         moved = [
-            (now_ms - each.running.since_ms, each)
+            (now_ms - turn.since_ms, each)
             for right in self._retained
             for each in self._under(right)
-            if each.running is not None and each.running.task is not None
+            if (turn := each.busy_with) is not None and turn.task is not None
         ]
         moved.sort(key=lambda each: each[0], reverse=True)
         longest = moved[:MOVED_NAMED_MAX]
@@ -871,7 +879,7 @@ async def _nothing() -> None:
 
 def _turns_of(activations: Iterable[Activation]) -> str:
     """Return the names of turns that run in these activations, NAMED_MAX at most."""
-    names = [activation.turn_name for activation in activations if activation.turns]
+    names = [activation.turn_name for activation in activations if activation.busy_with is not None]
     more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
     return ", ".join(names[:NAMED_MAX]) + more
 

@@ -267,10 +267,15 @@ def _check_bytes(what: str, value: object) -> None:
         raise StoreError(f"{what} is of type {type(value).__name__}: stores keep bytes")
 
 
+def check_reminder_name(name: str) -> None:
+    """Raises StoreError if no store can keep a reminder of this name."""
+    _check_text("reminder", name, REMINDER_NAME_BYTES_MAX)
+
+
 def check_reminder(reminder: Reminder) -> None:
     """Raises StoreError if it is too large, or its times are no times."""
     check_key(reminder.key)
-    _check_text("reminder", reminder.name, REMINDER_NAME_BYTES_MAX)
+    check_reminder_name(reminder.name)
     who = f"reminder {reminder.name!r} of {reminder.key}"
     _check_bytes(f"payload of {who}", reminder.payload)
     if len(reminder.payload) > REMINDER_PAYLOAD_BYTES_MAX:
