@@ -22,6 +22,7 @@ from typing import Any, ClassVar, TypeAlias
 
 from attrs import frozen
 from cryptography import x509
+from cryptography.x509.oid import PublicKeyAlgorithmOID
 
 DOMAIN = "callboard"
 """The last label of all DNS names that say whom a certificate speaks for."""
@@ -267,6 +268,24 @@ def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> li
         check(facts.identity(), expected)
     except CertificateError as error:
         found.append(f"{error}: make another one with `callboard certificates`")
+    return found
+
+
+def chain_problems(chain_pem: bytes, authorities_pem: bytes, now_s: float) -> list[str]:
+    """List the problems of a process's own certificate that are not in its names or dates, one phrase each: a key that
+    gRPC cannot use, and an authority that expires before the certificate. Raises ValueError."""
+    own, *issuers = chain = x509.load_pem_x509_certificates(chain_pem)
+    found = []
+    if own.public_key_algorithm_oid in (PublicKeyAlgorithmOID.ED25519, PublicKeyAlgorithmOID.ED448):
+        found.append("has a key that gRPC cannot use: make one with a key of RSA or ECDSA")
+    trusted = [each for each in x509.load_pem_x509_certificates(authorities_pem) if each.subject == chain[-1].issuer]
+    issuers += sorted(trusted, key=lambda each: each.not_valid_after_utc)[-1:]  # a renewed authority keeps its name
+    for issuer in issuers:
+        if issuer.not_valid_after_utc < own.not_valid_after_utc:
+            name = issuer.subject.rfc4514_string()
+            found += [
+                f"depends on the authority {name}, which {each}" for each in facts_of(issuer).date_problems(now_s)
+            ]
     return found
 
 

@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 from attrs import field, frozen
 
-from callboard.certificates import Identity, claimed_by, problems_of, read_certificate
+from callboard.certificates import Identity, chain_problems, claimed_by, problems_of, read_certificate
 from callboard.lasting_trouble import NotYetError
 
 logger = logging.getLogger(__name__)
@@ -221,8 +221,11 @@ def examined(files: TlsFiles, now_s: float, expected: Identity) -> tuple[int, li
     1970 (0 if it cannot be read), and one phrase for each of its problems."""
     try:
         facts = read_certificate(files.certificate.read_bytes())
-        problems = problems_of(facts, now_s, expected)
-        refusal = _refusal(_read(files)) if facts.not_before_s <= now_s <= facts.not_after_s else None
+        problems, refusal = problems_of(facts, now_s, expected), None
+        if facts.not_before_s <= now_s <= facts.not_after_s:
+            found = _read(files)
+            problems += chain_problems(found.certificate, found.ca, now_s)
+            refusal = _refusal(found)
     except (OSError, ValueError) as error:
         return 0, [f"cannot be read: {error}"]
     if refusal is not None:

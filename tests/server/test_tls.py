@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from callboard.server.settings import ServerSettings
 from callboard.tls import RenewedCertificates, TlsFileError, examined
-from tests.certificates import Authority, Name
+from tests.certificates import DAY, KEYS, Authority, Name
 from tests.certificates import replica as replica_identity
 from tests.server.support import memory_settings, report_of, serving, sidecar
 
@@ -61,6 +62,23 @@ def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: Obj
     identity = replica_identity("r1")
     _, problems = examined(Authority(usage=usage).write(tmp_path, identity), time.time(), identity)
     assert any("certificate purpose" in problem for problem in problems)
+
+
+@pytest.mark.parametrize("intermediate", [False, True])
+def test_an_authority_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, intermediate: bool) -> None:
+    identity, root = replica_identity("r1"), Authority()
+    files = (Authority(issuer=root) if intermediate else root).write(tmp_path, identity, valid=30 * DAY)
+    assert examined(files, time.time(), identity)[1] == []
+    _, problems = examined(files, time.time() + 0.9 * DAY.total_seconds(), identity)
+    assert len(problems) == 1 + intermediate
+    assert all(re.match("depends on the authority CN=authority .*, which expires on", each) for each in problems)
+
+
+@pytest.mark.parametrize("kind", KEYS)
+def test_a_key_that_grpc_cannot_use_is_a_problem(tmp_path: Path, authority: Authority, kind: str) -> None:
+    identity = replica_identity("r1")
+    _, problems = examined(authority.write(tmp_path, identity, kind=kind), time.time(), identity)
+    assert ["gRPC cannot use" in each for each in problems] == [True] * (kind == "Ed25519")
 
 
 def test_a_key_that_does_not_fit_is_named(tmp_path: Path, authority: Authority) -> None:
