@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import shutil
 import ssl
 import tempfile
 import threading
@@ -56,12 +58,27 @@ class ClientTlsFiles:
 AnyTlsFiles: TypeAlias = TlsFiles | ClientTlsFiles
 
 
-def private_directory() -> Path:
-    """Make a directory that only this user can open. Containers may have no writable place but /dev/shm."""
-    try:
-        return Path(tempfile.mkdtemp(prefix="callboard-"))
-    except FileNotFoundError:
-        return Path(tempfile.mkdtemp(prefix="callboard-", dir="/dev/shm"))
+class PrivateDirectory:
+    """A new directory that only this user can open. Containers may have no writable place but /dev/shm."""
+
+    def __init__(self) -> None:
+        import fcntl  # which Windows lacks, where actors can be written and tested
+
+        try:
+            self.path = Path(tempfile.mkdtemp(prefix="callboard-"))
+        except FileNotFoundError:
+            self.path = Path(tempfile.mkdtemp(prefix="callboard-", dir="/dev/shm"))
+        self._lock: int | None = None
+        with suppress(OSError):  # some file systems have no locks
+            self._lock = os.open(self.path, os.O_RDONLY)
+            fcntl.flock(self._lock, fcntl.LOCK_SH)  # systemd-tmpfiles deletes no old files in a locked directory
+
+    def remove(self) -> None:
+        """Delete the directory with its content. Idempotent."""
+        shutil.rmtree(self.path, ignore_errors=True)
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
 
 
 class TlsFileError(NotYetError, ValueError):

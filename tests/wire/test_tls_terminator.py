@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import itertools
 import os
 import shutil
@@ -204,11 +205,17 @@ async def test_a_directory_for_temporary_files_may_have_any_name_and_its_loss_is
         async with serving(tmp_path, authority) as server:
             async with dialled(tmp_path / "client", authority, "ECDSA", server.port) as channel:
                 assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == str(SIDECAR).encode()
+            (directory,) = Path(short).iterdir()
+            cleaner = os.open(directory, os.O_RDONLY)
+            with pytest.raises(BlockingIOError):  # so systemd-tmpfiles finds out that it must spare a directory
+                fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(short)
             async with dialled(tmp_path / "later", authority, "ECDSA", server.port) as channel:
                 with pytest.raises(StatusError):
                     await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
     assert "does not lead to the gRPC server: [Errno 2] No such file or directory" in caplog.text
+    fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a server that has stopped keeps no file open
+    os.close(cleaner)
 
 
 # -- ends and pauses at any moment -------------------------------------------------------------------------------------

@@ -245,7 +245,7 @@ async def _listens_without_answer(address: str, text: str, options: dict[str, An
         remedy = (
             "See that --tls-ca-file has the authority of the replica's certificate, that the replica's file of "
             "authorities has that of --tls-cert-file, and that no certificate has expired, "
-            "including the authority's."
+            "including the authority's. If so, the replica's log and /healthz may say why it accepts nobody."
         )
     return ReplicaReport(address, problem=f"does not answer: {text}", remedy=remedy)
 

@@ -97,9 +97,10 @@ class HostMetrics(Collector):
         name = "callboard_host_certificate_expiry_timestamp_seconds"
         yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
 
-    def port(self, certificates: RenewedCertificates | None) -> HttpPort:
+    def port(self, certificates: RenewedCertificates | None, failure: Callable[[], str | None]) -> HttpPort:
         """An HTTP port that answers the probes /healthz and /readyz, and with these metrics on any other path. It does
-        not listen yet. With `certificates`, clients of the metrics have to show one too."""
+        not listen yet. With `certificates`, clients of the metrics have to show one too. Both probes fail while
+        `failure` returns a reason."""
         registry = CollectorRegistry()
         registry.register(self)
 
@@ -107,6 +108,8 @@ class HostMetrics(Collector):
             return web.Response(body=generate_latest(registry), headers={"Content-Type": "text/plain; version=0.0.4"})
 
         async def probe(request: web.Request) -> web.Response:
+            if reason := failure():
+                return web.Response(status=503, text=f"{reason}\n")
             connected, lease_ms = self._contact()
             if request.path == "/healthz" or (connected if lease_ms is None else lease_ms > 0):
                 return web.Response(text="ok\n")

@@ -61,9 +61,9 @@ def lost_files(replica: Replica) -> list[str]:
 
 
 def file_problems(replica: Replica) -> list[str]:
-    """Return the sentences that the replica logs about its certificates and its files."""
+    """Return the sentences that the replica logs about its certificates, its files and its socket."""
     lost = [f"{path} is gone: run `callboard backup` before any restart" for path in lost_files(replica)]
-    return [*certificate_problems(replica.settings, replica.system.clock), *lost]
+    return [*certificate_problems(replica.settings, replica.system.clock), *lost, *filter(None, [replica.failure()])]
 
 
 def health(replica: Replica) -> admin_pb2.Health:
@@ -128,7 +128,8 @@ class HealthCollector(Collector):
         now, status = health(self._replica), self._replica.engine.status()
         yield _gauge("build_info", "Always 1; the labels tell the version", {VERSION: 1}, "version")
         what = "Commands and other work that this replica repeats in vain; see callboard doctor"
-        yield GaugeMetricFamily("callboard_failing_work", what, len(now.failing_work) + len(now.lost_files))
+        failing = len(now.failing_work) + len(now.lost_files) + (self._replica.failure() is not None)
+        yield GaugeMetricFamily("callboard_failing_work", what, failing)
         what, made_s = "When the last backup was made; 0 if none was", self._replica.state.last_backup_ms / 1000
         yield GaugeMetricFamily("callboard_last_backup_timestamp_seconds", what, made_s)
         expiry = {each.use: each.not_after_s for each in now.certificates}

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -25,7 +24,7 @@ from callboard.certificates import PLACEMENT, CertificateError, SidecarIdentity,
 from callboard.futures import TimeLimit
 from callboard.lasting_trouble import NotYetError
 from callboard.sidecars.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
-from callboard.tls import ClientTlsFiles, RenewedCertificates, TlsFiles, private_directory
+from callboard.tls import ClientTlsFiles, PrivateDirectory, RenewedCertificates, TlsFiles
 from callboard.wire import StatusError, Wire
 
 log = structlog.get_logger(__name__)
@@ -80,13 +79,13 @@ class SentryIdentity:
 
     settings: SentrySettings
     wire: Wire
-    _directory: Path = field(init=False, factory=private_directory)
+    _directory: PrivateDirectory = field(init=False, factory=PrivateDirectory)
     _renewing: asyncio.Task[None] | None = field(init=False, default=None)
 
     @property
     def files(self) -> TlsFiles:
         """Certificate and key are in one file, so that both are replaced at once."""
-        identity = self._directory / "identity.pem"
+        identity = self._directory.path / "identity.pem"
         return TlsFiles(self.settings.anchors, identity, identity)
 
     async def open(self) -> TlsFiles:
@@ -100,7 +99,7 @@ class SentryIdentity:
         if self._renewing is not None:
             self._renewing.cancel()
             await asyncio.wait([self._renewing])
-        shutil.rmtree(self._directory, ignore_errors=True)
+        self._directory.remove()
 
     async def _keep_valid(self, renew_at: float) -> None:
         while True:
@@ -130,7 +129,7 @@ class SentryIdentity:
 
     def _replace(self, content: bytes) -> None:
         """Raises OSError, and TlsFileError if this is no certificate with its key."""
-        new = self._directory / "new.pem"
+        new = self._directory.path / "new.pem"
         new.touch(0o600)
         new.write_bytes(content)
         RenewedCertificates(TlsFiles(self.settings.anchors, new, new))
@@ -162,7 +161,7 @@ class SentryIdentity:
             passing.extend(asyncio.ensure_future(each) for each in (_copy(reader, outward), _copy(inward, writer)))
 
         # gRPC's library refuses servers with Ed25519 keys, which Sentry has. So it gets this connection without TLS.
-        path = str(self._directory / "sentry")
+        path = str(self._directory.path / "sentry")
         try:
             # A task that is cancelled while a server starts would leave its socket open.
             tunnel = await asyncio.start_unix_server(pass_on, path, start_serving=False)

@@ -174,6 +174,9 @@ class Server(Protocol):
     async def start(self) -> None:
         """Begin to answer."""
 
+    def failure(self) -> str | None:
+        """Why the server accepts no new client until its process restarts, as one line; None if it accepts them."""
+
     async def stop(self, grace_ms: int) -> None:
         """Accept no more calls, and end those that still run after `grace_ms`. Idempotent."""
 

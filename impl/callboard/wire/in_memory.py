@@ -206,6 +206,9 @@ class _Server:
             if self._started:
                 connection.accept(self)
 
+    def failure(self) -> str | None:
+        return None
+
     async def stop(self, grace_ms: int) -> None:
         self.stopping = True
         self._network.unlisten(self)

@@ -124,6 +124,9 @@ class GrpcServer:
         self._started = True
         await self._server.start()
 
+    def failure(self) -> str | None:
+        return None if self._tls is None else self._tls.failure()
+
     async def stop(self, grace_ms: int) -> None:
         if self._tls is not None:
             self._tls.stop_listening()

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
 import socket
 import ssl
 from contextlib import suppress
@@ -23,7 +22,7 @@ from urllib.parse import quote
 from callboard.certificates import CertificateError, Identity, peer_identity
 from callboard.lasting_trouble import Refusals
 from callboard.listening import AddressError, Listener, computer_of
-from callboard.tls import RenewedCertificates, private_directory
+from callboard.tls import PrivateDirectory, RenewedCertificates
 from callboard.wire import Code, Refused, Service, StatusError
 
 logger = logging.getLogger(__name__)
@@ -56,7 +55,8 @@ class TlsTerminator:
         AddressError if there is no place for the gRPC server's socket."""
         self._refused = refused
         self._clients_max = None if files_max is None else max(1, files_max // FILES_OF_A_CLIENT)
-        self._directory = private_directory()
+        self._private = PrivateDirectory()
+        self._directory = self._private.path
         self._listener = Listener(
             lambda: _ClientSide(self, certificates.current().requires),
             callers_max=min(HANDSHAKES_MAX, self._clients_max or HANDSHAKES_MAX),
@@ -68,7 +68,7 @@ class TlsTerminator:
         self._refusals = Refusals()
         # Kernels accept no much longer names of Unix sockets.
         if len(str(self._directory)) > 100:
-            self._remove_directory()
+            self._private.remove()
             raise AddressError(f"the path of the directory for temporary files is too long: {self._directory.parent}")
 
     @property
@@ -85,10 +85,17 @@ class TlsTerminator:
         try:
             self._listener.listen(flag, host, port)
         except AddressError:
-            self._remove_directory()
+            self._private.remove()
             raise
         if self._clients_max is not None and self._clients_max < FEW_CLIENTS:
             logger.warning("port %d serves only %d clients at once: %s", self.port, self._clients_max, MORE_FILES)
+
+    def failure(self) -> str | None:
+        """See `callboard.wire.Server`. The gRPC server itself deletes its socket only after `stop_listening`."""
+        path = self._directory / "grpc"
+        if self.port and not path.exists():
+            return f"port {self.port} accepts nobody, because the socket {path} was deleted: restart this process"
+        return None
 
     def identity(self, peer: str) -> Identity:
         """Whom the certificate of a client speaks for. `peer`: what gRPC calls it. Raises CertificateError."""
@@ -124,10 +131,7 @@ class TlsTerminator:
             await asyncio.wait(ending, timeout=LAST_BYTES_S)
         for client in list(self._clients.values()):
             client.transport.abort()
-        self._remove_directory()
-
-    def _remove_directory(self) -> None:
-        shutil.rmtree(self._directory, ignore_errors=True)
+        self._private.remove()
 
     async def connect(self, client: _ClientSide) -> None:
         """Connect a client to the gRPC server, by a socket whose name tells gRPC's calls of different clients apart."""

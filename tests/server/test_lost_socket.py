@@ -1,0 +1,45 @@
+"""With TLS, a replica or host whose socket in $TMPDIR was deleted accepts nobody, and its probes say so."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+import aiohttp
+import pytest
+from attrs import evolve
+
+from callboard.certificates import HostIdentity, OperatorIdentity
+from callboard.host import HostSettings, MemoryStore
+from callboard.server.health import file_problems
+from tests.cart import Cart
+from tests.certificates import Authority
+from tests.certificates import replica as replica_identity
+from tests.server.support import host_of, memory_settings, serving
+
+
+async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority = Authority()
+    settings = evolve(memory_settings(), tls=authority.write(tmp_path / "r1", replica_identity("r1")))
+    own = authority.write(tmp_path / "h1", HostIdentity("default", "h1"))
+    tls = authority.context(tmp_path / "ada", OperatorIdentity("ada"))
+    tls.check_hostname = False
+
+    async def probe(port: int, path: str) -> tuple[int, str]:
+        async with aiohttp.request("GET", f"https://127.0.0.1:{port}{path}", ssl=tls) as answer:
+            return answer.status, await answer.text()
+
+    with tempfile.TemporaryDirectory() as short:  # `tmp_path` is too long for the name of a socket
+        monkeypatch.setattr(tempfile, "tempdir", short)
+        options = {"store": MemoryStore(), "tls": own, "settings": HostSettings(metrics="127.0.0.1:0", linger_ms=0)}
+        async with serving(settings) as replica, host_of(replica, "h1", Cart, **options) as host:
+            assert host._metrics_port is not None
+            ports = replica.healthz_port, host._metrics_port._listener.port
+            assert [await probe(port, "/healthz") for port in ports] == [(200, "ok\n")] * 2
+            for path in list(Path(short).glob("callboard-*/grpc")):
+                path.unlink()
+            for port in ports:
+                for status, text in (await probe(port, "/healthz"), await probe(port, "/readyz")):
+                    assert (status, short in text) == (503, True)
+            assert replica.metrics.registry.get_sample_value("callboard_failing_work") == 1
+            assert file_problems(replica) == [replica.failure()]
