@@ -24,7 +24,7 @@ from click.testing import CliRunner, Result
 
 from callboard.certificates import HostIdentity, OperatorIdentity
 from callboard.cli import host_diagnosis
-from callboard.cli.diagnosis import _id_of, diagnose, not_examined, verdict
+from callboard.cli.diagnosis import _id_of, diagnose, earlier, not_examined, verdict
 from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
@@ -339,6 +339,37 @@ def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> 
     (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("Replicas r1 and r3 both run, but have no link")
     assert finding.remedy.startswith("r3 dials r1 at r1:8201")
+
+
+def test_a_replica_with_two_addresses_counts_once() -> None:
+    reply = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
+    found = Examination([ReplicaReport(f"{host}:1", reply) for host in "ab"], handoff=admin_pb2.HandoffReply())
+    assert not_examined(found) == ["replicas r2: --address does not name them"]
+    assert "Asked: 1 of 2 replicas" in verdict(found)
+
+
+def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_it() -> None:
+    report = ReplicaReport("h:1", admin_pb2.StatusReply(replica_id="r1", engine_needs="etcd has to run"))
+    departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)])
+    found = Examination([report], "no", hosts=[HostReport("default", "h", "h:1", True, departed=departed)])
+    assert [each.what[:15] for each in diagnose(found)] == ["No quorum confi", "Host h was lost"]
+    silent = evolve(found, reports=[report, ReplicaReport("h:2")])
+    assert [each.what[:15] for each in diagnose(silent)] == ["The replica at ", "Host h was lost"]
+
+
+@pytest.mark.parametrize(
+    ("caller", "reason", "is_finding"),
+    [
+        ("10.0.0.1", "its certificate is refused (it names 'client default/shop')", True),
+        ("10.0.0.1", "its certificate is refused (it names 'operator ada')", False),
+        ("operator ada", "only hosts may call this", False),
+    ],
+)
+def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, reason: str, *, is_finding: bool) -> None:
+    reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
+    reply.health.refusals.add(caller=caller, reason=reason, count=23)
+    found = Examination([ReplicaReport("h:1", reply)])
+    assert (len(diagnose(found)), len(earlier(found))) == (is_finding, not is_finding)
 
 
 def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:

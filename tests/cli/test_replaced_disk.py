@@ -49,18 +49,31 @@ async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
     assert "ready for replica r3 in peer set 2" in await said("create", lost, str(ticket))
 
 
-@pytest.mark.parametrize(("lost", "command"), [("5", "replica replace r5 ticket"), ("45", "resize --help")])
-def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_that(lost: str, command: str) -> None:
+@pytest.mark.parametrize(
+    ("lost", "down", "directory", "command"),
+    [
+        ("5", "", "x", "replica replace r5 ticket"),
+        ("45", "", "x", "resize --help"),
+        ("5", "4", "x", "resize --help"),
+        ("5", "", "ticket.x", "replica create --data-dir data ticket"),
+    ],
+)
+def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_that(
+    lost: str, down: str, directory: str, command: str
+) -> None:
     reports = []
-    for own in "12345":
+    for own in sorted(set("12345") - set(down)):
         reply = admin_pb2.StatusReply(replica_id=f"r{own}", commit_index=0 if own in lost else 9)
+        reply.health.data_dir = "data"
         for other in sorted(set("12345") - {own}):
             empty = next((each for each in (own, other) if each in lost), None)
-            trouble = f"replica r{empty} comes with directory x: its disk was lost or exchanged" if empty else ""
-            reply.health.peers.add(replica_id=f"r{other}", connected=not empty, trouble=trouble)
+            trouble = f"replica r{empty} comes with directory {directory!r}: its disk was lost or exchanged"
+            peer = reply.health.peers.add(replica_id=f"r{other}", connected=not empty and other != down)
+            peer.trouble = trouble if empty else ""
         reports.append(ReplicaReport(f"h:{own}", reply))
-    findings = [each for each in diagnose(Examination(reports, "no")) if "another data directory" in str(each)]
+    findings = [each for each in diagnose(Examination(reports)) if "another data directory" in str(each)]
     assert [each.command for each in findings] == [f"callboard {command}"] * len(lost)
+    assert ("an earlier ticket" in findings[0].what) is ("." in directory)
 
 
 @pytest.mark.parametrize("trouble", ["its disk was lost or exchanged", "cluster id 'a' of r2 is not b"])

@@ -18,6 +18,10 @@ from tests.certificates import replica as replica_identity
 from tests.server.support import host_of, memory_settings, serving
 
 
+def sockets_in(directory: str) -> list[Path]:
+    return list(Path(directory).glob("callboard-*/grpc"))
+
+
 async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority = Authority()
     settings = evolve(memory_settings(), tls=authority.write(tmp_path / "r1", replica_identity("r1")))
@@ -36,7 +40,7 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
             assert host._metrics_port is not None
             ports = replica.healthz_port, host._metrics_port._listener.port
             assert [await probe(port, "/healthz") for port in ports] == [(200, "ok\n")] * 2
-            for path in list(Path(short).glob("callboard-*/grpc")):
+            for path in sockets_in(short):
                 path.unlink()
             for port in ports:
                 for status, text in (await probe(port, "/healthz"), await probe(port, "/readyz")):

@@ -205,8 +205,8 @@ async def test_a_directory_for_temporary_files_may_have_any_name_and_its_loss_is
         async with serving(tmp_path, authority) as server:
             async with dialled(tmp_path / "client", authority, "ECDSA", server.port) as channel:
                 assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == str(SIDECAR).encode()
-            (directory,) = Path(short).iterdir()
-            cleaner = os.open(directory, os.O_RDONLY)
+            (name,) = await asyncio.to_thread(os.listdir, short)
+            cleaner = os.open(Path(short, name), os.O_RDONLY)
             with pytest.raises(BlockingIOError):  # so systemd-tmpfiles finds out that it must spare a directory
                 fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(short)

@@ -56,12 +56,8 @@ class NoReceiver:
 
 def diagnose(found: Examination) -> list[Finding]:
     """All problems, the worst first."""
-    rules = (
-        _silent_replicas,
-        _links,
-        _etcd,
-        _restore,
-        _certificates,
+    may_cost_the_quorum = (_silent_replicas, _links, _etcd, _restore, _certificates)
+    others = (
         _disks,
         _files,
         host_findings,
@@ -75,10 +71,10 @@ def diagnose(found: Examination) -> list[Finding]:
         _versions,
         _backups,
     )
-    findings = [finding for rule in rules for finding in rule(found)]
+    findings = [finding for rule in may_cost_the_quorum for finding in rule(found)]
     if found.unconfirmed and not findings:
         findings.append(_unexplained(found))
-    return findings
+    return findings + [finding for rule in others for finding in rule(found)]
 
 
 def not_examined(found: Examination) -> list[str]:
@@ -88,7 +84,7 @@ def not_examined(found: Examination) -> list[str]:
         open_ends.append("slots that wait and hosts that are silent: the leader did not answer, or was not asked")
     if found.lacks_members and not any(_restore(found)):
         open_ends.append("all hosts: no replica listed them")
-    if 0 < len(found.reports) < _group_size(found):
+    if 0 < _asked(found) < _group_size(found):
         unnamed = {*_missing_ids(found), *(name for reply in found.replies.values() for name in reply.peers_connected)}
         open_ends.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: --address does not name them")
     unasked = [each for each in found.hosts if each.unanswered is Unanswered.NOT_ASKED and each.is_member]
@@ -113,7 +109,7 @@ def earlier(found: Examination) -> list[str]:
 
 
 def _unexplained(found: Examination) -> Finding:
-    """Report a missing quorum that no other finding explains."""
+    """Report a missing quorum that no finding about the replicas or etcd explains."""
     needs = next((reply.engine_needs for reply in found.replies.values()), "")
     if needs:
         return Finding(f"No quorum confirms a read: {found.unconfirmed}.", f"Look at the engine: {needs}.")
@@ -169,8 +165,8 @@ def verdict(found: Examination) -> str:
     hosts = f" and {answered} of {len(members)} hosts" if members else ""
     vanished = sum(each.departed is not None and each.departed.has_vanished for each in found.hosts)
     lost = f" Besides, {'one host has' if vanished == 1 else f'{vanished:,} hosts have'} vanished." if vanished else ""
-    if len(found.reports) < size:
-        asked = f"{len(found.reports)} of {size} replicas{hosts}"
+    if _asked(found) < size:
+        asked = f"{_asked(found)} of {size} replicas{hosts}"
         return f"The cluster serves: {leader} leads. Asked: {asked}; --address names more.{lost}"
     return f"The cluster serves: {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
 
@@ -197,6 +193,11 @@ def _salvage(found: Examination) -> str:
         f" Only if the disks of the others are lost for good: stop {name}, save its state with `callboard backup FILE "
         f"--data-dir {directory}`, and restore FILE into new replicas."
     )
+
+
+def _asked(found: Examination) -> int:
+    """Count the replicas that were asked. One replica may have answered at several addresses."""
+    return len(found.replies) + sum(report.reply is None for report in found.reports)
 
 
 def _group_size(found: Examination) -> int:
@@ -368,11 +369,25 @@ def _lost_directory(found: Examination, name: str, *, lost: int, replaced: bool)
     if lost > 1:  # `replica replace` needs all other replicas
         return Finding(what, f"{wrong_flag} If several disks are lost, move the cluster:", "callboard resize --help")
     replace = f"callboard replica replace {name} ticket"
-    if not replaced:
+    down = listed([each for each in _missing_ids(found) if _reasons_against(found, each) is not None])
+    if down:
+        remedy = f"{wrong_flag} If its disk was lost, start {down} first: `{replace}` needs all other replicas."
+        if found.unconfirmed:  # `resize` needs a quorum
+            return Finding(what, remedy)
+        return Finding(what, f"{remedy} If several disks are lost, move the cluster:", "callboard resize --help")
+    troubles = " ".join(peer.trouble for reply in found.replies.values() for peer in reply.health.peers)
+    # Only the id of a directory that was made from a ticket has a dot.
+    if re.search(rf"replica {re.escape(name)} comes with directory '\w+\.", troubles):
+        cause = "was made from an earlier ticket, or from one that another directory had used"
+        first = f"Unless the last ticket is unused, run `{replace}`. Then stop {name}, move its data directory away"
+    elif replaced:
+        cause = "was not made from a ticket"
+        first = f"Unless you have done so since its disk was lost, run `{replace}`. Then stop {name}"
+    else:
         return Finding(what, f"{wrong_flag} If its disk was lost:", replace)
     return Finding(
-        f"{what} Its new directory was not made from a ticket.",
-        f"Unless you have done so since its disk was lost, run `{replace}`. Then stop {name}, and run on its computer:",
+        f"{what} Its new directory {cause}.",
+        f"{first}, and run on its computer:",
         f"callboard replica create --data-dir {found.replies[name].health.data_dir} ticket",
     )
 

@@ -237,7 +237,8 @@ def _unreached(found: Examination) -> Iterator[Finding]:
 
 def refusals(found: Examination) -> Iterator[tuple[str, bool]]:
     """Yield a sentence for each caller that replicas refused in the last day, the newest first, and whether this is a
-    finding: it goes on, the caller has a name, and no other finding is about the caller."""
+    finding: it goes on, the caller has a name, and no other finding is about the caller. An operator's refusals are
+    no finding: one command is refused many times, and then ends with an error of its own."""
     seen: dict[tuple[str, str], list[tuple[int, int, str]]] = defaultdict(list)
     for name, reply in sorted(found.replies.items()):
         for each in reply.health.refusals:
@@ -247,7 +248,8 @@ def refusals(found: Examination) -> Iterator[tuple[str, bool]]:
     for (caller, reason), cases in sorted(seen.items(), key=lambda each: min(each[1])):
         ago_s, times = min(cases)[0], sum(count for _, count, _ in cases)
         has_name = " " in caller or "it names" in reason
-        lasts = ago_s <= REFUSED_WITHIN_S and times >= REFUSED_MIN
+        is_operator = caller.startswith("operator ") or "it names 'operator " in reason
+        lasts = ago_s <= REFUSED_WITHIN_S and times >= REFUSED_MIN and not is_operator
         replicas = ", ".join(name for _, _, name in cases)
         text = f"{replicas} refused {caller} {times_text(times)}, last {ago(ago_s)}: {reason}"
         yield printable(text), has_name and lasts and not any(each in reason for each in examined)
