@@ -395,12 +395,14 @@ def remove(host: str, namespace: str, request_id: str | None, output: str, **opt
 def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **options: Any) -> None:
     """Cancel the turn that an actor finishes at its former host.
 
-    `callboard handoff` shows such turns, with TYPE and ID of the actor. Its new host serves the actor when the turn has
-    ended. The turn's caller gets an error, and cannot know how much of the turn was done.
+    `callboard handoff` shows such turns, with TYPE and ID of the actor. The former host gets the request when it next
+    renews its lease. The new host serves the actor when the turn has ended. The turn's caller gets an error, and cannot
+    know how much of the turn was done.
     """
     request = admin_pb2.CancelTurnRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
     reply: admin_pb2.CancelTurnReply = ask(unary("CancelTurn", request, admin_pb2.CancelTurnReply, options), options)
     text = f"{reply.host} is asked to cancel {actor_type}/{actor_id}{_method(reply.turn)}"
+    text += "; it gets the request when it next renews its lease"
     print_reply(reply, output, lambda console: console.print(text))
 
 

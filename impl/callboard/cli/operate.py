@@ -260,7 +260,7 @@ def replica_accept(data_dir: Path, ticket: Path) -> None:
 
 
 @replica.command("create")
-@_data_dir("The new data directory: missing, empty, or one with which the replica was refused.")
+@_data_dir("The new data directory: missing, empty, or one that the replica has made by itself.")
 @click.argument("ticket", type=click.Path(path_type=Path))
 def replica_create(data_dir: Path, ticket: Path) -> None:
     """Create the new directory of the replica that the ticket names.
