@@ -13,7 +13,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No replica leads. Hosts lose their leases, and calls to actors fail.
+          summary: No replica leads, or the group awaits a restore. Hosts lose their leases, and calls to actors fail.
       - alert: CallboardReplicaDown
         expr: up{job="callboard"} == 0 unless on (instance) last_over_time(callboard_group_ended{job="callboard"}[1d]) == 1
         for: 1m
@@ -77,6 +77,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster lost host {{ $labels.namespace }}/{{ $labels.host }} {{ $value }} times in 10 minutes.
+      - alert: CallboardNoHosts # a namespace may be created long before its first host starts
+        expr: >-
+          max by (namespace) (callboard_native_members{job="callboard"} unless on (instance) callboard_group_ended == 1) == 0
+          and max by (namespace) (max_over_time(callboard_native_members{job="callboard"}[1d])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The last host of namespace {{ $labels.namespace }} is gone. Calls to its actors fail.
       - alert: CallboardAllHostsCordoned
         expr: max by (namespace) (callboard_native_receiving_members{job="callboard"} == 0 and callboard_native_members > 0)
         for: 10m

@@ -107,6 +107,17 @@ async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
     assert lasting(ended, successor_lost) == {"CallboardNoLeader", "CallboardReplicaDown"}
 
 
+async def test_an_alert_fires_when_the_last_host_has_left_but_not_before_the_first_has_joined() -> None:
+    async with three_replicas() as cluster:
+        served = metrics(cluster)
+        for name in list(cluster.hosts):
+            await cluster.stop(name)
+        await cluster.advance(500)
+        empty = metrics(cluster)
+    assert lasting(served, empty) == {"CallboardNoHosts"}
+    assert lasting(empty) == set()
+
+
 async def test_alerts_of_ill_hosts() -> None:
     async with three_replicas() as cluster:
         scrapes: dict[str, list[Scrape]] = {"raises": [], "blocks": []}

@@ -223,6 +223,8 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
 async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:
     """Every way into the state is shut, and says why."""
     assert str(replica.unready()).startswith(reason)
+    assert replica.leads()
+    assert replica.metrics.registry.get_sample_value("callboard_leading") == 0, "so that CallboardNoLeader fires"
     async with sidecar(replica.grpc_port) as hand:
         status, text = await hand.ending()
         assert (status, text.startswith(reason)) == ("UNAVAILABLE", True)

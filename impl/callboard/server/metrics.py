@@ -19,7 +19,8 @@ class Metrics:
             "dapr_placement_actor_runtimes_total", "Streams of sidecars that host actors", ("host_namespace",)
         )
         self.leader_status = gauge("dapr_placement_leader_status", "1 while this replica serves sidecars as leader")
-        self.leading = gauge("callboard_leading", "1 while this replica leads a group that has not ended")
+        what = "1 while this replica leads a group that has not ended, and awaits no restore"
+        self.leading = gauge("callboard_leading", what)
         self.group_ended = gauge("callboard_group_ended", "1 once `callboard resize` has moved the cluster elsewhere")
         self.leadership_lost = self._counter("callboard_leadership_lost", "Times this replica was deposed while it ran")
         self.joins = self._counter("callboard_native_joins", "Hosts that joined under this leader", ("namespace",))
