@@ -38,6 +38,7 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
         options = {"store": MemoryStore(), "tls": own, "settings": HostSettings(metrics="127.0.0.1:0", linger_ms=0)}
         async with serving(settings) as replica, host_of(replica, "h1", Cart, **options) as host:
             assert host._metrics_port is not None
+            assert host._metrics_port._listener is not None
             ports = replica.healthz_port, host._metrics_port._listener.port
             assert [await probe(port, "/healthz") for port in ports] == [(200, "ok\n")] * 2
             for path in sockets_in(short):
