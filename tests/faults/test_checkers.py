@@ -175,6 +175,21 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
 
 
+def test_a_leader_that_stops_writing_when_a_host_dies_is_found_but_an_election_is_excused() -> None:
+    def verdict(*polls: tuple[int, str, int], written_s: int = 9, faults: tuple[Fault, ...] = ()) -> Verdict:
+        kill = Fault("kill", "x", 10 * S * MS, 20 * S * MS, effect="killed")
+        notes = [note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S)]
+        notes += (note("replica", at * S, replica=name, leads=bool(epoch), epoch=epoch) for at, name, epoch in polls)
+        written = operation("write", written_s * S * MS, written_s * S * MS + 1, 7)
+        return check_recovery(evolve(history(*notes, operations=(written,)), faults=(kill, *faults))).verdict
+
+    stays = ((10, "r1", 1), (10, "r2", 0), (19, "r1", 1))
+    assert verdict(*stays) is verdict((5, "r1", 0), *stays, (21, "r1", 0)) is Verdict.INVALID
+    assert verdict() is verdict((10, "r1", 1), (11, "r1", 0)) is verdict(*stays, (19, "r2", 2)) is Verdict.VALID
+    no_quorum = Fault("kill", "r2,r3", 6 * S * MS, 9 * S * MS)  # these two still start when the host dies
+    assert verdict(*stays, written_s=5, faults=(no_quorum,)) is Verdict.VALID
+
+
 def test_acknowledged_work_is_there_once() -> None:
     appended = {
         "a": [

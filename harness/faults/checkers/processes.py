@@ -119,7 +119,7 @@ def check_recovery(history: History) -> CheckResult:
 
 
 def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, bool]]:
-    """Yield each fault that alone silenced one busy host for longer than the bound, while a leader wrote marks, and
+    """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
     whether another host was granted slots meanwhile. Turns would not show that: callers give up on some actors."""
     bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
     # The bound counts anew when a pause takes effect, and when the leader, like the computer, has stood still.
@@ -138,6 +138,19 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
             continue
         since_ns = max([fault.begun_ns, *(at_ns for at_ns in anew_ns if at_ns < fault.ended_ns)])
         led_ns = min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=fault.ended_ns)
+        # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
+        answered = (each.returned_ns or 0 for each in writes if each.called_ns > calm_ns)
+        written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
+        if written_ns and _keeps_its_leader(history, written_ns, fault.ended_ns):
+            led_ns = since_ns
         if (fault.ended_ns - led_ns) // MS > bound_ms:
             grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
             yield fault, any(fault.begun_ns < note.at_ns < fault.ended_ns for note in grants)
+
+
+def _keeps_its_leader(history: History, since_ns: int, until_ns: int) -> bool:
+    """Whether one replica led in one epoch at each of its polls in this time, and no other replica led."""
+    polls = [note.fields for note in history.notes_of("replica") if since_ns < note.at_ns < until_ns]
+    leaders = {poll["replica"] for poll in polls if poll.get("leads")}
+    states = {(poll["replica"], poll.get("leads"), poll.get("epoch")) for poll in polls if poll["replica"] in leaders}
+    return len(states) == 1
