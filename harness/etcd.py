@@ -111,7 +111,7 @@ class EtcdCluster:
         """Wait until every running member answers with a quorum. Raises ProcessError if one ends."""
         deadline = time.monotonic() + DEADLINE_S
         for number, member in enumerate(self.members):
-            while member.wanted and member.pid and not self._is_healthy(number):
+            while member.wanted and member.pid and not self.is_healthy(number):
                 assert time.monotonic() < deadline, f"{member.name} does not answer\n{member.log_tail()}"
                 time.sleep(0.02)
 
@@ -172,7 +172,8 @@ class EtcdCluster:
         end = prefix[:-1] + bytes([prefix[-1] + 1])
         self.gateway("/v3/kv/deleterange", {"key": _base64(prefix), "range_end": _base64(end)})
 
-    def _is_healthy(self, number: int) -> bool:
+    def is_healthy(self, number: int) -> bool:
+        """Whether a member answers with a quorum."""
         try:
             self.gateway("/v3/kv/range", {"key": _base64(b"none")}, member=number)
         except urllib.error.HTTPError as error:

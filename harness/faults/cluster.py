@@ -56,6 +56,7 @@ class FaultCluster:
     clients: tuple[str, ...] = ("c1", "c2")
     """Ends from which the run's own callers dial."""
     links: dict[tuple[str, str], Link] = Factory(dict)
+    _etcd: EtcdCluster = field(init=False)
     _cleanup: AsyncExitStack = Factory(AsyncExitStack)
 
     def __attrs_post_init__(self) -> None:
@@ -77,7 +78,7 @@ class FaultCluster:
             stack.push_async_callback(self.group.close)
             stack.callback(lambda: kill_all(self.processes()))
             if self.schedule.engine == "etcd":
-                etcd = EtcdCluster(self.directory / "etcd", self.schedule.replicas)
+                etcd = self._etcd = EtcdCluster(self.directory / "etcd", self.schedule.replicas)
                 stack.push(etcd)
                 self.etcd = {member.name: member for member in etcd.members}
                 for member in etcd.members:
@@ -152,6 +153,17 @@ class FaultCluster:
     def witness_path(self, replica: ServerProcess) -> Path:
         """The file into which a replica's witness of syncs writes, if it has one."""
         return replica.data_dir.with_name("synced")
+
+    async def ready(self, process: Process) -> bool:
+        """Return whether a replica or a member of etcd says that it is ready, or the hosts of a process have installed
+        a table since it was started. Raises ProcessError if the process has ended."""
+        _ = process.pid
+        if isinstance(process, HostProcess):
+            tables = (line for line in process.trace(process.started_ns) if line["kind"] == "table")
+            return process.members() <= {line["host"] for line in tables}
+        if isinstance(process, EtcdMember):
+            return await asyncio.to_thread(self._etcd.is_healthy, self._etcd.members.index(process))
+        return await self.replicas[process.name].ready()
 
     async def wait_members(self) -> None:
         """Wait until the members are exactly the running hosts. Names do not suffice: a killed host stays a member for

@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from callboard.protos.generated import admin_pb2
@@ -46,14 +47,16 @@ async def kill(spec: FaultSpec, world: World) -> Course:
 
 @kind
 async def restart(spec: FaultSpec, world: World) -> Course:
-    """Processes end in order (SIGTERM), one after the other, and start again at once, under their old addresses."""
+    """Processes end in order (SIGTERM) and start again at once, under their old addresses. Each is ready before the
+    next one ends."""
     async with world.taken(spec.target, processes_of(spec, world)) as processes:
         yield names_of(processes)
         codes = []
         for process in processes:
             codes.append(await world.stop(process))
             process.start()
-        yield f"ended with exit code {', '.join(map(str, codes))}, and back"
+            await wait_until(partial(world.cluster.ready, process), what=f"{process.name} is ready again")
+        yield f"ended with exit code {', '.join(map(str, codes))}, and ready again"
 
 
 @kind

@@ -127,6 +127,20 @@ async def test_a_crash_after_sigterm_counts_as_an_end_by_itself(*, code: int, is
     assert [each.fields["expected"] for each in recorder.history().notes_of("process")] == [False] * is_crash
 
 
+@pytest.mark.virtual_time
+async def test_a_restart_ends_a_process_only_when_the_one_before_is_ready() -> None:
+    calls = Mock()
+    replicas = {"r1": calls.r1, "r2": calls.r2}
+    for replica in replicas.values():
+        replica.stop, replica.start_again = AsyncMock(return_value=0), AsyncMock()
+        replica.name = "r"
+    calls.ready = AsyncMock(side_effect=[False, True] * 2)
+    world = World(Mock(processes=list, replicas=replicas, ready=calls.ready), Recorder(), Random(1))
+    _ = [step async for step in KINDS["restart"](FaultSpec("restart", 0, 0, "replicas", "all"), world)]
+    order = " ".join(name for name, *_ in calls.mock_calls)
+    assert order.startswith("r1.stop r1.start ready ready r2.stop r2.start ready ready ")
+
+
 def test_seeds_are_given_as_ranges() -> None:
     found = {text: seeds_of(text, 2.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
     assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 10)}
