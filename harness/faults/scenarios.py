@@ -18,6 +18,20 @@ def on(lane: str, kind: str, target: str, at_s: float, duration_s: float, **para
     return FaultSpec(kind, at_s, duration_s, lane, target, parameters)
 
 
+REMOVED = Schedule(
+    "removed-host-has-a-lease",
+    1,
+    13,
+    (
+        on("network", "partition", "h1,c1", 0.5, 12, style="refuse"),
+        on("replicas", "kill", "leader", 1.5, 3),
+        on("hosts", "host_removed", "h1", 3, 1),
+    ),
+    "An operator removes a cut-off host that still serves: a new leader has to wait for the lease that the former "
+    "leader gave",
+    times=HandoffSettings(lease_ms=15_000, failure_timeout_ms=16_000),
+)
+"""With the usual short times a lease is over before its host is removed, and no leader has to wait."""
 SCENARIOS = (
     Schedule(
         "akka-28093-old-leader-writes-late",
@@ -83,6 +97,13 @@ SCENARIOS = (
         "etcd #20418: a leader that slept through an election answered reads from its old state",
     ),
     Schedule(
+        "host-crashes-alone",
+        21,
+        12,
+        (on("hosts", "kill", "h1", 1, 10),),
+        "A host crashes and stays away while nothing else is wrong: other hosts have to take over in time",
+    ),
+    Schedule(
         "orleans-5536-cold-start",
         10,
         20,
@@ -96,6 +117,7 @@ SCENARIOS = (
         tuple(on("hosts", "pause", hosts, at_s, 8) for hosts, at_s in (("h1,h2", 1), ("h2,h3", 12), ("all", 23))),
         "PostHog #76169: several frozen hosts wake up after their leases, one after the other's successor",
     ),
+    REMOVED,
     Schedule(
         "starrocks-12136-new-leader-and-zombie",
         20,
@@ -137,6 +159,11 @@ def control(bug: str, checkers: tuple[str, ...], duration_s: float, *faults: Fau
     return Schedule(bug, 1, duration_s, faults, expect=checkers, bug=bug, settle_s=40)
 
 
+def without_bug(control: Schedule) -> Schedule:
+    """The schedule of a control for the code of this checkout, which has to pass it."""
+    return evolve(control, name=f"{control.name}-without-the-bug", bug="", expect=(), finding="")
+
+
 CONTROLS = (
     evolve(control("a_task_is_lost", ("logs",), 2), finding="seeded: nobody takes this"),
     evolve(control("always_the_turn", ("turn_based",), 3), long_turns=0.7),
@@ -151,15 +178,8 @@ CONTROLS = (
     control("journal_not_synced", ("linearizability_mark", "replicas"), 8, on("replicas", "tail_loss", "all", 2, 5)),
     control("leases_have_no_end", ("single_activation",), 12, on("network", "partition", "h1,c1", 0.5, 11)),
     evolve(
-        control(
-            "new_leader_does_not_wait",
-            ("single_activation",),
-            13,
-            on("network", "partition", "h1,c1", 0.5, 12, style="refuse"),
-            on("replicas", "kill", "leader", 1.5, 3),
-            on("hosts", "host_removed", "h1", 3, 1),
-        ),
-        times=HandoffSettings(lease_ms=15_000, failure_timeout_ms=16_000),
+        control("new_leader_does_not_wait", ("single_activation",), REMOVED.duration_s, *REMOVED.faults),
+        times=REMOVED.times,
     ),
     control("new_leaders_refuse_changes", ("recovery",), 1),
     control(

@@ -7,11 +7,9 @@ from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 
-from attrs import evolve
-
 from harness.faults import runner
 from harness.faults.campaign import find
-from harness.faults.scenarios import CONTROLS, SCENARIOS
+from harness.faults.scenarios import CONTROLS, SCENARIOS, without_bug
 from harness.faults.schedules import Schedule, draw
 from harness.record.pieces import REPOSITORY, Piece, Result
 
@@ -53,7 +51,7 @@ def run_control(control: Schedule) -> Result:
     reports = asyncio.run(find(control, _folder(control), print))
     last, problems, without = reports[-1], list[str](), "-"
     if control.bug:
-        problems = [f"without the bug: {each}" for each in run(evolve(control, bug="", expect=(), finding="")).problems]
+        problems = [f"without the bug: {each}" for each in run(without_bug(control)).problems]
         without = "failed" if problems else "passed"
     row = [f"`{control.name}`", f"`{last.caught_by}`" if last.passed else "nobody", str(len(reports)), without]
     return Result(problems=[*last.problems, *problems], counts={"controls": 1, "caught": int(last.passed)}, rows=[row])

@@ -6,11 +6,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from attrs import evolve
 
 from harness.faults.campaign import explained, find, schedules_of, summary_of, time_of
 from harness.faults.runner import run
-from harness.faults.scenarios import CONTROLS
+from harness.faults.scenarios import CONTROLS, without_bug
 from harness.faults.schedules import Schedule
 
 
@@ -55,8 +54,8 @@ async def test_control_is_caught(control: Schedule, campaign: Path) -> None:
 @pytest.mark.control
 @pytest.mark.parametrize("control", [each for each in CONTROLS if each.bug], ids=lambda control: control.name)
 async def test_control_passes_without_its_bug(control: Schedule, campaign: Path) -> None:
-    """The faults that show a bug judge this checkout too. Some rules, as the wait for a lease, matter only in them."""
-    schedule = evolve(control, name=f"{control.name}-without-the-bug", bug="", expect=(), finding="")
+    """The faults that show a bug judge this checkout too."""
+    schedule = without_bug(control)
     report = await run(unused(campaign / schedule.name), schedule, print)
     if not report.passed:
         pytest.fail(explained(report.directory, report.write()), pytrace=False)

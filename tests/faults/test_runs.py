@@ -30,9 +30,9 @@ from harness.faults.pages.run import PAGE
 from harness.faults.pages.terminal import picture, told, waited_s
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
-from harness.faults.runner import HISTORY, SCHEDULE, RunReport, _Run, gates_of, run
+from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, _Run, gates_of, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
-from harness.faults.schedules import DURATION_S, FaultSpec, Schedule, check, draw, load
+from harness.faults.schedules import DURATION_S, SHORT, FaultSpec, Schedule, check, draw, load
 from harness.faults.schedules import save as save_schedule
 from harness.faults.verdicts import judge
 from harness.faults.world import KINDS, Course, World
@@ -251,6 +251,14 @@ def test_bugs_that_only_processes_show_have_a_control_and_each_checker_has_one()
     assert {bug.name for bug in BUGS.values() if bug.needs is Needs.PROCESSES} <= {control.bug for control in CONTROLS}
     checkers = {result.checker for result in judge(History())} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
+
+
+def test_scenarios_judge_the_wait_for_a_lease_and_the_takeover_after_a_crash() -> None:
+    removing = [each for each in SCENARIOS if any(fault.kind == "host_removed" for fault in each.faults)]
+    assert any(1000 * each.duration_s < each.times.lease_ms for each in removing)
+    alone = [each.faults[0] for each in SCENARIOS if len(each.faults) == 1 and each.times == SHORT]
+    bound_ms = SHORT.failure_timeout_ms + GRANTED_MS
+    assert any((each.kind, each.lane) == ("kill", "hosts") and 1000 * each.duration_s > bound_ms for each in alone)
 
 
 def test_the_readme_names_every_kind_of_fault_and_every_verdict() -> None:
