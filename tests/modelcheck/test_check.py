@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -27,6 +28,14 @@ def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, compl
     done = check(tmp_path, *arguments.split())
     assert (done.returncode, done.stdout) == (2, "")
     assert complaint in done.stderr
+
+
+def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
+    copy = shutil.copytree(CHECK.parent, tmp_path / "copy")
+    cases = {"Placement_Small": "", "MCLeases": "", "MCLeases_Renewed": "leases", "Leases": "leases"}
+    runs = [check(copy / folder, name) for name, folder in cases.items()]
+    runs.append(subprocess.run([copy / "check"], cwd=tmp_path, capture_output=True, text=True, check=False))
+    assert [(done.returncode, "--spec COPY" in done.stderr) for done in runs] == [(2, True)] * len(runs)
 
 
 @pytest.mark.parametrize(
