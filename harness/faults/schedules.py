@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Mapping, Sequence
+from difflib import get_close_matches
 from pathlib import Path
 from random import Random
 from typing import Annotated
@@ -120,6 +121,8 @@ ON_OWN_DISK = ("tail_loss", "full_disk")
 OF_WORKERS = ("blocked", "hung", "crashed", "reloaded")
 ON_ONE = ("full_disk", "host_removed", *OF_WORKERS)
 """Kinds that hit a single process or web server."""
+PPM_MIN = 2000
+"""The proof of a `clock_rate` compares readings that are 2 s apart, and a reading can be half a millisecond off."""
 
 
 def draw(seed: int) -> Schedule:
@@ -146,8 +149,8 @@ def draw(seed: int) -> Schedule:
 
 
 def check(schedule: Schedule, kinds: Collection[str]) -> None:
-    """Raise ValueError if a schedule names an engine, web server, kind, target or parameter that does not exist, or
-    if its lanes can undo each other's faults: the run would try something other than it says."""
+    """Raise ValueError if a schedule names an engine, web server, kind, target or parameter that does not exist, if
+    its times do not fit, or if its lanes can undo each other's faults: the run would not try what it says."""
     if schedule.engine not in ENGINES:
         raise ValueError(f"{schedule.name}: engine {schedule.engine!r} is none of: pysyncobj, etcd")
     if schedule.web_server not in {"", "uvicorn", "gunicorn"}:
@@ -179,8 +182,18 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
         for name, values in choices.items():
             if isinstance(values[0], int) and not isinstance(fault.parameters.get(name), int):
                 raise ValueError(f"{where}: parameter {name!r} must be a number, like {values[0]}")
+    _check_times(schedule)
     _check_lanes(schedule)
     _check_web_server(schedule)
+
+
+def _check_times(schedule: Schedule) -> None:
+    """Raise ValueError if replicas would refuse the times, or if the drift of a clock could not be proved."""
+    if problem := schedule.times.problem():
+        raise ValueError(f"{schedule.name}: times: {problem}")
+    for ppm in (int(fault.parameters["ppm"]) for fault in schedule.faults if fault.kind == "clock_rate"):
+        if abs(ppm) < PPM_MIN:
+            raise ValueError(f"{schedule.name}: ppm {ppm} is too small to be measured: use {PPM_MIN} or more")
 
 
 def _check_web_server(schedule: Schedule) -> None:
@@ -193,7 +206,10 @@ def _check_web_server(schedule: Schedule) -> None:
 
 
 def _check_lanes(schedule: Schedule) -> None:
-    """Raise ValueError if faults of links are in several lanes."""
+    """Raise ValueError if faults of links are in several lanes, or a lane is almost that of replicas or of etcd."""
+    for lane in (fault.lane for fault in schedule.faults if fault.kind in BY_LANE):
+        if (meant := get_close_matches(lane.lower(), ("replicas", "etcd"), cutoff=0.75)) and lane not in meant:
+            raise ValueError(f"{schedule.name}: in lane {lane!r}: faults would hit hosts; did you mean {meant[0]!r}?")
     if len(lanes := {fault.lane for fault in schedule.faults if fault.kind in OF_LINKS}) > 1:
         text = f"partition and resets need one lane, not {', '.join(sorted(lanes))}: the end of one heals every link"
         raise ValueError(f"{schedule.name}: {text}")

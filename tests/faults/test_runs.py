@@ -183,7 +183,11 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"target": "one,h1"}, "target 'one' is none of: h1, h2, h3 "),
         ({"name": "../mine"}, "name '../mine' cannot be the name of the run's folder"),
         ({"target": "leader"}, "in lane 'hosts': target 'leader' is none of"),
-        ({"lane": "replica", "target": "leader"}, "in lanes other than 'replicas' and 'etcd' this fault hits hosts"),
+        ({"lane": "servers", "target": "leader"}, "in lanes other than 'replicas' and 'etcd' this fault hits hosts"),
+        ({"lane": "replica", "target": "majority"}, "in lane 'replica': .* would hit hosts"),
+        ({"lane": "Etcd", "target": "one"}, "in lane 'Etcd': .* would hit hosts"),
+        ({"times": {"lease_ms": 2500}}, "times: lease 2500 ms is not above"),
+        ({"kind": "clock_rate", "parameters": {"ppm": -20}}, "ppm -20 is too small to be measured"),
         ({"duration_s": -2}, "must not be negative"),
         ({"lane": "etcd", "target": "one"}, "target 'one' is none of"),
         ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' is none of: style, from"),
@@ -215,7 +219,7 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
 
 @pytest.mark.parametrize("kind", ["pause", "host_removed", "clock_rate"])
 def test_a_fault_of_a_hosts_own_process_is_refused_under_a_web_server(kind: str) -> None:
-    fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 1} if kind == "clock_rate" else {})
+    fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 9500} if kind == "clock_rate" else {})
     check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"), KINDS)
     with pytest.raises(ValueError, match=f"{kind} is not made for the hosts in the workers"):
         check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"), KINDS)
@@ -358,6 +362,7 @@ def leave_run(directory: Path, *, stale: bool) -> None:
     recorder = Recorder()
     for outcome in Outcome:
         recorder.complete(recorder.invoke(recorder.process(), "append", "list/k1", 1), outcome, [1])
+    recorder.complete(recorder.invoke(recorder.process(), "write", "mark/k2", 1), Outcome.FAIL)
     recorder.note("phase", phase="during")
     recorder.faults.append(PAUSE)
     now_ns = recorder.now_ns()
@@ -387,7 +392,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert max(map(float, re.findall(r"\d+\.\d{3}\b", said))) < 1000, "milliseconds since the run began"
     summary = summary_of(tmp_path)
     assert in_words(summary["faults"]) == "pause (2)"
-    assert (summary["runs"], summary["operations"]) == (2, {"ok": 2, "fail": 2, "info": 2})
+    assert (summary["runs"], summary["operations"]) == (2, {"ok": 2, "fail": 4, "info": 2})
     page = Structure((tmp_path / "good" / PAGE).read_text())
     assert set(page.ids) >= {"timeline", "latency", "owners", "verdicts", "faults", "files"}
     assert "pause on h1 <b>&; effect: stopped by SIGSTOP" in page.words, "what comes from histories is escaped"
@@ -414,9 +419,19 @@ def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     assert any(line.endswith("kill replica-2: NO PROOF: it ran on") for line in lines)
     assert "no proof that kill on replica-2" in " ".join(" ".join(lines).split()).partition("The run FAILED: ")[2]
     assert max(map(len, lines[:-1])) <= 80
+    assert "What callers saw: 1 of 3 calls of actors were answered." in lines
     assert "  invalid  no actor runs in two hosts at once" in lines
     first, second = (line for line in lines if line[:21].endswith((" h1 ", " h2 ")))
     assert first.index("█") < second.index("█") < first.rindex("█"), "when each host served calls"
+
+
+def test_a_run_names_its_bug_and_unusual_times(tmp_path: Path) -> None:
+    leave_run(tmp_path, stale=False)
+    for changed, shown in ((True, ["bug saves_are_dropped", "lease_ms 2600"]), (False, [])):
+        times = evolve(SHORT, lease_ms=2600) if changed else SHORT
+        save_schedule(Schedule("s", 1, 9, (), bug="saves_are_dropped" * changed, times=times), tmp_path / SCHEDULE)
+        RunReport.of(tmp_path).write()
+        assert re.findall(r", ((?:bug|\w+_ms) \w+)", (tmp_path / PAGE).read_text()) == shown
 
 
 def test_a_control_says_what_found_its_bug_and_what_else_was_found(tmp_path: Path) -> None:

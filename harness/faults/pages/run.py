@@ -13,7 +13,7 @@ from harness.faults.pages.owners import excerpt, lanes, named_actors
 from harness.faults.pages.plots import latencies
 from harness.faults.pages.timeline import timeline
 from harness.faults.pages.view import View
-from harness.faults.schedules import again
+from harness.faults.schedules import SHORT, again
 from harness.faults.verdicts import MEANING
 
 PAGE = "report.html"
@@ -52,8 +52,10 @@ _ABOUT = {
 
 
 def cluster_of(schedule: dict[str, Any]) -> str:
-    """The cluster of a run, and the seed of its schedule."""
-    return ", ".join(f"{name} {schedule[name]}" for name in ("engine", "replicas", "hosts", "seed"))
+    """The cluster of a run, the seed of its schedule, its seeded bug, and the times that are not the suite's usual."""
+    shown = {name: schedule[name] for name in ("engine", "replicas", "hosts", "seed", "bug") if schedule[name] != ""}
+    shown |= {name: value for name, value in schedule["times"].items() if value != getattr(SHORT, name)}
+    return ", ".join(f"{name} {value}" for name, value in shown.items())
 
 
 def _head(results: dict[str, Any], history: History) -> str:

@@ -32,8 +32,8 @@ def told(run: Path) -> Iterator[str]:
         proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
         text = f"{view.seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
         yield from wrap(text, WIDTH, subsequent_indent=" " * 8)
-    ended = Counter(operation.outcome for operation in history.operations)
-    yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {len(history.operations):,} calls were answered.")
+    ended = Counter(operation.outcome for operation in history.operations if operation.key.startswith("list/"))
+    yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {ended.total():,} calls of actors were answered.")
     yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
     yield f"  The longest wait for any answer, from one actor or from all: {waited_s(history):.1f} s."
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
