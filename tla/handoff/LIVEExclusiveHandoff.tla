@@ -2,9 +2,10 @@
 (* Liveness: however a bounded number of crashes, losses, lapses of a lease, *)
 (* leader changes and false removals fall, every slot comes to be served     *)
 (* again.  No view and no constraint: all bounds are guards.                 *)
-(* Keep Lapses = FALSE: otherwise a lease may run out at MaxFence, and TLC   *)
-(* reports that bound as a slot that is never served again.                  *)
 EXTENDS MCExclusiveHandoff
+
+\* With Lapses a lease may run out at MaxFence, and TLC would report that bound as a slot that is never served again.
+ASSUME ~Lapses
 
 VARIABLE
   \* @owner: environment

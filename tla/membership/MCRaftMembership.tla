@@ -107,7 +107,8 @@ NeverForked == \A t \in past : Newest.gen > t.gen => (t.version # Newest.version
 (* rare: without that hardly any behaviour gets as far as a commit.          *)
 Rarely(n) == RandomElement(1..n) = 1
 
-SIMTimeout(r) == Rarely(40) /\ MCTimeout(r)
+\* The first election is certain: TLC ends a behaviour in which chance disables every action.
+SIMTimeout(r) == (candidacies = {} \/ Rarely(40)) /\ MCTimeout(r)
 SIMKill(r) == Rarely(200) /\ MCKill(r)
 SIMLosePower(r) == Rarely(60) /\ MCLosePower(r)
 SIMSubmitExpiry(r, s) == Rarely(40) /\ MCSubmitExpiry(r, s)
