@@ -22,7 +22,8 @@ from typing import Any, ClassVar, TypeAlias
 
 from attrs import frozen
 from cryptography import x509
-from cryptography.x509.oid import PublicKeyAlgorithmOID
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 DOMAIN = "callboard"
 """The last label of all DNS names that say whom a certificate speaks for."""
@@ -274,19 +275,41 @@ def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> li
 def chain_problems(chain_pem: bytes, authorities_pem: bytes, now_s: float) -> list[str]:
     """List the problems of a process's own certificate that are not in its names or dates, one phrase each: a key that
     gRPC cannot use, and an authority that expires before the certificate. Raises ValueError."""
-    own, *issuers = chain = x509.load_pem_x509_certificates(chain_pem)
-    found = []
-    if own.public_key_algorithm_oid in (PublicKeyAlgorithmOID.ED25519, PublicKeyAlgorithmOID.ED448):
-        found.append("has a key that gRPC cannot use: make one with a key of RSA or ECDSA")
-    trusted = [each for each in x509.load_pem_x509_certificates(authorities_pem) if each.subject == chain[-1].issuer]
-    issuers += sorted(trusted, key=lambda each: each.not_valid_after_utc)[-1:]  # a renewed authority keeps its name
-    for issuer in issuers:
-        if issuer.not_valid_after_utc < own.not_valid_after_utc:
-            name = issuer.subject.rfc4514_string()
-            found += [
-                f"depends on the authority {name}, which {each}" for each in facts_of(issuer).date_problems(now_s)
-            ]
+    chain, found = x509.load_pem_x509_certificates(chain_pem), []
+    if not _suits_grpc(chain[0]):
+        found.append("has a key that gRPC cannot use: make one with a key of RSA, or of ECDSA on P-256 or P-384")
+    for issuer in _issuers(chain, x509.load_pem_x509_certificates(authorities_pem)):
+        if issuer.not_valid_after_utc < chain[0].not_valid_after_utc:
+            which = f"needs a renewed or new authority first: {issuer.subject.rfc4514_string()}"
+            found += [f"{which} {problem}" for problem in facts_of(issuer).date_problems(now_s)]
     return found
+
+
+def _suits_grpc(certificate: x509.Certificate) -> bool:
+    try:
+        key = certificate.public_key()
+    except UnsupportedAlgorithm:
+        return False
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
+    return isinstance(key, rsa.RSAPublicKey)
+
+
+def _issuers(chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> list[x509.Certificate]:
+    """The certificates by which a peer verifies the first one of a chain: up to the first that the peer trusts. Of an
+    authority that was renewed, the last certificate counts."""
+    for index, certificate in enumerate(chain):
+        if found := [each for each in trusted if _has_issued(each, certificate)]:
+            return [*chain[1 : index + 1], max(found, key=lambda each: each.not_valid_after_utc)]
+    return []
+
+
+def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
 
 
 def check(identity: Identity, expected: Identity) -> None:

@@ -9,6 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from itertools import cycle
 
 import pytest
 
@@ -237,10 +238,14 @@ class Talk(Actor):
             Talk.turns -= 1
 
     @method(interleave=True)
-    async def poll(self, seconds: int) -> bool:
+    async def poll(self, seconds: float) -> bool:
         with suppress(TimeoutError):
             await asyncio.wait_for(self.ask.wait(), seconds)
         return self.stopped
+
+    @method(interleave=True)
+    async def poll_too(self, seconds: float) -> bool:
+        return await self.poll(seconds)
 
     @method
     async def hear(self, word: str) -> int:
@@ -315,19 +320,19 @@ async def test_a_stop_reaches_an_interleaving_call_that_holds_up_a_move() -> Non
         assert await cluster.client.actor(Talk, "a").hear("new here") == 1
 
 
-async def test_interleaving_calls_that_overlap_do_not_hold_up_a_move_for_ever() -> None:
+@pytest.mark.parametrize(("names", "seconds"), [(["poll"], 15), (["poll", "poll_too"], 1.5)])
+async def test_interleaving_calls_that_overlap_do_not_outlast_a_stop(names: list[str], seconds: float) -> None:
+    """A host that stops waits for 20 s. With two methods, each call begins while only the other method runs."""
     async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
-        await move_to(cluster, Talk, "host-1")
         talk, polls = cluster.client.actor(Talk, "a", timeout_ms=MINUTE_MS), list[asyncio.Task[bool]]()
 
         async def poll_each_second() -> None:
-            while True:
-                polls.append(asyncio.ensure_future(talk.poll(4)))
+            for name in cycle(names):
+                polls.append(asyncio.ensure_future(getattr(talk, name)(seconds)))
                 await asyncio.sleep(1)
 
         polling = asyncio.ensure_future(poll_each_second())
-        await cluster.advance(2500)
-        await move_to(cluster, Talk, "host-2")
-        assert await talk.hear("new here") == 1
+        await cluster.advance(15_700)
+        await cluster.stop(cluster.owner(Talk, "a"))
         polling.cancel()
         assert not any(await asyncio.gather(*polls))

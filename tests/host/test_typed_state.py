@@ -190,28 +190,29 @@ async def test_a_deleted_actor_begins_anew() -> None:
         assert await cart.peek() == {"ended: requested": 1}, "what on_deactivate changes is saved"
 
 
-async def test_a_call_that_changes_a_deleted_actor_fails() -> None:
+async def test_an_interleaving_call_after_a_delete_finds_the_new_actor() -> None:
     class Room(Actor):
         said = persistent(list[str])
 
         @method
         async def close(self) -> None:
             await self.context.delete()
-            self.said.append("closed")
+            await self.context.actor(Room, "a").say("closed")  # belongs to this turn, so it does not wait
             await asyncio.sleep(1)
 
         @method(interleave=True)
-        async def say(self, words: list[str]) -> None:
-            self.said += words
+        async def say(self, word: str) -> list[str]:
+            self.said.append(word)
+            return self.said
 
     async with ActorTestCluster(actors=[Room]) as cluster:
         room = cluster.client.actor(Room, "a")
-        await room.say(["hello"])
+        await room.say("hello")
         closing = asyncio.ensure_future(room.close())
         await cluster.advance(500)
-        await room.say([])
-        with pytest.raises(ActorFailedError, match="Room/a has deleted its state"):
-            await room.say(["still here?"])
+        with pytest.raises(CallError, match="Room/a still ran its last turns at the deadline"):
+            await cluster.client.actor(Room, "a", timeout_ms=200).say("in a hurry")
+        assert await room.say("again") == ["again"]
         await closing
 
 

@@ -67,11 +67,17 @@ def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: Obj
 @pytest.mark.parametrize("intermediate", [False, True])
 def test_an_authority_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, intermediate: bool) -> None:
     identity, root = replica_identity("r1"), Authority()
-    files = (Authority(issuer=root) if intermediate else root).write(tmp_path, identity, valid=30 * DAY)
+    issuer = Authority(issuer=root) if intermediate else root
+    files = issuer.write(tmp_path, identity, valid=30 * DAY)
     assert examined(files, time.time(), identity)[1] == []
     _, problems = examined(files, time.time() + 0.9 * DAY.total_seconds(), identity)
     assert len(problems) == 1 + intermediate
-    assert all(re.match("depends on the authority CN=authority .*, which expires on", each) for each in problems)
+    assert all(
+        re.match("needs a renewed or new authority first: CN=authority .* expires on", each) for each in problems
+    )
+    if intermediate:  # peers that trust the intermediate authority do not look at the root
+        files.ca.write_bytes(issuer.own_pem + root.own_pem)
+        assert len(examined(files, time.time() + 0.9 * DAY.total_seconds(), identity)[1]) == 1
 
 
 @pytest.mark.parametrize("kind", KEYS)

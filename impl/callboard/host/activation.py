@@ -122,17 +122,22 @@ class Activation:
         """The actor and the method that runs, for messages."""
         return f"{self.key}.{self.method}"
 
-    @property
-    def ends(self) -> bool:
-        """Whether the activation is ending, and takes no interleaving call any more.
+    def defers(self, called: Method, chain: Chain) -> bool:
+        """Whether an interleaving call has to wait for the actor's next activation, because this one is ending.
 
-        An actor that has moved takes such calls beside its last turns, so that a caller can stop these. Calls that it
-        has taken after `running` ended do not count as last turns: else calls that overlap would prevent the move.
+        A deleted actor would store nothing that the call changes. An actor that has moved takes calls beside its last
+        interleaving turns, so that a caller can stop these; but no further calls of their methods, and none beside
+        late turns alone: calls that overlap would delay the move, or prevent it.
         """
-        if self.closing is None or self.running is not None:
-            return self.deactivates
+        if self.closing is None:
+            return False
+        if self.deactivates or (self.deleted and self.name not in chain.path):
+            return True
+        if self.running is not None:
+            return False
         has_moved = self.closing in (DeactivationReason.MOVED, DeactivationReason.LEAVING)
-        return not has_moved or (last := self.busy_with) is None or last.is_late
+        last = {turn.method for turn, streams in self.beside.items() if not streams and not turn.is_late}
+        return not has_moved or not last or called.name in last or called.streams
 
     def is_waited_for_by(self, chain: Chain) -> bool:
         """Whether the turn that runs waits for a call of this chain."""
@@ -142,11 +147,9 @@ class Activation:
 
     def takes_in(self, called: Method, chain: Chain) -> bool:
         """Whether a call belongs within or beside a turn that runs, also if the actor has moved."""
-        if self.busy_with is None or self.ends:
+        if self.busy_with is None or self.deactivates:
             return False
-        if called.interleaves:
-            return self.running is not None or not called.streams  # streams are cancelled when `running` ends
-        return self.is_waited_for_by(chain)
+        return not self.defers(called, chain) if called.interleaves else self.is_waited_for_by(chain)
 
     def reenters(self, chain: Chain) -> bool:
         """Whether a call of this chain may run within the running turn, which waits for it. Raises ReentrancyError if

@@ -160,7 +160,7 @@ class Runtime:
                 body = partial(self._answer, turn, activation, called, arguments, call)
                 try:
                     if called.interleaves:
-                        await self._activated(activation, call)
+                        await self._activated(activation, call, called)
                     result: bytes = await self._run(activation, turn, body, beside=called.interleaves)
                     return result
                 except ActivationEndedError:
@@ -304,12 +304,12 @@ class Runtime:
 
     # -- turns -------------------------------------------------------------------------------------------
 
-    async def _activated(self, activation: Activation, call: Invocation) -> None:
+    async def _activated(self, activation: Activation, call: Invocation, called: Method) -> None:
         """Wait until the actor is activated, so that an interleaving method may begin. Activate it if no other call
         does. Raises ActivationEndedError if the activation ends first: the caller has to make another one."""
         if len(activation.beside) >= activation.kind.actor_class.mailbox_max:
             raise BusyError(f"{len(activation.beside)} calls run beside the turns of {activation.name}")
-        while not activation.activated or activation.ends:
+        while not activation.activated or activation.defers(called, call.chain):
             if not activation.activated and activation.is_waited_for_by(call.chain):
                 raise ReentrancyError(f"{activation.name} is called by a chain of calls that its on_activate waits for")
             if activation.running is None and activation.closing is None:
@@ -320,7 +320,8 @@ class Runtime:
                 async with TimeLimit((call.deadline_ms - self.clock.now_ms()) / 1000):
                     await (activation.closed if activation.activated else activation.ready).wait()
             except TimeoutError:
-                raise NotServedError(f"{activation.name} was not activated until the deadline") from None
+                why = "still ran its last turns at" if activation.activated else "was not activated until"
+                raise NotServedError(f"{activation.name} {why} the deadline") from None
             if activation.closed.is_set():
                 raise ActivationEndedError(f"{activation.key} was deactivated")
 

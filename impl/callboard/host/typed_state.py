@@ -359,19 +359,12 @@ class PersistentAttribute:
 
     async def after(self, work: Awaitable[Result], received: Collection[UnknownFields]) -> Result:
         """Await a turn, then save the attribute. If either raises, undo what has changed since the last save, unless
-        other turns run too. `received`: unknown fields in what the turn receives, also later.
-
-        Raises StoreError if the turn begins beside others after the actor has deleted its state, and the attribute
-        changes meanwhile: the caller would take that change for stored.
-        """
+        other turns run too. `received`: unknown fields in what the turn receives, also later."""
         turn = asyncio.current_task()
         if turn is not None:
             self._received[turn] = received
         try:
-            deleted = self._encoded() if self.context._deleted and self.shared() else None
             result = await work
-            if deleted is not None and self._encoded() != deleted:
-                raise StoreError(f"{self.key} has deleted its state: only its next activation can store a change")
             self.ending.add(turn)
             await self.save()
         except BaseException:
