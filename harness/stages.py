@@ -1,4 +1,4 @@
-"""Run the stages of `make test` one after the other, and print what each took beside its budget.
+"""Run the stages of `make test` in two rounds, and print the processor time of each beside its budget.
 
     python -m harness.stages [--only style,types,...]
 
@@ -13,7 +13,11 @@ import re
 import subprocess
 import sys
 import time
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from queue import SimpleQueue
 
 from attrs import frozen
 from rich.console import Console
@@ -26,7 +30,7 @@ SUMMARY = re.compile(r"(\d+) (passed|failed|error|errors)\b")
 
 @frozen
 class Stage:
-    """One stage: commands that must all exit with 0, and the seconds it should stay below on two cores."""
+    """One stage: commands that must all exit with 0, and the processor seconds that they should stay below."""
 
     name: str
     what: str
@@ -40,75 +44,100 @@ def commit() -> str:
     return subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False).stdout.strip()
 
 
-def hypothesis_seed() -> int:
-    """A seed that changes with each commit, so that CI explores new examples and can replay them."""
+def seed() -> int:
+    """A seed that changes with each commit, so that CI explores new examples and samples, and can replay them."""
     return int(commit()[:8] or "0", 16)
 
 
-def stages() -> list[Stage]:
-    """All stages in their order. Their budgets leave one of ten minutes for the set-up."""
-    python = sys.executable
+def rounds() -> list[list[Stage]]:
+    """All stages. Those of one round run at once, so that no core is idle; a round needs the one before to pass.
+
+    The budgets add up to eight minutes on two cores, and the set-up takes another one.
+    """
+    python, ruff, tlc = sys.executable, str(BIN / "ruff"), "harness.checking.modelcheck"
     # Four workers for two cores: many tests wait for processes.
-    pytest = (python, "-m", "pytest", "-q", "-n", "4", "--dist=worksteal", f"--hypothesis-seed={hypothesis_seed()}")
+    pytest = (python, "-m", "pytest", "-q", "-n", "4", "--dist=worksteal")
+    chosen = (f"--hypothesis-seed={seed()}", f"--sample={seed()}")
     return [
-        Stage("style", "ruff", 5, ((str(BIN / "ruff"), "check", "."), (str(BIN / "ruff"), "format", "--check", "."))),
-        Stage("types", "mypy --strict", 35, ((str(BIN / "mypy"),),)),
-        Stage("layers", "import-linter", 5, ((str(BIN / "lint-imports"), "--no-cache"),)),
-        Stage("protos", "generated code matches spec/protos", 5, ((python, "-m", "harness.protos", "--check"),)),
-        Stage("proofs", "safety for any number of hosts", 20, ((python, "-m", "harness.proofs"),)),
-        Stage("model", "TLC, quick tier", 90, ((python, "-m", "harness.checking.modelcheck", "--tier", "quick"),)),
-        Stage("tests", "pytest, four workers", 380, (pytest,)),  # last: its summary names the tests that were not run
+        [
+            Stage("style", "ruff", 2, ((ruff, "check", "."), (ruff, "format", "--check", "."))),
+            Stage("layers", "import-linter", 3, ((str(BIN / "lint-imports"), "--no-cache"),)),
+            Stage("protos", "generated code matches spec/protos", 5, ((python, "-m", "harness.protos", "--check"),)),
+            Stage("archive", "TLC's classes, for a quick start", 5, ((python, "-m", f"{tlc}.archive"),)),
+        ],
+        [
+            Stage("types", "mypy --strict", 40, ((str(BIN / "mypy"),),)),
+            Stage("proofs", "safety for any number of hosts", 25, ((python, "-m", "harness.proofs"),)),
+            Stage("model", "TLC, quick tier", 160, ((python, "-m", tlc, "--tier", "quick"),)),
+            # Last: its summary names the tests that were not run.
+            Stage("tests", "pytest, four workers", 720, ((*pytest, *chosen),)),
+        ],
     ]
 
 
-def run(stage: Stage, counts: dict[str, int]) -> bool:
-    """Run one stage with its output passed through; counts of a test runner's summary line go into `counts`."""
+def run(stage: Stage, lines: SimpleQueue[str]) -> tuple[bool, float]:
+    """Run one stage; its output goes into `lines`, and then "". Returns whether it passed, and its processor time."""
     environment = {**os.environ, "PATH": f"{BIN}{os.pathsep}{os.environ.get('PATH', '')}"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # else each of some hundred processes compiles callboard anew
-    for command in stage.commands:
-        process = subprocess.Popen(
-            command, cwd=REPOSITORY, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-        )
-        assert process.stdout is not None
-        last = ""
-        for line in process.stdout:
-            print(line, end="", flush=True)
-            last = line if SUMMARY.search(line) else last
-        for number, word in SUMMARY.findall(last):
-            key = "passed" if word == "passed" else "failed"
-            counts[key] += int(number)
-        if process.wait() != 0:
-            print(f"stage {stage.name}: exit code {process.returncode}: {' '.join(command)}", flush=True)
-            return False
-    return True
+    used_s = 0.0
+    try:
+        for command in stage.commands:
+            with subprocess.Popen(
+                command, cwd=REPOSITORY, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            ) as process:
+                for line in process.stdout or ():
+                    lines.put(line)
+                _, status, usage = os.wait4(process.pid, 0)
+                process.returncode = os.waitstatus_to_exitcode(status)
+            used_s += usage.ru_utime + usage.ru_stime
+            if process.returncode != 0:
+                lines.put(f"stage {stage.name}: exit code {process.returncode}: {' '.join(command)}\n")
+                return False, used_s
+        return True, used_s
+    finally:
+        lines.put("")
+
+
+def run_round(stages: Sequence[Stage], counts: Counter[str]) -> dict[str, tuple[bool, float]]:
+    """Run stages at once, and print the output of one after the other. Returns what `run` does, by the names of the
+    stages; the counts of a test runner's summary line go into `counts`."""
+    outputs = {stage: SimpleQueue[str]() for stage in stages}
+    with ThreadPoolExecutor(len(stages) or 1) as pool:
+        running = {stage.name: pool.submit(run, stage, lines) for stage, lines in outputs.items()}
+        for stage, lines in outputs.items():
+            print(f"\n=== {stage.name}: {stage.what}", flush=True)
+            last = ""
+            while line := lines.get():
+                print(line, end="", flush=True)
+                last = line if SUMMARY.search(line) else last
+            for number, word in SUMMARY.findall(last):
+                counts["passed" if word == "passed" else "failed"] += int(number)
+    return {name: future.result() for name, future in running.items()}
 
 
 def main(arguments: list[str]) -> int:
     """Entry point; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", help="comma-separated names of stages")
-    options = parser.parse_args(arguments)
-    chosen = stages()
-    if options.only:
-        wanted = options.only.split(",")
-        unknown = set(wanted) - {stage.name for stage in chosen}
-        if unknown:
-            parser.error(f"--only: no stage {', '.join(sorted(unknown))}; there are {[s.name for s in chosen]}")
-        chosen = [stage for stage in chosen if stage.name in wanted]
-    table = Table("stage", "what", "result", "used s", "budget s", title="make test")
-    counts = {"passed": 0, "failed": 0}
-    succeeded = True
-    for stage in chosen:
-        if not succeeded:
-            table.add_row(stage.name, stage.what, "not run", "", str(stage.budget_s))
-            continue
-        print(f"\n=== {stage.name}: {stage.what} (budget {stage.budget_s} s)", flush=True)
-        started = time.monotonic()
-        passed = run(stage, counts)
-        used = time.monotonic() - started
-        late = " (over budget)" if used > stage.budget_s else ""
-        table.add_row(stage.name, stage.what, ("ok" if passed else "FAILED") + late, f"{used:.0f}", str(stage.budget_s))
-        succeeded = passed
+    only, every = parser.parse_args(arguments).only, rounds()
+    names = [stage.name for stages in every for stage in stages]
+    wanted = only.split(",") if only else names
+    if unknown := set(wanted) - set(names):
+        parser.error(f"--only: no stage {', '.join(sorted(unknown))}; there are {names}")
+    table = Table("stage", "what", "result", "processor s", "budget s", title="make test")
+    counts, succeeded, started = Counter[str](), True, time.monotonic()
+    for stages in every:
+        chosen = [stage for stage in stages if stage.name in wanted]
+        results = run_round(chosen, counts) if succeeded else {}
+        for stage in chosen:
+            if stage.name not in results:
+                table.add_row(stage.name, stage.what, "not run", "", str(stage.budget_s))
+                continue
+            passed, used_s = results[stage.name]
+            result = ("ok" if passed else "FAILED") + (" (over budget)" if used_s > stage.budget_s else "")
+            table.add_row(stage.name, stage.what, result, f"{used_s:.0f}", str(stage.budget_s))
+            succeeded &= passed
+    table.caption = f"{time.monotonic() - started:.0f} s by the clock"
     Console(width=110).print(table)
     print(f"{counts['passed']} passed, {counts['failed']} failed", flush=True)
     return 0 if succeeded else 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shutil
 import signal
@@ -19,6 +20,7 @@ from harness.checking.modelcheck.messages import Output, parse_output
 from harness.checking.modelcheck.tools import TlaError, Tools, find_tools
 
 _POLL_S = 0.02
+_ARCHIVES = Path(__file__).resolve().parents[3] / ".build" / "classes"
 EXIT_OK = 0
 EXIT_DEADLOCK = 11
 EXIT_INVARIANT = 12
@@ -95,7 +97,8 @@ def check_syntax(module: Path) -> None:
     """
     tools = find_tools()
     with tempfile.TemporaryDirectory(prefix="callboard-") as name:
-        command = [str(tools.java), f"-Djava.io.tmpdir={name}", "-cp", str(tools.jar), "tla2sany.SANY", module.name]
+        java = [str(tools.java), "-XX:+UseSerialGC", *_short_options(tools), f"-Djava.io.tmpdir={name}"]
+        command = [*java, "-cp", str(tools.jar), "tla2sany.SANY", module.name]
         done = subprocess.run(command, cwd=module.parent, capture_output=True, text=True, check=False)
     if done.returncode != EXIT_OK or "*** Errors" in done.stdout:  # SANY exits with 0 after semantic errors
         said = [line.strip() for line in done.stdout.splitlines() if line.strip()]
@@ -146,7 +149,7 @@ def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
     return [
         str(tools.java),
         "-XX:+UseSerialGC",
-        *(["-XX:TieredStopAtLevel=1"] if job.short else []),
+        *(_short_options(tools) if job.short else []),
         f"-Xmx{job.heap_mb}m",
         "-Xss64m",  # long traces take TLC's recursion deeper than the default of 1 MiB allows
         f"-Djava.io.tmpdir={folder / 'tmp'}",
@@ -160,6 +163,42 @@ def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
         "Run.cfg",
         f"{job.module}.tla",
     ]
+
+
+def _short_options(tools: Tools) -> list[str]:
+    """Return the JVM's options for a run of seconds. Most of such a run loads classes and touches new memory."""
+    options = ["-XX:TieredStopAtLevel=1", "-Xmn32m", "-XX:+UseTransparentHugePages"]
+    if (archive := archive_of(tools)).exists():
+        options.append(f"-XX:SharedArchiveFile={archive}")
+    # A JVM that cannot use huge pages or the archive runs without them. Its warning would be among TLC's output.
+    return [*options, "-XX:+IgnoreUnrecognizedVMOptions", "-XX:-PrintWarnings", "-Xlog:disable"]
+
+
+def archive_of(tools: Tools) -> Path:
+    """Return the place of the archive of TLC's classes. An archive fits only one Java and one jar."""
+    files = [(str(path), path.stat().st_mtime_ns) for path in (tools.java, tools.jar)]
+    return _ARCHIVES / f"{hashlib.sha256(repr(files).encode()).hexdigest()[:16]}.jsa"
+
+
+def archive_classes(job: Job, tools: Tools) -> None:
+    """Archive the classes that TLC loads for `job`, so that later short runs start sooner. Does nothing if the archive
+    exists, or if this Java cannot make one."""
+    archive = archive_of(tools)
+    if archive.exists():
+        return
+    _ARCHIVES.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=_ARCHIVES) as name:
+        folder = Path(name)
+        classes, made = folder / "classes.txt", folder / archive.name
+        java, *arguments = _prepare(job, tools, folder)
+        dump = ["-Xshare:dump", f"-XX:SharedClassListFile={classes}", f"-XX:SharedArchiveFile={made}"]
+        for command in (
+            [java, "-Xshare:off", f"-XX:DumpLoadedClassList={classes}", *arguments],
+            [java, *dump, "-cp", str(tools.jar)],
+        ):
+            if subprocess.run(command, cwd=folder / "spec", capture_output=True, check=False).returncode != EXIT_OK:
+                return
+        made.replace(archive)  # other runs must not see a part of the archive
 
 
 def options_of(job: Job) -> list[str]:
