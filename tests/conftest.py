@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, Phase, Verbosity, settings
 
 from harness.missing import MissingError
 from tests import leftovers
+from tests.samples import sample
 
 if TYPE_CHECKING:
     from harness.postgres import PostgresServer
@@ -55,6 +56,18 @@ settings.register_profile(
 )
 settings.register_profile("fixed", settings.get_profile("mutants"), phases=[Phase.explicit])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--sample", type=int, metavar="NUMBER", help="chooses a quarter of the tests marked `sampled`")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the tests with the marker `sampled` that `--sample` does not choose."""
+    marked = [item for item in items if item.get_closest_marker("sampled")]
+    left_out = set(marked) - set(sample(marked, config))
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 @pytest.hookimpl(wrapper=True)

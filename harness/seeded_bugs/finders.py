@@ -257,6 +257,7 @@ HAVE_TO_FIND = {
         "success_is_reported_early",
         "ranges_are_lost",
     ),
+    "scenarios": tuple(CASES),
 }
 """Bugs that a finder is known to find: if it does not any more, it has become weaker."""
 

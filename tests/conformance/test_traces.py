@@ -14,25 +14,28 @@ from harness.conformance.gather import SUBJECTS, counts
 from harness.conformance.tracelines import TraceError, read_files
 from harness.conformance.traces import NEVER, actions_of, lines_taken, looks_of, of_processes, run, zeros
 from harness.demo import Tour, show, tour_of
+from tests.samples import sample
 
 RUNS = 2
 """`make conformance` has 200."""
 SEEDS_MAX = 100
+SLOW = ("ExclusiveHandoff", "Leases")
+"""The specifications whose rare actions take many seeds to find."""
 
 
 @pytest.mark.parametrize("name", SUBJECTS)
-def test_traces_are_accepted(name: str) -> None:
+def test_traces_are_accepted(name: str, pytestconfig: pytest.Config) -> None:
     """Each change of the code changes which seeds have the rare actions. So the test searches further seeds for them,
-    and has TLC judge those of their traces that add an action."""
-    subject = SUBJECTS[name]
+    and has TLC judge those of their traces that add an action. The slow searches are sampled."""
+    subject, whole = SUBJECTS[name], name not in SLOW or name in sample(SLOW, pytestconfig)
     gathered = subject.simulate(range(RUNS), 3)
     missing = {*actions_of(subject), *looks_of(subject)} - NEVER.get(name, {}).keys() - counts(gathered.traces).keys()
     further = (trace for seed in range(RUNS, SEEDS_MAX) for trace in subject.simulate([seed], 3).traces)
-    while missing and (trace := next(further, None)):
+    while whole and missing and (trace := next(further, None)):
         if added := missing & counts([trace]).keys():
             gathered.traces.append(trace)
             missing -= added
-    result = run(name, gathered)
+    result = run(name, gathered, whole=whole)
     assert [trace.label for trace, _ in result.stuck] == []
     assert result.zero == [], "actions that no trace has"
 
@@ -50,6 +53,7 @@ def test_actions_at_zero_need_a_reason_that_holds() -> None:
     assert zeros(["Act"], seen, {"Act": "why"}) == ["Act is seen, so this is wrong: why"]
 
 
+@pytest.mark.sampled
 def test_a_rejected_trace_is_explained() -> None:
     subject = SUBJECTS["ExclusiveHandoff"]
     (trace,) = subject.simulate([2], 1).traces
@@ -61,6 +65,7 @@ def test_a_rejected_trace_is_explained() -> None:
     assert "FALSE" in stuck.before["lease"]
 
 
+@pytest.mark.sampled
 def test_a_slot_may_have_no_owner_while_a_host_lives() -> None:
     cordoned = (SUBJECTS["ExclusiveHandoff"].simulate([seed], 1) for seed in range(1, SEEDS_MAX, 4))
     gathered = next(it for it in cordoned if any(line.get("o") == 0 and line.get("m") for line in it.traces[0].lines))
@@ -76,6 +81,7 @@ def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
 
 
 @pytest.mark.process
+@pytest.mark.sampled
 def test_the_tour_holds_and_its_traces_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo, "PACE_S", 0.25)  # fewer calls than people are shown
     tour, figures = asyncio.run(tour_of(tmp_path, Console(), Tour))

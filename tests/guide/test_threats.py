@@ -9,6 +9,7 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
+from functools import cache, cached_property
 from pathlib import Path
 from unittest.mock import patch
 
@@ -79,7 +80,7 @@ class Intruder:
     kind: str
     files: ClientTlsFiles
 
-    @property
+    @cached_property
     def certificates(self) -> RenewedCertificates:
         return RenewedCertificates(self.files)
 
@@ -429,10 +430,11 @@ def hello(namespace: str = SHOP) -> host_pb2.HostMessage:
 async def test_the_page_says_who_gets_in_where(tmp_path: Path, impostors: Impostors) -> None:
     """Each port of one kind admits the same."""
     certifier, found, page = Certifier(tmp_path), dict[str, str](), PAGE.read_text(encoding="utf-8")
+    intruders_for = cache(lambda right: list(certifier.intruders(right)))  # to read a certificate takes milliseconds
     async with AsyncExitStack() as stack:
         for part in (at_ports(stack, certifier), at_clients(stack, certifier, impostors), at_links(stack, certifier)):
             async for wish, right, enter in part:
-                intruders = list(certifier.intruders(right))
+                intruders = intruders_for(right)
                 entered = await asyncio.gather(*map(enter, intruders))
                 admitted = summary({each.kind for each, did in zip(intruders, entered, strict=True) if did})
                 assert found.setdefault(wish, admitted) == admitted, wish

@@ -9,6 +9,7 @@ from harness import attack
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.sampled
 async def test_an_attack_is_made_and_newcomers_are_served(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -12,10 +12,12 @@ from harness import bench_calls, bench_engines, bench_hosts, bench_slots
 from harness.processes import Cluster
 
 
+@pytest.mark.sampled
 async def test_calls(tmp_path: Path) -> None:
     assert [table.row_count for table in await bench_calls.measure(tmp_path, 0.1)] == [2, 2]
 
 
+@pytest.mark.sampled
 async def test_what_hosts_cost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench_hosts, "SETTLE_S", 0)
     monkeypatch.setattr(bench_hosts, "REST_S", 0.1)

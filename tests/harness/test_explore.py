@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from harness.explore.__main__ import GRAPHS, TOURS, pages, write
 from tests.browser import page_of
 
@@ -11,6 +13,7 @@ DUPLICATE = "MCUpstreamBarrier_BadDoubleActivation"
 MOVE = "MCExclusiveHandoff_Small"
 
 
+@pytest.mark.sampled
 async def test_a_tour_leads_to_its_end_and_a_model_goes_both_ways(tmp_path: Path) -> None:
     target = tmp_path / "explore.html"
     content = pages({DUPLICATE: TOURS[DUPLICATE]}, {MOVE: GRAPHS[MOVE]})

@@ -166,6 +166,7 @@ def result(name: str, outcome: str, operator: str = "constant") -> Result:
     return Result(mutant, outcome, "a test" if outcome == "killed" else None)
 
 
+@pytest.mark.sampled
 def test_one_survivor_of_a_whole_run_is_listed_and_fails_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -6,10 +6,12 @@ output (`--hypothesis-seed`).
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from harness.seeded_bugs import BUGS
-from harness.seeded_bugs.finders import HAVE_TO_FIND, Limits, machines
+from harness.seeded_bugs.finders import HAVE_TO_FIND, Limits, machine_of, machines
 from tests.model.actor_machine import TestActors
 from tests.model.barrier_machine import TestBarrier
 from tests.model.connection_machine import TestConnection
@@ -22,6 +24,17 @@ from tests.model.table_machine import TestTables
 __all__ = ["TestActors", "TestBarrier", "TestConnection", "TestExclusive", "TestMembership", "TestStores", "TestTables"]
 
 
-@pytest.mark.parametrize("name", HAVE_TO_FIND["machines"])
+def bugs() -> Iterator[object]:
+    """Yield the bugs of machines as parameters. A bug is sampled if the same machine shows each of its properties
+    with an earlier bug."""
+    broken = set[tuple[type, str]]()
+    for name in HAVE_TO_FIND["machines"]:
+        breaks = {(machine_of(BUGS[name]), each) for each in BUGS[name].properties}
+        yield pytest.param(name, marks=[pytest.mark.sampled] * (breaks <= broken))
+        if len(breaks) == 1:  # of several properties, the machine may name any
+            broken |= breaks
+
+
+@pytest.mark.parametrize("name", list(bugs()))
 def test_machines_find_seeded_bugs(name: str) -> None:
     assert shows(BUGS[name]) or machines(BUGS[name], Limits()).found

@@ -48,6 +48,7 @@ def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str
     ("name", "checked", "said"),
     [("Own_Bad", "PROPERTY Stays", "on purpose"), ("SIMOwn", "", "random behaviours, not in all states")],
 )
+@pytest.mark.sampled
 def test_the_last_words_say_what_a_result_means(tmp_path: Path, name: str, checked: str, said: str) -> None:
     (tmp_path / f"{name}.tla").write_text(
         f"---- MODULE {name} ----\nVARIABLE x\nInit == x = TRUE\nNext == x' = ~x\nStays == [][x' = x]_x\n====\n"
@@ -56,6 +57,7 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path, name: str, check
     assert said in check(tmp_path, f"{name}.tla").stdout
 
 
+@pytest.mark.sampled
 def test_a_model_without_a_state_does_not_pass(tmp_path: Path) -> None:
     (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nVARIABLE x\nInit == x \\in {}\nNext == x' = x\n====\n")
     (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next\n")

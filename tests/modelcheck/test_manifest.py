@@ -104,6 +104,7 @@ def test_the_projects_own_manifests_and_mutants_apply() -> None:
     assert len(tasks) >= len(suite.configs) + len(suite.mutants)
 
 
+@pytest.mark.sampled
 def test_each_module_can_be_checked_alone() -> None:
     tla = Path(__file__).parents[2] / "tla"
     for manifest in tla.rglob("*.toml"):

@@ -63,6 +63,7 @@ def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run
     assert "has no manifest Cuonter.toml" in run("--module", "Counter", "--module", "Cuonter").output
 
 
+@pytest.mark.sampled
 def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, specs: Path, tmp_path: Path) -> None:
     """One test, because TLC does not repeat the runs that the changes of the manifest leave as they were."""
     result = run("--tier", "all", "-o", "json")
@@ -134,6 +135,7 @@ def test_a_run_without_an_end_is_no_surprise_and_no_pass(run: Run, specs: Path) 
     assert "NOT FINISHED: Counter MCCounter (not within 1 s). Run again" in result.stdout
 
 
+@pytest.mark.sampled
 def test_a_run_is_repeated_only_if_it_was_killed_or_its_specification_has_changed(
     run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import pytest
+
 from harness.checking.modelcheck.graph import state_graph
 from harness.checking.modelcheck.manifest import load_suite
 from harness.checking.modelcheck.plan import config_task
@@ -32,6 +34,7 @@ def test_a_dropped_rule_is_noticed() -> None:
     assert "sat" in answers(text.replace(has_stopped, "true) (not (lease s h))"))
 
 
+@pytest.mark.sampled
 def test_the_proof_has_the_steps_of_the_page() -> None:
     """In every sixtieth state of a small model, z3 finds each step that TLC takes, and no other one."""
     graph = state_graph(config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)

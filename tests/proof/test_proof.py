@@ -14,6 +14,7 @@ from harness.checking.proof.states import model, successors
 from harness.proofs import THEORIES, TLA, mutants_of
 
 
+@pytest.mark.sampled
 def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
     """In every fourth state of a small model."""
     config = load_suite(TLA, ["ExclusiveHandoff"]).config("MCExclusiveHandoff_Small")

@@ -253,6 +253,24 @@ CASES: dict[str, tuple[str, Plan]] = {
     "only_the_first_leader_starts_an_epoch": ("NoUnexpectedErrors: r. logs", evolve(IDLE, faults=ELECTIONS)),
     "a_replica_stops_without_its_watch": ("NoUnexpectedErrors: .* leaves 1 tasks behind", IDLE),
 }
+SAMPLED = {
+    "hosts_that_are_out_keep_their_table",
+    "the_silent_stay",
+    "installed_tables_are_not_noted",
+    "tombstones_stay",
+    "grace_without_end",
+    "late_turns_are_said_not_to_have_run",
+    "unknown_outcomes_retried",
+    "the_runtime_asks_no_gate",
+    "cancels_at_once",
+    "only_the_first_owner_reminds",
+    "cancelled_reminders_stay",
+    "periods_count_from_the_delivery",
+    "activations_begin_with_an_empty_state",
+    "loads_do_not_wait_for_saves",
+    "calls_end_in_their_own_task",
+}
+"""Bugs that take seconds to find. Another bug shows the same property at each commit."""
 
 
 def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
@@ -271,9 +289,14 @@ def seed_of(bug: str) -> int:
         return seed_that_shows(*CASES[bug], SEEDS.get(bug, 1))
 
 
-@pytest.mark.parametrize("bug", CASES)
+@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[pytest.mark.sampled] * (bug in SAMPLED)) for bug in CASES])
 def test_a_seeded_bug_is_found(bug: str) -> None:
     seed_of(bug)
+
+
+def test_each_property_has_a_bug_that_is_found_at_each_commit() -> None:
+    shown = {bug: wanted.partition(":")[0] for bug, (wanted, _) in CASES.items()}
+    assert {shown[bug] for bug in SAMPLED} <= {shown[bug] for bug in CASES.keys() - SAMPLED}
 
 
 def test_clocks_whose_rates_differ_by_more_than_the_bound_are_found() -> None:

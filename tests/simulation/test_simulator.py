@@ -130,6 +130,7 @@ def digest(python: str) -> str | None:
     return ended.stdout.split()[1]
 
 
+@pytest.mark.sampled
 def test_one_seed_gives_one_run_in_every_process() -> None:
     """Sets of texts have another order in each process. Python 3.13 runs some tasks in another order: left out."""
     result = run_seed(3)

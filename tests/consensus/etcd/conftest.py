@@ -1,4 +1,7 @@
-"""Real etcd clusters, one of each size for all tests, which mend what they harm."""
+"""Real etcd clusters, one of each size for the tests of a file, which mend what they harm.
+
+Idle members use the processor too, so they do not stay until the end of the session.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,14 @@ import pytest
 from harness.etcd import EtcdCluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def etcd1(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
     """One member."""
     with EtcdCluster(tmp_path_factory.mktemp("etcd1"), 1) as cluster:
         yield cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def etcd3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
     """Three members."""
     with EtcdCluster(tmp_path_factory.mktemp("etcd3"), 3) as cluster:
