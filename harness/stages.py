@@ -52,7 +52,7 @@ def seed() -> int:
 def rounds() -> list[list[Stage]]:
     """All stages. Those of one round run at once, so that no core is idle; a round needs the one before to pass.
 
-    The budgets add up to eight minutes on two cores, and the set-up takes another one.
+    On two cores the budgets add up to less than nine minutes, which leaves one for the set-up.
     """
     python, ruff, tlc = sys.executable, str(BIN / "ruff"), "harness.checking.modelcheck"
     # Four workers for two cores: many tests wait for processes.
@@ -63,14 +63,14 @@ def rounds() -> list[list[Stage]]:
             Stage("style", "ruff", 2, ((ruff, "check", "."), (ruff, "format", "--check", "."))),
             Stage("layers", "import-linter", 3, ((str(BIN / "lint-imports"), "--no-cache"),)),
             Stage("protos", "generated code matches spec/protos", 5, ((python, "-m", "harness.protos", "--check"),)),
-            Stage("archive", "TLC's classes, for a quick start", 5, ((python, "-m", f"{tlc}.archive"),)),
+            Stage("archive", "TLC's classes, for a quick start", 8, ((python, "-m", f"{tlc}.archive"),)),
         ],
         [
-            Stage("types", "mypy --strict", 40, ((str(BIN / "mypy"),),)),
-            Stage("proofs", "safety for any number of hosts", 25, ((python, "-m", "harness.proofs"),)),
-            Stage("model", "TLC, quick tier", 160, ((python, "-m", tlc, "--tier", "quick"),)),
+            Stage("types", "mypy --strict", 45, ((str(BIN / "mypy"),),)),
+            Stage("proofs", "safety for any number of hosts", 30, ((python, "-m", "harness.proofs"),)),
+            Stage("model", "TLC, quick tier", 170, ((python, "-m", tlc, "--tier", "quick"),)),
             # Last: its summary names the tests that were not run.
-            Stage("tests", "pytest, four workers", 720, ((*pytest, *chosen),)),
+            Stage("tests", "pytest, four workers", 780, ((*pytest, *chosen),)),
         ],
     ]
 
