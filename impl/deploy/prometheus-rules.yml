@@ -122,6 +122,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Host {{ $labels.instance }} runs, but has no lease, and serves nothing.
+      - alert: CallboardHostUnhealthy
+        expr: callboard_host_healthy{job="callboard-hosts"} == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Host {{ $labels.instance }} accepts no callers until its restart; its /healthz says why.
       - alert: CallboardHostDown
         expr: up{job="callboard-hosts"} == 0
         for: 5m

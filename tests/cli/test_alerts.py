@@ -142,6 +142,7 @@ async def test_alerts_of_ill_hosts() -> None:
     others = [
         scrape({"down": ""}, HOSTS)
         | {f"up{labels}}}": 1, f"callboard_host_certificate_problems{labels}}}": 1}
+        | {f"callboard_host_healthy{labels}}}": 0}
         | {f'callboard_host_failed_calls_total{labels},reason="activation"}}': minute}  # and no turn at all
         | {f"callboard_host_unanswered_calls_total{labels}}}": minute}
         | {f'callboard_host_call_attempts_total{labels},to="{to}"}}': 50 * minute for to in ("local", "remote")}
@@ -151,7 +152,7 @@ async def test_alerts_of_ill_hosts() -> None:
         for minute in range(12)
     ]
     expected = {"CallboardHostDown", "CallboardHostCertificate", "CallboardCallsFail", "CallboardReplicaRestarts"}
-    assert firing_after(others) == {*expected, "CallboardCallsUnanswered"}
+    assert firing_after(others) == {*expected, "CallboardCallsUnanswered", "CallboardHostUnhealthy"}
 
 
 async def test_alerts_of_leaders_waits_and_versions(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,7 +43,7 @@ def test_units_that_keep_running_keep_their_sockets_where_systemd_deletes_no_old
     units = [text for unit in (DEPLOY / "systemd").glob("*.service") if "oneshot" not in (text := unit.read_text())]
     assert units
     for text in units:
-        assert re.search(r"^RuntimeDirectory=(\S+)$.*^Environment=TMPDIR=%t/\1$", text, re.MULTILINE | re.DOTALL), text
+        assert re.search(r"^RuntimeDirectory=%N$.*^Environment=TMPDIR=%t/%N$", text, re.MULTILINE | re.DOTALL), text
 
 
 def manifests() -> dict[tuple[str, str], Any]:

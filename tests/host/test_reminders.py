@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any, ClassVar
@@ -42,6 +43,14 @@ class Sleeper(Actor):
     @method(interleave=True)
     async def remind_beside(self, name: str, payload: bytes) -> None:
         await self.context.remind(name, due_ms=MINUTE_MS, payload=payload)
+
+    @method
+    async def remind_later(self, name: str, payload: bytes) -> None:
+        async def later() -> None:
+            await asyncio.sleep(1.5)
+            await self.context.remind(name, due_ms=MINUTE_MS, payload=payload)
+
+        self.task = asyncio.create_task(later(), context=contextvars.Context())
 
     @method
     async def plan(self, name: str, schedule: str) -> None:
@@ -389,6 +398,14 @@ async def test_a_handler_that_sets_its_own_reminder_anew_loses_no_run(hosts: Hos
     assert Sleeper.woken == [("a", "again", b"")]
     await advance(10 * MINUTE_MS)
     assert (Sleeper.woken[1:], await hosts.kept()) == ([("a", "again", b"next")], [])
+
+
+async def test_a_failing_handler_does_not_undo_the_reminder_that_a_background_task_has_set(hosts: Hosts) -> None:
+    sleeper, Sleeper.failures = hosts.add().actor(Sleeper), 1
+    await sleeper.remind("again", 1000)
+    await sleeper.remind_later("again", b"of the task")
+    await advance(20 * MINUTE_MS)
+    assert (Sleeper.failures, Sleeper.woken) == (0, [("a", "again", b"of the task")])
 
 
 class Locked(MemoryStore):

@@ -1,4 +1,4 @@
-"""With TLS, a replica or host whose socket in $TMPDIR was deleted accepts nobody, and its probes say so."""
+"""With TLS, a replica or host whose socket in $TMPDIR was deleted accepts nobody, and reports that."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ import pytest
 from attrs import evolve
 
 from callboard.certificates import HostIdentity, OperatorIdentity
+from callboard.cli.doctor import _health, doctor
+from callboard.cli.examination import Examination, HostReport
+from callboard.cli.host_diagnosis import host_findings
 from callboard.host import HostSettings, MemoryStore
+from callboard.protos.generated import admin_pb2
 from callboard.server.health import file_problems
 from tests.cart import Cart
 from tests.certificates import Authority
@@ -28,6 +32,7 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
     own = authority.write(tmp_path / "h1", HostIdentity("default", "h1"))
     tls = authority.context(tmp_path / "ada", OperatorIdentity("ada"))
     tls.check_hostname = False
+    operator = authority.write(tmp_path / "bob", OperatorIdentity("bob"))
 
     async def probe(port: int, path: str) -> tuple[int, str]:
         async with aiohttp.request("GET", f"https://127.0.0.1:{port}{path}", ssl=tls) as answer:
@@ -48,3 +53,11 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
                     assert (status, short in text) == (503, True)
             assert replica.metrics.registry.get_sample_value("callboard_failing_work") == 1
             assert file_problems(replica) == [replica.failure()]
+            (healthy,) = (each for each in host.metrics.collect() if each.name == "callboard_host_healthy")
+            assert healthy.samples[0].value == 0
+            asked = HostReport("default", "h1", host.address, is_member=True)
+            flags = [f"--tls-ca-file={operator.ca}", f"--tls-cert-file={operator.certificate}"]
+            flags.append(f"--tls-key-file={operator.key}")
+            report = await _health(asked, doctor.make_context("doctor", flags).params)
+            (finding,) = host_findings(Examination([], hosts=[report], handoff=admin_pb2.HandoffReply()))
+            assert "/healthz" in finding.remedy

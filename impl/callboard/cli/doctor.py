@@ -343,8 +343,9 @@ async def _why_unanswered(address: str, error: StatusError) -> Unanswered:
     failure = await _connection_failure(address)
     if failure is not None:
         return Unanswered.CLOSED if isinstance(failure, ConnectionRefusedError) else Unanswered.NO_ROUTE
-    is_mute = error.code is Code.DEADLINE_EXCEEDED or error.text in {NO_CONNECTION, NO_HANDSHAKE}
-    return Unanswered.MUTE if is_mute else Unanswered.NOT_ASKED
+    if error.code is Code.DEADLINE_EXCEEDED or error.text in {NO_CONNECTION, NO_HANDSHAKE}:
+        return Unanswered.MUTE
+    return Unanswered.HANGS_UP if error.code is Code.UNAVAILABLE else Unanswered.NOT_ASKED
 
 
 async def _connection_failure(address: str) -> OSError | None:

@@ -44,6 +44,8 @@ class Unanswered(Enum):
     NO_ROUTE = auto()
     MUTE = auto()
     """It accepts connections, and says nothing."""
+    HANGS_UP = auto()
+    """It accepts connections, and ends them without an answer."""
     CERTIFICATE = auto()
     """This computer refuses the certificate that it shows."""
     OTHER = auto()

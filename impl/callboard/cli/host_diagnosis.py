@@ -151,6 +151,9 @@ def _unanswered(host: HostReport, *, renews: bool) -> tuple[str, str] | None:
                 f"On its computer, run `ps -o stat,pcpu -p {process}`. In state T it was stopped, and `kill -CONT` "
                 "lets it go on; in any other state, look for code that blocks."
             )
+        case Unanswered.HANGS_UP if host.is_member:
+            what = f"ends the connections of this computer at {host.address} without an answer: {printable(host.text)}"
+            return what, "Its /healthz and its log say why. If it has only just ended, ask again."
         case Unanswered.CERTIFICATE if renews:
             what = f"has renewed its lease lately, but for this computer {printable(host.text)}"
             return what, f"See that --tls-ca-file has its authority. If so: w{RENEW[1:]}"

@@ -32,8 +32,17 @@ class HostMetrics(Collector):
     """Metrics as `prometheus_client` collects them. Reads only: it may be called by any thread."""
 
     def __init__(
-        self, figures: Figures, calls: CallFigures, contact: Contact, reminders: Deliveries, health: Health
+        self,
+        figures: Figures,
+        calls: CallFigures,
+        contact: Contact,
+        reminders: Deliveries,
+        health: Health,
+        *,
+        failure: Callable[[], str | None],
     ) -> None:
+        """`failure` returns why the host accepts no callers until its restart; else None."""
+        self._failure = failure
         self._health = health
         self._figures = figures
         self._calls = calls
@@ -91,16 +100,17 @@ class HostMetrics(Collector):
         yield from (failed, stalls)
         what = "Calls that this host made, and that no host answered"
         yield CounterMetricFamily("callboard_host_unanswered_calls", what, self._calls.unanswered)
+        what = "1 while /healthz says ok; 0 if the host accepts no callers until its restart"
+        yield GaugeMetricFamily("callboard_host_healthy", what, float(self._failure() is None))
         not_after_s, problems = self._health.certificate()
         what = "Reasons for which peers refuse the host's certificate, or soon will"
         yield GaugeMetricFamily("callboard_host_certificate_problems", what, len(problems))
         name = "callboard_host_certificate_expiry_timestamp_seconds"
         yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
 
-    def port(self, certificates: RenewedCertificates | None, failure: Callable[[], str | None]) -> HttpPort:
+    def port(self, certificates: RenewedCertificates | None) -> HttpPort:
         """An HTTP port that answers the probes /healthz and /readyz, and with these metrics on any other path. It does
-        not listen yet. With `certificates`, clients of the metrics have to show one too. Both probes fail while
-        `failure` returns a reason."""
+        not listen yet. With `certificates`, clients of the metrics have to show one too."""
         registry = CollectorRegistry()
         registry.register(self)
 
@@ -108,7 +118,7 @@ class HostMetrics(Collector):
             return web.Response(body=generate_latest(registry), headers={"Content-Type": "text/plain; version=0.0.4"})
 
         async def probe(request: web.Request) -> web.Response:
-            if reason := failure():
+            if reason := self._failure():
                 return web.Response(status=503, text=f"{reason}\n")
             connected, lease_ms = self._contact()
             if request.path == "/healthz" or (connected if lease_ms is None else lease_ms > 0):

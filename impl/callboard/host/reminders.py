@@ -178,10 +178,12 @@ class Reminders:
         return stored is not None and plan(stored) == plan(reminder)
 
     async def _succeeds_delivered(self, activation: Activation, reminder: Reminder) -> bool:
-        """Keep a reminder for the end of the delivery, if it would replace one whose handler has not committed its
-        work. Returns whether it was kept."""
+        """Keep a reminder for the end of the delivery, if the handler sets its own reminder anew before it has
+        committed its work. Returns whether the reminder was kept.
+
+        Other turns and background tasks write at once: if the handler fails, nobody repeats their `remind`."""
         delivery = activation.delivery
-        if delivery is None or delivery.reminder.name != reminder.name or turn_of_task() in activation.beside:
+        if delivery is None or delivery.reminder.name != reminder.name or turn_of_task() is not activation.running:
             _note_replaced(activation, reminder.name)
             return False
         self.turns.store_at_gate(activation)  # raises as it would for a write
