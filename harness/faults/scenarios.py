@@ -99,9 +99,9 @@ SCENARIOS = (
     Schedule(
         "host-crashes-alone",
         21,
-        12,
-        (on("hosts", "kill", "h1", 1, 10),),
-        "A host crashes and stays away while nothing else is wrong: other hosts have to take over in time",
+        18,
+        (on("hosts", "kill", "h1", 1, 16),),  # so long that a call which begins after the bound can time out
+        "A host crashes and stays away while nothing else is wrong: other hosts have to take over in time, and answer",
     ),
     Schedule(
         "orleans-5536-cold-start",

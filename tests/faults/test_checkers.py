@@ -175,6 +175,27 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
 
 
+def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:
+    def found(*calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1") -> tuple[str, ...]:
+        cut = Fault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")
+        notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), note("granted", 14 * S, host="y"))
+        operations = [operation("write", 10 * S * MS + 1, 11 * S * MS, 7)]
+        for called_s, returned_s, outcome in calls:
+            operations.append(
+                evolve(operation("read", called_s * S * MS, returned_s * S * MS), outcome=outcome, key=key)
+            )
+        run = history(*notes, settled(30 * S), operations=tuple(operations))
+        return check_recovery(evolve(run, faults=(cut,))).explanation
+
+    failed = (18, 22, Outcome.FAIL)
+    assert "no successor of x answered" in found((9, 10, Outcome.OK), failed, (24, 26, Outcome.OK))[0]
+    assert not found((14, 15, Outcome.OK), failed)
+    assert not found((17, 21, Outcome.FAIL), (22, 26, Outcome.FAIL)), "before the bound, and beyond the fault"
+    assert not found(failed, hit="x,c1")
+    assert not found(failed, key="list/k2")
+    assert not found(failed, key="mark/k1")
+
+
 def test_a_leader_that_stops_writing_when_a_host_dies_is_found_but_an_election_is_excused() -> None:
     def verdict(*polls: tuple[int, str, int], written_s: int = 9, faults: tuple[Fault, ...] = ()) -> Verdict:
         kill = Fault("kill", "x", 10 * S * MS, 20 * S * MS, effect="killed")

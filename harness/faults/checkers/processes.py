@@ -92,7 +92,7 @@ def check_processes(history: History) -> CheckResult:
 def check_recovery(history: History) -> CheckResult:
     """`EventuallyServed`: a whole cluster writes marks of hosts within its bound, and after the heal everything works
     again before the run gives up: all hosts are members, and every actor and every replica answers. Other hosts take
-    over from a host that is silent for long.
+    over from a host that is silent for long, and answer the callers of its actors.
 
     The time for which the computer did not run the harness lengthens the bound.
     """
@@ -109,18 +109,17 @@ def check_recovery(history: History) -> CheckResult:
     failovers = list(_failovers(history, writes))
     figures["failovers"] = len(failovers)
     problems += [
-        f"no other host took over from {fault.target} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms"
-        for fault, is_done in failovers
-        if not is_done
+        f"{problem} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms" for fault, problem in failovers if problem
     ]
     if problems:
         return CheckResult("recovery", Verdict.INVALID, tuple(problems), figures)
     return looked_at("recovery", "settled", figures, "the run did not get that far")
 
 
-def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, bool]]:
+def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
     """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
-    whether another host was granted slots meanwhile. Turns would not show that: callers give up on some actors."""
+    what the failover lacked, or nothing. Another host has to be granted slots meanwhile. Answers count only if calls
+    failed after the bound: callers give up on some actors."""
     bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
     # The bound counts anew when a pause takes effect, and when the leader, like the computer, has stood still.
     anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
@@ -130,11 +129,12 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))
         others = [each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns]
         calm_ns = max((each.ended_ns for each in others), default=0)
-        is_busy = any(
-            note.fields["host"] == host and calm_ns < note.fields["begun_ns"] < fault.begun_ns
+        keys = {
+            f"list/{note.fields['actor'].partition('/')[2]}"
             for note in history.notes_of(TURN)
-        )
-        if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not is_busy:
+            if note.fields["host"] == host and calm_ns < note.fields["begun_ns"] < fault.begun_ns
+        }
+        if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not keys:
             continue
         since_ns = max([fault.begun_ns, *(at_ns for at_ns in anew_ns if at_ns < fault.ended_ns)])
         led_ns = min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=fault.ended_ns)
@@ -143,9 +143,19 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
         if written_ns and _keeps_its_leader(history, written_ns, fault.ended_ns):
             led_ns = since_ns
-        if (fault.ended_ns - led_ns) // MS > bound_ms:
-            grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
-            yield fault, any(fault.begun_ns < note.at_ns < fault.ended_ns for note in grants)
+        if (fault.ended_ns - led_ns) // MS <= bound_ms:
+            continue
+        grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
+        calls = [each for each in history.operations if each.key in keys and each.called_ns > since_ns]
+        calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < fault.ended_ns]
+        is_overdue = any((each.called_ns - led_ns) // MS > bound_ms for each in calls)
+        if not any(fault.begun_ns < note.at_ns < fault.ended_ns for note in grants):
+            yield fault, f"no other host took over from {fault.target}"
+        # A caller that the fault cuts off reaches no successor, and an operation does not name its caller.
+        elif is_overdue and host == fault.target and not any(each.outcome is Outcome.OK for each in calls):
+            yield fault, f"no successor of {host} answered a call"
+        else:
+            yield fault, ""
 
 
 def _keeps_its_leader(history: History, since_ns: int, until_ns: int) -> bool:
