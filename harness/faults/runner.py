@@ -228,7 +228,7 @@ class _Run:
                 await self._phases(cluster, world, callers)
                 # Hosts before replicas: whoever has tasks or connections left then says so in its log.
                 for processes in (cluster.hosts.values(), cluster.replicas.values()):
-                    await asyncio.gather(*map(world.stop, processes))
+                    await asyncio.gather(*(world.stop(process, is_last=True) for process in processes))
             finally:
                 observing.cancel()
                 await callers.close()

@@ -40,12 +40,20 @@ class World:
         for process in self.cluster.processes():
             process.listener = partial(self._note, process.name)
 
-    async def stop(self, process: Process) -> int:
-        """End a process by SIGTERM, and return its exit code. A crash on the way counts as an end by itself."""
+    async def stop(self, process: Process, *, is_last: bool = False) -> int:
+        """End a process by SIGTERM, and return its exit code. A crash on the way counts as an end by itself, and so
+        does a host's leave that times out although nothing hinders it. `is_last`: all hosts leave together."""
         ran, code = process.alive, await process.stop()
-        if ran and code not in {0, -signal.SIGTERM, LEAVE_TIMED_OUT}:
+        is_excused = code == LEAVE_TIMED_OUT and (is_last or self._may_hinder_leaves())
+        if ran and code not in {0, -signal.SIGTERM} and not is_excused:
             self.recorder.note("process", name=process.name, what="exited", code=code, expected=False)
         return code
+
+    def _may_hinder_leaves(self) -> bool:
+        """Whether the cluster has only one host, or the schedule has other faults than restarts in one lane. The time of those
+        faults does not matter: an election or a lease outlasts its fault."""
+        sorts = {(fault.kind, fault.lane) for fault in self.cluster.schedule.faults}
+        return len(sorts) > 1 or len(self.cluster.hosts) == 1
 
     def _note(self, name: str, what: str) -> None:
         self.recorder.note("process", name=name, what=what)

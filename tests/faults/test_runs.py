@@ -120,10 +120,24 @@ async def test_a_slow_injection_does_not_shorten_a_fault(
     assert lasted_s == [pytest.approx(3)]
 
 
-@pytest.mark.parametrize(("code", "is_crash"), [(0, False), (-15, False), (3, False), (70, True)])
-async def test_a_crash_after_sigterm_counts_as_an_end_by_itself(*, code: int, is_crash: bool) -> None:
-    recorder = Recorder()
-    await World(Mock(processes=list), recorder, Random(1)).stop(Mock(stop=AsyncMock(return_value=code)))
+@pytest.mark.parametrize(
+    ("code", "other_kind", "other_stays", "is_crash"),
+    [
+        (0, "restart", True, False),
+        (-15, "restart", True, False),
+        (70, "kill", False, True),
+        (3, "restart", True, True),
+        (3, "kill", True, False),
+        (3, "restart", False, False),
+    ],
+)
+async def test_a_crash_after_sigterm_counts_as_an_end_by_itself(
+    *, code: int, other_kind: str, other_stays: bool, is_crash: bool
+) -> None:
+    recorder, host = Recorder(), Mock(stop=AsyncMock(return_value=code))
+    schedule = Schedule("mine", 1, 1, (FaultSpec("restart", 0, 1, "hosts"), FaultSpec(other_kind, 2, 1, "hosts")))
+    cluster = Mock(processes=list, schedule=schedule, hosts=["h1", "h2"] if other_stays else ["h1"])
+    await World(cluster, recorder, Random(1)).stop(host)
     assert [each.fields["expected"] for each in recorder.history().notes_of("process")] == [False] * is_crash
 
 
