@@ -50,8 +50,8 @@ class World:
         return code
 
     def _may_hinder_leaves(self) -> bool:
-        """Whether the cluster has only one host, or the schedule has other faults than restarts in one lane. The time of those
-        faults does not matter: an election or a lease outlasts its fault."""
+        """Whether the cluster has only one host, or the schedule has other faults than restarts in one lane.
+        The time of those faults does not matter: an election or a lease outlasts its fault."""
         sorts = {(fault.kind, fault.lane) for fault in self.cluster.schedule.faults}
         return len(sorts) > 1 or len(self.cluster.hosts) == 1
 
