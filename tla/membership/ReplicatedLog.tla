@@ -347,9 +347,8 @@ ReplicaAgreement ==
 (***************************************************************************)
 Holds(l, n) == Len(l) >= n /\ (\A i \in 1..n : l[i] = committed[i])
 
-Electable(r, S) == \A s \in S :
-  \/ LastTerm(synced[r]) > LastTerm(synced[s])
-  \/ (LastTerm(synced[r]) = LastTerm(synced[s]) /\ Len(synced[r]) >= Len(synced[s]))
+\* By the rule by which replicas vote, so that a wrong rule shows before it decides an election.
+Electable(r, S) == \A s \in S \ {r} : UpToDate(Candidacy(0, r, synced[r]), synced[s])
 
 SurvivesPowerLoss(n) ==
   \A S \in SUBSET Replicas : Quorum(S) =>
