@@ -330,9 +330,9 @@ TableMonotonic ==
     [][\A h \in Hosts : (up[h] /\ up'[h] /\ incarnation'[h] = incarnation[h])
                            => installed'[h] >= installed[h]]_vars
 
-\* Whatever is installed is the committed table of that version. (A table that rots is not installed.)
+\* Whatever is installed is the committed table of that version. (A table that rots is not installed: Rot takes no message.)
 TableAgreement ==
-    [][\A h \in Hosts : (installed'[h] # installed[h] /\ installed'[h] # 0)
+    [][\A h \in Hosts : (installed'[h] # 0 /\ (installed'[h] # installed[h] \/ (table'[h] # table[h] /\ msgs' # msgs)))
                            => table'[h] = history'[installed'[h]]]_vars
 
 \* The version rises by one exactly when the table changes, and what was committed stays.

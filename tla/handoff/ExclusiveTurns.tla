@@ -106,7 +106,9 @@ TurnsInsideRights ==
               (Holds(w.from, w.slot) /\ right[w.from][w.slot].fence = w.fence)]_turnVars
 
 \* The store never accepts an older fence after a newer one.
-StoreFenceMonotonic == [][\A s \in Slots : (stored'[s] >= stored[s])]_turnVars
+StoreFenceMonotonic ==
+    [][/\ \A s \in Slots : (stored'[s] >= stored[s])
+       /\ StoreAccepts => \A w \in writes \ writes' : (stored[w.slot] <= w.fence /\ w.fence <= stored'[w.slot])]_turnVars
 
 \* The store refuses no write whose right still lives when the write arrives.
 LiveWritesAccepted ==

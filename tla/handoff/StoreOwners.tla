@@ -120,8 +120,8 @@ Spec == Init /\ [][Next]_vars
 \* The store looks at the generation of a fence.  So it accepts only what hosts of its owner do.
 StoreHasOneCluster == \A m \in Members : fence[m] # 0 /\ fence[m] = floor.generation => m[1] = floor.owner[1]
 
-\* Whoever served before another cluster took the store is refused from then on, also if its cluster takes the store back.
-\* A cluster never returns to fences that it gave before.
+\* Each new owner of the store has a later generation, also a cluster that takes the store back.
+\* The generation of a cluster never falls.
 GenerationsRise ==
     [][/\ floor'.owner # floor.owner => floor'.generation > floor.generation
        /\ \A c \in Clusters : generation'[c] >= generation[c]]_vars
