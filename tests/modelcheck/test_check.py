@@ -55,7 +55,7 @@ def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str
 
 @pytest.mark.parametrize(
     ("name", "checked", "said"),
-    [("Own_Bad", "PROPERTY Stays", "on purpose"), ("SIMOwn", "", "random behaviours, not in all states")],
+    [("Own_Bad", "PROPERTY Stays", "on purpose"), ("SIMOwn", "", "at most 100 steps, not in all states")],
 )
 @pytest.mark.sampled
 def test_the_last_words_say_what_a_result_means(tmp_path: Path, name: str, checked: str, said: str) -> None:
