@@ -41,8 +41,8 @@ class World:
             process.listener = partial(self._note, process.name)
 
     async def stop(self, process: Process, *, is_last: bool = False) -> int:
-        """End a process by SIGTERM, and return its exit code. A crash on the way counts as an end by itself, and so
-        does a host's leave that times out although nothing hinders it. `is_last`: all hosts leave together."""
+        """End a process by SIGTERM, and return its exit code. The history notes an unexpected exit if the process
+        crashes, or if a host's leave times out without an excuse. `is_last` excuses it: all hosts leave together."""
         ran, code = process.alive, await process.stop()
         is_excused = code == LEAVE_TIMED_OUT and (is_last or self._may_hinder_leaves())
         if ran and code not in {0, -signal.SIGTERM} and not is_excused:

@@ -118,8 +118,8 @@ def check_recovery(history: History) -> CheckResult:
 
 def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
     """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
-    what the failover lacked, or nothing. Another host has to be granted slots meanwhile. Answers count only if calls
-    failed after the bound: callers give up on some actors."""
+    what the failover lacked ("" if nothing). Another host has to be granted slots meanwhile. A successor also has to
+    answer a call, but only if a call began after the bound: callers give up on some actors."""
     bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
     # The bound counts anew when a pause takes effect, and when the leader, like the computer, has stood still.
     anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]

@@ -43,9 +43,9 @@ class Unanswered(Enum):
     """Nothing listens at its address."""
     NO_ROUTE = auto()
     MUTE = auto()
-    """It accepts connections, and says nothing."""
+    """The host accepts connections, and says nothing."""
     HANGS_UP = auto()
-    """It accepts connections, and ends them without an answer."""
+    """The host accepts connections, and ends them without an answer."""
     CERTIFICATE = auto()
     """This computer refuses the certificate that it shows."""
     OTHER = auto()
