@@ -85,7 +85,7 @@ class Callers(Machine):
         try:
             for _ in range(STREAMED if results else 0):
                 assert results is not None
-                await results.change_read()
+                await results.change_read(lambda: None)
                 await results.put(request.arguments, changed=True)
             await self.gate.access("turn", nothing)
         finally:

@@ -18,6 +18,7 @@ from callboard.host import (
     OutcomeUnknownError,
     ReentrancyError,
     method,
+    persistent,
 )
 from callboard.host.results import AHEAD_MAX
 from callboard.testing import ActorTestCluster
@@ -85,6 +86,30 @@ async def session(request: pytest.FixtureRequest) -> AsyncIterator[Session]:
         home = "host-1" if request.param == "near" else "host-2"
         actor_id = next(each for each in map(str, range(99)) if cluster.owner(Session, each) == home)
         yield cluster.hosts["host-1"].client.actor(Session, actor_id)
+
+
+class Export(Actor):
+    cursor = persistent(int)
+
+    @method
+    async def rows(self, rows: int, every: int) -> AsyncIterator[int]:
+        for row in range(rows):
+            if row % every == every - 1:
+                self.cursor = row
+            yield row
+        self.cursor = rows
+
+
+@pytest.mark.parametrize("reader", ["host-1", "host-2"])
+async def test_a_stream_lasts_while_its_reader_takes_results_wherever_its_changes_fall(reader: str) -> None:
+    async with ActorTestCluster(actors=[Export], hosts=2) as cluster:
+        export = cluster.hosts[reader].client.actor(Export, "a")
+        for every in (1, 10, AHEAD_MAX, AHEAD_MAX + 1, 70):
+            taken = 0
+            async for _ in export.rows(70, every):
+                taken += 1
+                await asyncio.sleep(1)
+            assert taken == 70
 
 
 async def test_an_actor_calls_others_through_its_context() -> None:

@@ -34,11 +34,17 @@ class Sink(ABC):
 
     async def room(self) -> None:
         """Return when the turn may put another result."""
-        await self._until(lambda: self._ahead < AHEAD_MAX)
+        while self._ahead >= AHEAD_MAX:
+            await self._next_taken()
 
-    async def change_read(self) -> None:
-        """Return when the reader has taken the last result that came with a change, and asks for another one."""
-        await self._until(lambda: self.to_change <= 0)
+    async def change_read(self, on_taken: Callable[[], object]) -> None:
+        """Return when the reader has taken the last result that came with a change, and asks for another one.
+
+        Calls `on_taken` whenever the reader has taken results meanwhile.
+        """
+        while self.to_change > 0:
+            await self._next_taken()
+            on_taken()
 
     def count(self, *, changed: bool) -> None:
         """Note that the turn has put a result. Raises StatusError if the reader has no room for it."""
@@ -54,10 +60,9 @@ class Sink(ABC):
         self.to_change -= 1
         self._read.set()
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            self._read.clear()
-            await self._read.wait()
+    async def _next_taken(self) -> None:
+        self._read.clear()
+        await self._read.wait()
 
 
 class Results(Sink):

@@ -199,25 +199,29 @@ class Runtime:
             turn.result = called.encode_result(await work, call.result_bytes_max)
             return
         attribute, results = activation.attribute, call.results
+
+        def renew_deadline() -> bool:
+            return turn.extend(self.clock.now_ms() + results.wait_ms)
+
         async with aclosing(work) as items:
             async for item in items:
                 result = called.encode_result(item, call.result_bytes_max)
-                if not turn.extend(self.clock.now_ms() + results.wait_ms):
+                if not renew_deadline():
                     await asyncio.sleep(0)  # a reader that has left just now cancels the turn: the actor has not failed
                     raise OutcomeUnknownError(f"nobody reads the results of {activation.key} any more")
                 changed = attribute is not None and attribute.changed()
                 if attribute is not None and changed:
                     undone = attribute.undone
                     if not called.interleaves:  # else save at once: the change may be another turn's, which may undo it
-                        await results.change_read()
+                        await results.change_read(renew_deadline)
                     await attribute.save()
                     if attribute.undone != undone:
                         raise OutcomeUnknownError(f"a turn of {activation.key} failed, and its changes were undone")
                 self._pass_gate(activation, self.clock.now_ms())
                 await results.put(result, changed=changed)
-                turn.extend(self.clock.now_ms() + results.wait_ms)
+                renew_deadline()
         if attribute is not None and not called.interleaves and attribute.changed():
-            await results.change_read()  # the turn's end saves a change too
+            await results.change_read(renew_deadline)  # the turn's end saves a change too
 
     def _activation_for(self, call: Invocation, called: Method) -> Activation | NotAdmitted:
         """Return the activation that may run this call now: the actor's present one, which may be about to end, or a
