@@ -170,13 +170,14 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
 
     assert verdict() is verdict(note("granted", 21 * S, host="y")) is Verdict.INVALID
     assert verdict(note("granted", 15 * S, host="y")) is verdict(until_s=17) is Verdict.VALID
+    assert verdict(note("granted", 19 * S, host="y")) is Verdict.INVALID, "during the fault, but after the bound"
     assert verdict(hit="x,c1,c2") is Verdict.INVALID
     assert verdict(note("stall", 15 * S, late_ms=500)) is Verdict.VALID
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
 
 
 def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:
-    def found(*calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1") -> tuple[str, ...]:
+    def found(*calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y") -> tuple[str, ...]:
         cut = Fault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), note("granted", 14 * S, host="y"))
         operations = [operation("write", 10 * S * MS + 1, 11 * S * MS, 7)]
@@ -184,12 +185,14 @@ def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:
             operations.append(
                 evolve(operation("read", called_s * S * MS, returned_s * S * MS), outcome=outcome, key=key)
             )
-        run = history(*notes, settled(30 * S), operations=tuple(operations))
+        turns = (note("turn", 11 * S, host=by, token=str(each.number), begun_ns=11 * S * MS) for each in operations[1:])
+        run = history(*notes, *turns, settled(30 * S), operations=tuple(operations))
         return check_recovery(evolve(run, faults=(cut,))).explanation
 
     failed = (18, 22, Outcome.FAIL)
     assert "no successor of x answered" in found((9, 10, Outcome.OK), failed, (24, 26, Outcome.OK))[0]
     assert not found((14, 15, Outcome.OK), failed)
+    assert found((11, 12, Outcome.OK), failed, by="x"), "the silenced host is not its own successor"
     assert not found((17, 21, Outcome.FAIL), (22, 26, Outcome.FAIL)), "before the bound, and beyond the fault"
     assert not found(failed, hit="x,c1")
     assert not found(failed, key="list/k2")

@@ -118,8 +118,8 @@ def check_recovery(history: History) -> CheckResult:
 
 def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
     """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
-    what the failover lacked ("" if nothing). Another host has to be granted slots meanwhile. A successor also has to
-    answer a call, but only if a call began after the bound: callers give up on some actors."""
+    what the failover lacked ("" if nothing). Another host has to be granted slots within the bound. A successor also
+    has to answer a call, but only if a call began after the bound: callers give up on some actors."""
     bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
     # The bound counts anew when a pause takes effect, and when the leader, like the computer, has stood still.
     anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
@@ -149,10 +149,13 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         calls = [each for each in history.operations if each.key in keys and each.called_ns > since_ns]
         calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < fault.ended_ns]
         is_overdue = any((each.called_ns - led_ns) // MS > bound_ms for each in calls)
-        if not any(fault.begun_ns < note.at_ns < fault.ended_ns for note in grants):
-            yield fault, f"no other host took over from {fault.target}"
+        # A host that is cut off goes on answering until its lease ends.
+        its_own = {note.fields.get("token") for note in history.notes_of(TURN) if note.fields["host"] == host}
+        is_answered = any(each.outcome is Outcome.OK and str(each.number) not in its_own for each in calls)
+        if not any(fault.begun_ns < note.at_ns <= led_ns + bound_ms * MS for note in grants):
+            yield fault, f"no other host took over from {fault.target} within {bound_ms} ms"
         # A caller that the fault cuts off reaches no successor, and an operation does not name its caller.
-        elif is_overdue and host == fault.target and not any(each.outcome is Outcome.OK for each in calls):
+        elif is_overdue and host == fault.target and not is_answered:
             yield fault, f"no successor of {host} answered a call"
         else:
             yield fault, ""
