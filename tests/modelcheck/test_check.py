@@ -67,6 +67,15 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path, name: str, check
 
 
 @pytest.mark.sampled
+def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violation(tmp_path: Path) -> None:
+    (tmp_path / "Own.tla").write_text(
+        "---- MODULE Own ----\nVARIABLE x\nInit == x = TRUE\nNext == x' = ~x\nEnds == <>[]x\n====\n"
+    )
+    (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next PROPERTY Ends\n")
+    assert "with 1 worker" in check(tmp_path, "Own.tla").stdout
+
+
+@pytest.mark.sampled
 def test_a_model_without_a_state_does_not_pass(tmp_path: Path) -> None:
     (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nVARIABLE x\nInit == x \\in {}\nNext == x' = x\n====\n")
     (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next\n")
