@@ -21,11 +21,15 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} does not answer. The cluster serves as long as a majority does.
       - alert: CallboardReplicaIsolated
-        expr: max by (instance) (callboard_peer_connected{job="callboard"}) == 0 unless on (instance) callboard_group_ended == 1
+        expr: >-
+          (
+            max by (instance) (callboard_peer_connected{job="callboard"}) == 0
+            or min by (instance) (callboard_peer_connected{job="callboard"}) == 0 and on () min(up{job="callboard"}) == 1
+          ) unless on (instance) callboard_group_ended == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} runs, but has no link to any other.
+          summary: Replica {{ $labels.instance }} has no link to any other replica, or lacks a link although all replicas run.
       - alert: CallboardReplicaRestarts # an upgrade and its way back need fewer
         expr: changes(process_start_time_seconds{job="callboard"}[15m]) > 10
         labels: {severity: warning}

@@ -88,6 +88,22 @@ def test_doctor_advises_to_begin_again_if_a_directory_changed_at_the_first_start
     assert "replica replace" not in findings
 
 
+def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_is_lost() -> None:
+    reports = []
+    for own in ("r1", "r2", "r3"):
+        reply = admin_pb2.StatusReply(replica_id=own, commit_index=9 * (own == "r2"), applied_index=9 * (own == "r2"))
+        reply.engine_details["role_in_group"] = "joining without a vote" if own == "r3" else "full member"
+        reply.health.data_dir, reply.health.never_met[:] = own, ["r2"] * (own == "r1")
+        for other in sorted({"r1", "r2", "r3"} - {own}):
+            trouble = "replica r1 comes with directory 'x': its disk was lost or exchanged" * ("r1" in (own, other))
+            reply.health.peers.add(replica_id=other, connected=not trouble, trouble=trouble)
+        reports.append(ReplicaReport(f"{own}:1", reply))
+    found = Examination(reports, "no quorum")
+    assert "not counting r3" in verdict(found)
+    assert "callboard backup FILE --data-dir r2" in verdict(found)
+    assert [each.remedy.endswith("restore a backup.") for each in diagnose(found)] == [True]
+
+
 def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticket() -> None:
     reports = []
     for own, linked in (("r1", ["r2"]), ("r2", ["r1"]), ("r3", [])):

@@ -96,6 +96,8 @@ def test_a_directory_without_identity_is_only_new_if_it_is_empty() -> None:
         fresh("a", disks["a"])
     with pytest.raises(EngineStartError, match="member"):
         fresh("a", SimDisk({"member": b""}))
+    with pytest.raises(EngineStartError, match="with --engine etcd"):
+        fresh("a", SimDisk({"identity.json": b"", "lease": b""}))
     foreign = SimDisk({"report.tmp": b"precious"})
     with pytest.raises(EngineStartError, match=r"report\.tmp"):
         fresh("a", foreign)

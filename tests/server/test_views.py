@@ -114,7 +114,11 @@ async def test_a_request_is_refused_for_its_own_fault() -> None:
 
 @pytest.mark.parametrize(
     ("connected", "text"),
-    [((), "2 of 3 replicas have to run; no link to b, c"), (("b",), "an election"), (("b", "c"), "an election")],
+    [
+        ((), "2 of 3 replicas have to run; no link to b, c"),
+        (("b",), "an election, or a link to the leader; no link to c"),
+        (("b", "c"), "an election"),
+    ],
 )
 def test_a_replica_without_a_leader_says_what_it_waits_for(connected: tuple[str, ...], text: str) -> None:
     settings = ServerSettings(replica_id="a", engine=PysyncobjSettings(peers=tuple(Peer(n, n, 1) for n in "abc")))

@@ -34,6 +34,8 @@ WAIT_IS_LONG_MS = 2000
 """Slots that wait for less are not reported."""
 DISK_LOST = "its disk was lost or exchanged"
 """A replica says this of a peer that comes with another data directory."""
+WITHOUT_VOTE = "joining without a vote"
+"""A replacement says this of itself in the details of its engine."""
 BACKUP_IS_OLD_MS = 26 * 3_600_000
 """As in the alert CallboardBackupOld: a day, and two hours for a daily job to run."""
 
@@ -145,6 +147,8 @@ def verdict(found: Examination) -> str:
             needed = f"it is new, and begins when all {size} replicas run and are connected. Later a majority is enough"
         else:
             needed = next(iter(replies.values())).engine_needs or needed
+        if voteless := ", ".join(sorted(_without_vote(found))):
+            needed += f", not counting {voteless}: a replacement has no vote until a leader has sent it the log"
         if _others_may_serve(found):
             return (
                 f"No quorum answered: {needed}. Whether the cluster serves is not known: other replicas may serve "
@@ -179,6 +183,12 @@ def _others_may_serve(found: Examination) -> bool:
     return unheard > (0 if one_is_enough else size // 2)
 
 
+def _without_vote(found: Examination) -> set[str]:
+    """Return the replacements that have no vote, and cannot get one since no quorum answers."""
+    replies = found.replies.items() if found.unconfirmed else ()
+    return {name for name, reply in replies if WITHOUT_VOTE in reply.engine_details.values()}
+
+
 def _salvage(found: Examination) -> str:
     """Name the remedy for a quorum that is lost for good, if a replica with its own data answered; else nothing."""
     left = [
@@ -186,7 +196,7 @@ def _salvage(found: Examination) -> str:
         for name, reply in found.replies.items()
         if reply.health.data_dir and not reply.engine_needs and not reply.health.never_met
     ]
-    if not left or len(left) > _group_size(found) // 2:
+    if not left or len({name for _, name, _ in left} - _without_vote(found)) > _group_size(found) // 2:
         return ""
     _, name, directory = max(left)
     return (
@@ -364,7 +374,8 @@ def _lost_directory(found: Examination, name: str, *, lost: int, replaced: bool)
         "refuse it: it has forgotten what it had acknowledged."
     )
     wrong_flag = "If only --data-dir was wrong, start it with the former directory."
-    if sum(bool(reply.health.never_met) for reply in found.replies.values()) > _group_size(found) // 2:
+    empty = {each for each, reply in found.replies.items() if reply.health.never_met} | _without_vote(found)
+    if len(empty) > _group_size(found) // 2:
         return Finding(what, f"{wrong_flag} A majority of the replicas cannot be replaced: restore a backup.")
     if lost > 1:  # `replica replace` needs all other replicas
         return Finding(what, f"{wrong_flag} If several disks are lost, move the cluster:", "callboard resize --help")

@@ -111,10 +111,10 @@ def awaited(settings: ServerSettings, status: EngineStatus) -> str:
     known = f" ({reasons})" if reasons else ""
     if status.never_met:
         return f"no link to {', '.join(status.never_met)}{known}; a replica without data waits until it has met all"
-    majority = (len(peers) + 1) // 2 + 1
+    majority, lacking = (len(peers) + 1) // 2 + 1, f"no link to {', '.join(missing)}{known}"
     if len(peers) - len(missing) + 1 >= majority:
-        return "an election"
-    return f"{majority} of {len(peers) + 1} replicas have to run; no link to {', '.join(missing)}{known}"
+        return f"an election, or a link to the leader; {lacking}" if missing else "an election"
+    return f"{majority} of {len(peers) + 1} replicas have to run; {lacking}"
 
 
 class HealthCollector(Collector):

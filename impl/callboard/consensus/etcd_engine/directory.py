@@ -75,6 +75,8 @@ class ReplicaDirectory:
 
     def _refuse_strangers(self) -> None:
         strangers = sorted({path.name for path in self.path.iterdir()} - _BEFORE_IDENTITY)
+        if "identity" in strangers:
+            raise EngineStartError(f"directory {self.path} is that of a replica with --engine pysyncobj")
         if strangers:
             raise EngineStartError(
                 f"directory {self.path} holds {', '.join(strangers[:3])} but no {IDENTITY_FILE}: "

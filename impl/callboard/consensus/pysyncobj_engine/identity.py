@@ -143,6 +143,8 @@ class Directory:
         names = disk.names()
         if IDENTITY_FILE not in names:
             strangers = sorted(set(names) - WITHOUT_STATE - {IDENTITY_FILE + TEMPORARY_SUFFIX})
+            if "identity.json" in strangers:
+                raise EngineStartError("the data directory is that of a replica with --engine etcd")
             if strangers:
                 raise EngineStartError(
                     f"the data directory holds {', '.join(strangers[:3])} but no file {IDENTITY_FILE}: "
