@@ -25,6 +25,7 @@ groups:
           (
             max by (instance) (callboard_peer_connected{job="callboard"}) == 0
             or min by (instance) (callboard_peer_connected{job="callboard"}) == 0 and on () min(up{job="callboard"}) == 1
+              and on () count(up{job="callboard"}) > max(count by (instance) (callboard_peer_connected{job="callboard"}))
           ) unless on (instance) callboard_group_ended == 1
         for: 1m
         labels: {severity: warning}

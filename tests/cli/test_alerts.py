@@ -87,9 +87,11 @@ async def test_lost_hosts_are_logged_and_alerted_also_after_all_replicas_have_re
 
 async def test_a_missing_link_between_two_running_replicas_is_alerted() -> None:
     async with three_replicas() as cluster:
-        well, replica = metrics(cluster), next(iter(cluster.replicas))
+        well, (replica, _, gone) = metrics(cluster), cluster.replicas
     links = scrape({replica: 'callboard_peer_connected{peer="a"} 1\ncallboard_peer_connected{peer="b"} 0\n'})
     assert lasting(well | links) - lasting(well) == {"CallboardReplicaIsolated"}
+    two = {name: value for name, value in well.items() if f'"{gone}"' not in name}
+    assert "CallboardReplicaIsolated" not in lasting(two | links), "a pod that is made anew is no target meanwhile"
 
 
 async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:

@@ -102,6 +102,7 @@ def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_i
     assert "not counting r3" in verdict(found)
     assert "callboard backup FILE --data-dir r2" in verdict(found)
     assert [each.remedy.endswith("restore a backup.") for each in diagnose(found)] == [True]
+    assert "--data-dir r3" not in verdict(Examination(reports[2:], "no quorum"))
 
 
 def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticket() -> None:

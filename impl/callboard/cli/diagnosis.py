@@ -195,8 +195,9 @@ def _salvage(found: Examination) -> str:
         (reply.applied_index, name, reply.health.data_dir)
         for name, reply in found.replies.items()
         if reply.health.data_dir and not reply.engine_needs and not reply.health.never_met
+        if name not in _without_vote(found)
     ]
-    if not left or len({name for _, name, _ in left} - _without_vote(found)) > _group_size(found) // 2:
+    if not left or len(left) > _group_size(found) // 2:
         return ""
     _, name, directory = max(left)
     return (
