@@ -144,8 +144,10 @@ class RenewedCertificates:
         found: Certificates | TlsFileError
         try:
             found = _read(self.files)
-            refusal = _refusal(found)
-            if refusal is not None and _refusal(self._current) is None:
+            refusal, former = _refusal(found), _refusal(self._current)
+            # OpenSSL looks at the purpose of a certificate only after it has found the authority.
+            was_trusted = former is None or "certificate purpose" in former
+            if was_trusted and refusal not in (None, former):
                 text = (
                     f"certificate {self.files.certificate} is refused by the authorities in {self.files.ca}: {refusal}"
                 )

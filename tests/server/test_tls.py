@@ -64,6 +64,21 @@ def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: Obj
     assert any("certificate purpose" in problem for problem in problems)
 
 
+@pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+def test_only_its_authority_renews_a_certificate_for_one_side(
+    tmp_path: Path, usage: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    own = Authority(usage=usage)
+    certificates = RenewedCertificates(files := own.write(tmp_path, "x"))
+    first = certificates.current()
+    Authority(usage=usage).write(tmp_path, "x")
+    files.ca.write_bytes(own.certificate_pem)
+    assert certificates.current() is first
+    own.write(tmp_path, "x")
+    assert certificates.current().certificate == files.certificate.read_bytes()
+
+
 @pytest.mark.parametrize("intermediate", [False, True])
 def test_an_authority_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, intermediate: bool) -> None:
     identity, root = replica_identity("r1"), Authority()
