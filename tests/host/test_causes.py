@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
+from typing_extensions import TypeAliasType
 
 from callboard.host import (
     ActivationFailedError,
@@ -246,6 +247,16 @@ async def takes_actor(self: Actor, mail: Mail) -> None:
 def test_mistakes_in_a_class_are_named(mistake: Callable[[], object], text: str) -> None:
     with pytest.raises((TypeError, AttributeError), match=text):
         mistake()
+
+
+Numbers = TypeAliasType("Numbers", AsyncIterator[int])
+
+
+def test_an_alias_of_a_stream_is_no_mistake() -> None:
+    async def count(self: Actor) -> Numbers:
+        yield 1
+
+    assert ActorType.of(actor_class(count=method(count))).methods["count"].streams
 
 
 class Tally(Actor):

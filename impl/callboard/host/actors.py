@@ -33,7 +33,7 @@ from callboard.host.encoding import encode_message, text_about
 from callboard.host.errors import BadCallError, ResultError
 from callboard.host.registration import checked_codec
 from callboard.host.round_trip import Codec, can_encode, encoding_problem
-from callboard.host.shapes import is_a, substituted, type_arguments, type_parameters
+from callboard.host.shapes import bare_type, is_a, substituted, type_arguments, type_parameters
 from callboard.host.stores import ActorKey
 from callboard.host.typed_state import TOO_EARLY, Persistent, PersistentAttribute
 from callboard.host.unknown_fields import UnknownFields, passed_on, unknown_fields
@@ -358,13 +358,14 @@ def _method(actor_class: type[Actor], name: str, function: Callable[..., Any], m
         advice = _about_decorator(function) if missing else advice
         raise TypeError(f"{title} needs annotations for {', '.join(missing) or 'its result'}{advice}")
     streams = inspect.isasyncgenfunction(function)
-    if streams != is_a(get_origin(hints["return"]) or hints["return"], AsyncIterable) and hints["return"] is not Any:
+    returned, _ = bare_type(hints["return"])
+    if streams != is_a(get_origin(returned) or returned, AsyncIterable) and returned is not Any:
         lacking = (
             "the result AsyncIterator[...], because it has `yield`" if streams else "`yield` to stream its results"
         )
         raise TypeError(f"{title} needs {lacking}")
     if streams:
-        hints["return"] = (*get_args(hints["return"]), Any)[0]
+        hints["return"] = (*get_args(returned), Any)[0]
     types = type_arguments(actor_class)[next(base for base in actor_class.__mro__ if name in vars(base))]
     codecs = {}
     for key in (*(each.name for each in parameters), "return"):

@@ -87,7 +87,7 @@ def shape_of(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
     if key in made:
         return made[key]
     shape = made[key] = Shape(annotation)
-    bare, shape.metadata = _bare(annotation)
+    bare, shape.metadata = bare_type(annotation)
     shape.kind, arguments = get_origin(bare) or bare, get_args(bare)
     if shape.kind is UnionType:
         shape.kind = Union
@@ -105,7 +105,7 @@ def shape_of(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
     return shape
 
 
-def _bare(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
+def bare_type(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
     """The type that an annotation stands for, and what `Annotated` adds to it."""
     metadata: tuple[Any, ...] = ()
     while True:
