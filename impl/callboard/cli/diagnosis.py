@@ -17,6 +17,7 @@ from callboard.cli.examination import Examination, Finding, ReplicaReport, Unans
 from callboard.cli.host_diagnosis import RENEW, host_findings, refusals
 from callboard.cli.printing import ago, duration, listed, moment, times_text
 from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT, NOT_JOINED
+from callboard.consensus.pysyncobj_engine.identity import DISK_LOST, WITHOUT_VOTE
 from callboard.core.log.commands import ConfirmEpoch, StartEpoch
 from callboard.core.log.slot_records import FORMER_LIFE
 from callboard.core.log.versions import Policy
@@ -32,10 +33,6 @@ NOTES_MAX = 5
 """Of one kind."""
 WAIT_IS_LONG_MS = 2000
 """Slots that wait for less are not reported."""
-DISK_LOST = "its disk was lost or exchanged"
-"""A replica says this of a peer that comes with another data directory."""
-WITHOUT_VOTE = "joining without a vote"
-"""A replacement says this of itself in the details of its engine."""
 BACKUP_IS_OLD_MS = 26 * 3_600_000
 """As in the alert CallboardBackupOld: a day, and two hours for a daily job to run."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import weakref
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
 
@@ -22,6 +23,8 @@ REFUSALS_FILE = "refused-callers"
 """The replica's list of the callers that it refused."""
 WITHOUT_STATE = frozenset({LOCK_FILE, REFUSALS_FILE, "lost+found"})
 """A data directory with only these names counts as empty."""
+IDENTITY_FILES = {"pysyncobj": "identity", "etcd": "identity.json"}
+"""The file that makes a data directory a replica's, by the name of the engine."""
 
 
 class NoDescriptorError(OSError):
@@ -198,3 +201,16 @@ def prepare_directory(directory: Path) -> None:
         raise EngineStartError(f"the data directory {directory} cannot be created: {error.strerror}") from error
     if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
         raise EngineStartError(f"the data directory {directory} cannot be written; choose another or change its owner")
+
+
+def require_empty(directory: str, names: Iterable[str], identity_file: str) -> None:
+    """Raise EngineStartError unless a directory without `identity_file` counts as empty. `names`: of its files."""
+    strangers = sorted(set(names) - WITHOUT_STATE - {identity_file + TEMPORARY_SUFFIX})
+    for engine, file in IDENTITY_FILES.items():
+        if file in strangers:
+            raise EngineStartError(f"{directory} is that of a replica with --engine {engine}")
+    if strangers:
+        raise EngineStartError(
+            f"{directory} holds {', '.join(strangers[:3])} but no file {identity_file}: "
+            "it is not empty and not a replica's"
+        )

@@ -82,7 +82,7 @@ async def test_damaged_locked_and_foreign_directories_are_refused(etcd1: EtcdClu
     assert "identity.json: damaged" in await refusal(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
     (tmp_path / "strange").mkdir()
     (tmp_path / "strange" / "journal").write_text("another engine's")
-    assert "holds journal but no identity.json" in await refusal(engine_on(etcd1, tmp_path / "strange"))
+    assert "holds journal but no file identity.json" in await refusal(engine_on(etcd1, tmp_path / "strange"))
     (tmp_path / "strange" / "identity").write_text("")
     assert "with --engine pysyncobj" in await refusal(engine_on(etcd1, tmp_path / "strange"))
     (tmp_path / "file").write_text("")

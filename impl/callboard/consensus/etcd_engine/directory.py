@@ -9,11 +9,11 @@ import msgspec
 from attrs import frozen
 
 from callboard.consensus.disk import (
-    TEMPORARY_SUFFIX,
-    WITHOUT_STATE,
+    IDENTITY_FILES,
     DirectoryLock,
     RealDisk,
     prepare_directory,
+    require_empty,
     write_atomically,
 )
 from callboard.consensus.interface import EngineStartError
@@ -21,9 +21,7 @@ from callboard.consensus.interface import EngineStartError
 logger = logging.getLogger(__name__)
 
 ENGINE = "etcd"
-IDENTITY_FILE = "identity.json"
-_BEFORE_IDENTITY = WITHOUT_STATE | {"lease", IDENTITY_FILE + TEMPORARY_SUFFIX}
-"""A crash may leave these files before the replica has joined a cluster."""
+IDENTITY_FILE = IDENTITY_FILES[ENGINE]
 
 
 @frozen
@@ -61,7 +59,9 @@ class ReplicaDirectory:
         try:
             content = self._identity_file.read_bytes()
         except FileNotFoundError:
-            self._refuse_strangers()
+            # A crash may leave the lease before the replica has joined a cluster.
+            names = {path.name for path in self.path.iterdir()} - {self._lease_file.name}
+            require_empty(f"directory {self.path}", names, IDENTITY_FILE)
             return None
         except OSError as error:
             raise EngineStartError(f"{self._identity_file}: {error.strerror or error}") from None
@@ -72,16 +72,6 @@ class ReplicaDirectory:
         if identity.engine != ENGINE:
             raise EngineStartError(f"{self._identity_file}: belongs to engine {identity.engine!r}, not {ENGINE!r}")
         return identity
-
-    def _refuse_strangers(self) -> None:
-        strangers = sorted({path.name for path in self.path.iterdir()} - _BEFORE_IDENTITY)
-        if "identity" in strangers:
-            raise EngineStartError(f"directory {self.path} is that of a replica with --engine pysyncobj")
-        if strangers:
-            raise EngineStartError(
-                f"directory {self.path} holds {', '.join(strangers[:3])} but no {IDENTITY_FILE}: "
-                "it is not empty and not an etcd engine's"
-            )
 
     def write_identity(self, identity: DirectoryIdentity) -> None:
         """Store it durably. Raises EngineStartError if it cannot be written."""

@@ -25,7 +25,7 @@ from callboard.consensus.interface import (
 )
 from callboard.consensus.pysyncobj_engine import replace
 from callboard.consensus.pysyncobj_engine.core import Core, CoreView, Joining
-from callboard.consensus.pysyncobj_engine.identity import Directory
+from callboard.consensus.pysyncobj_engine.identity import WITHOUT_VOTE, Directory
 from callboard.consensus.pysyncobj_engine.journal import JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
@@ -336,7 +336,7 @@ class PysyncobjEngine:
                 ("cluster_id", identity.cluster_id or "not formed yet"),
                 ("peer_set", str(identity.peer_set)),
                 ("directory_id", identity.directory_id),
-                ("role_in_group", "joining without a vote" if identity.joining else "full member"),
+                ("role_in_group", WITHOUT_VOTE if identity.joining else "full member"),
             ]
         if self._core is not None:
             journal = self._core.journal

@@ -22,25 +22,29 @@ from pathlib import Path
 import msgspec
 
 from callboard.consensus.disk import (
-    TEMPORARY_SUFFIX,
-    WITHOUT_STATE,
+    IDENTITY_FILES,
     DirectoryLock,
     Disk,
     RealDisk,
     prepare_directory,
+    require_empty,
     write_atomically,
 )
 from callboard.consensus.interface import EngineStartError
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 
-IDENTITY_FILE = "identity"
+IDENTITY_FILE = IDENTITY_FILES["pysyncobj"]
 FORMAT_VERSION = 1
 PROTOCOL_VERSION = 1
 PROTOCOL_NAME = "callboard-raft"
 TICKET_END = "."
 """Ends the part of a directory id that a ticket has fixed."""
-LOST = "its disk was lost or exchanged (callboard replica --help says how to replace it)"
+DISK_LOST = "its disk was lost or exchanged"
+"""A replica says this of a peer that comes with another data directory."""
+LOST = f"{DISK_LOST} (callboard replica --help says how to replace it)"
+WITHOUT_VOTE = "joining without a vote"
+"""A replacement says this of itself in the details of its engine."""
 
 
 class PeerRefused(Exception):
@@ -142,14 +146,7 @@ class Directory:
         replicas = sorted((replica_id, *peer_ids))
         names = disk.names()
         if IDENTITY_FILE not in names:
-            strangers = sorted(set(names) - WITHOUT_STATE - {IDENTITY_FILE + TEMPORARY_SUFFIX})
-            if "identity.json" in strangers:
-                raise EngineStartError("the data directory is that of a replica with --engine etcd")
-            if strangers:
-                raise EngineStartError(
-                    f"the data directory holds {', '.join(strangers[:3])} but no file {IDENTITY_FILE}: "
-                    "it is not empty and not a replica's"
-                )
+            require_empty("the data directory", names, IDENTITY_FILE)
             identity = _new_identity(replica_id, replicas)
             write_atomically(disk, IDENTITY_FILE, encode(identity))
         else:
