@@ -16,6 +16,8 @@ from attrs import Factory, fields_dict, frozen
 from callboard.core.log.slot_records import HandoffSettings
 
 Value = int | str
+Seconds = Annotated[float, msgspec.Meta(gt=0)]
+Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 SHORT = HandoffSettings(
     lease_ms=2500, drain_ms=500, margin_ms=200, tick_ms=200, rate_error_ppm=10_000, failure_timeout_ms=3000
 )
@@ -40,7 +42,7 @@ class Schedule:
 
     name: str
     seed: int
-    duration_s: float
+    duration_s: Seconds
     faults: tuple[FaultSpec, ...]
     about: str = ""
     expect: tuple[str, ...] = ()
@@ -55,11 +57,11 @@ class Schedule:
     times: HandoffSettings = SHORT
     bug: str = ""
     """A bug of harness/seeded_bugs that all replicas and hosts have."""
-    long_turns: float = 0.04
+    long_turns: Share = 0.04
     """The share of calls whose turn takes long."""
-    blocking_turns: float = 0.0
+    blocking_turns: Share = 0.0
     """The share of calls whose turn computes for long, and lets nobody else in its process run."""
-    settle_s: float = 300.0
+    settle_s: Seconds = 300.0
     """How long after the heal everything may take to work again."""
 
 

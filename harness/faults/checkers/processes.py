@@ -121,9 +121,6 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
     what the failover lacked ("" if nothing). Another host has to be granted slots within the bound. A successor also
     has to answer a call, but only if a call began after the bound: callers give up on some actors."""
     bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
-    # The bound counts anew when a pause takes effect, and when the leader, like the computer, has stood still.
-    anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
-    anew_ns += [note.at_ns for note in history.notes_of("stall")]
     for fault in history.faults:
         # A fault that also hits callers, such as a partition of "h1,c2", still silences only one host.
         host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))
@@ -136,13 +133,8 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         }
         if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not keys:
             continue
-        since_ns = max([fault.begun_ns, *(at_ns for at_ns in anew_ns if at_ns < fault.ended_ns)])
-        led_ns = min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=fault.ended_ns)
-        # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
-        answered = (each.returned_ns or 0 for each in writes if each.called_ns > calm_ns)
-        written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
-        if written_ns and _keeps_its_leader(history, written_ns, fault.ended_ns):
-            led_ns = since_ns
+        since_ns = _silent_since_ns(history, fault)
+        led_ns = _led_since_ns(history, writes, fault, calm_ns)
         if (fault.ended_ns - led_ns) // MS <= bound_ms:
             continue
         grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
@@ -159,6 +151,24 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
             yield fault, f"no successor of {host} answered a call"
         else:
             yield fault, ""
+
+
+def _silent_since_ns(history: History, fault: Fault) -> int:
+    """When the fault began, or later: when a pause took effect, or the leader, like the computer, last stood still."""
+    anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
+    anew_ns += [note.at_ns for note in history.notes_of("stall")]
+    return max([fault.begun_ns, *(at_ns for at_ns in anew_ns if at_ns < fault.ended_ns)])
+
+
+def _led_since_ns(history: History, writes: Sequence[Operation], fault: Fault, calm_ns: int) -> int:
+    """From when a leader with a quorum could notice the silent host. `calm_ns`: the end of all other faults."""
+    since_ns = _silent_since_ns(history, fault)
+    # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
+    answered = (each.returned_ns or 0 for each in writes if each.called_ns > calm_ns)
+    written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
+    if written_ns and _keeps_its_leader(history, written_ns, fault.ended_ns):
+        return since_ns
+    return min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=fault.ended_ns)
 
 
 def _keeps_its_leader(history: History, since_ns: int, until_ns: int) -> bool:
