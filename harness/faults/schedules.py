@@ -16,7 +16,7 @@ from attrs import Factory, fields_dict, frozen
 from callboard.core.log.slot_records import HandoffSettings
 
 Value = int | str
-Seconds = Annotated[float, msgspec.Meta(gt=0)]
+Seconds = Annotated[float, msgspec.Meta(ge=0)]
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 SHORT = HandoffSettings(
     lease_ms=2500, drain_ms=500, margin_ms=200, tick_ms=200, rate_error_ppm=10_000, failure_timeout_ms=3000

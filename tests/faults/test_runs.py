@@ -213,7 +213,7 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
         ({"bug": "gaet"}, "bug 'gaet' is none of"),
         ({"replicas": 0}, ">= 1 - at `..replicas`"),
-        ({"settle_s": -1}, "> 0.0 - at `..settle_s`"),
+        ({"settle_s": -1}, ">= 0.0 - at `..settle_s`"),
         ({"long_turns": 4}, "<= 1.0 - at `..long_turns`"),
         ({"expect": ["save"]}, "expect 'save' is none of: turn_based, "),
         ({"engine": "etdc"}, "engine 'etdc' is none of"),
