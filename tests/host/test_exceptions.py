@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import pickle
+import traceback
 from dataclasses import dataclass
+from email.message import Message
+from urllib.error import HTTPError
 
 import attrs
 import msgspec
@@ -98,6 +102,23 @@ def test_what_cannot_travel_hides_neither_class_nor_text() -> None:
     assert len(large.traceback) == TRACEBACK_CHARACTERS_MAX
     assert len(sendable("x" * 2 * TEXT_BYTES_MAX)) == TEXT_BYTES_MAX
     assert isinstance(large.exception(), ValueError)
+
+
+class ManyError(Exception):
+    """Python asks for its length when it prints it."""
+
+    def __init__(self) -> None:
+        self.parts = (1, 2)
+
+    def __len__(self) -> int:
+        return len(self.parts)
+
+
+def test_a_caller_can_print_an_error_whose_cause_lacks_an_attribute() -> None:
+    with HTTPError("/hook", 501, "Not Implemented", Message(), io.BytesIO()) as refused:
+        for error in (refused, ManyError()):
+            arrived = ActorFailedError(type(error).__name__, str(error), caught(error))
+            assert "raise error" in "".join(traceback.format_exception(arrived))
 
 
 def test_only_exceptions_that_this_program_has_are_made() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
@@ -177,6 +178,36 @@ async def test_an_actor_whose_calls_ran_into_their_deadlines_catches_up_under_st
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
         assert isinstance(outcomes[9], CallError)
         assert [each for each in outcomes[-20:] if not isinstance(each, int)] == []
+
+
+class Job(Actor):
+    done = persistent(list[int])
+
+    @method
+    async def start(self) -> None:
+        self.task = asyncio.create_task(self.work())
+
+    async def work(self) -> None:
+        for step in range(10):
+            self.done.append(step)
+            await asyncio.sleep(1)
+
+    @method(interleave=True)
+    async def progress(self) -> AsyncIterator[list[int]]:
+        while True:
+            yield self.done
+            await asyncio.sleep(4)
+
+
+async def test_a_reader_that_leaves_an_interleaving_stream_undoes_no_change_of_a_task() -> None:
+    async with ActorTestCluster(actors=[Job]) as cluster:
+        job = cluster.client.actor(Job, "a")
+        await job.start()
+        async for _ in job.progress():
+            await cluster.advance(3_500)
+            break
+        await cluster.advance(10_000)
+        assert await anext(job.progress()) == [*range(10)]
 
 
 async def test_a_deleted_actor_begins_anew() -> None:

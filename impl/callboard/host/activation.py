@@ -219,7 +219,9 @@ class Activation:
     def keeping(self, turn: Turn, work: Awaitable[Result]) -> Awaitable[Result]:
         """Extend a turn's work: save the persistent attribute after it, or undo the changes if the work raises."""
         turn.attribute = self.attribute
-        return work if self.attribute is None else self.attribute.after(work, turn.received)
+        if self.attribute is None:
+            return work
+        return self.attribute.after(work, turn.received, follows=self.beside.get(turn, False))
 
     def refuse_waiting(self, error: Exception) -> None:
         """Fail all calls that wait for a turn."""

@@ -40,7 +40,8 @@ class Raised:
     traceback: str = ""
 
     def exception(self) -> BaseException | None:
-        """An exception of the same class, arguments and attributes; None if this program has not imported the class."""
+        """An exception of the same class, arguments and attributes; None if this program has not imported the class, or
+        could not print the exception."""
         found = _class(self.class_name)
         if found is None:
             return None
@@ -57,7 +58,10 @@ class Raised:
                     slots[name].__set__(error, value)
                 else:
                     error.__dict__[name] = value
-        except Exception:  # noqa: BLE001  # the class has a constructor that wants something else
+            # Logs and test runners do the same, and would fail in the caller's own handling of the error.
+            hasattr(error, "__notes__")
+            traceback.format_exception(error)
+        except Exception:  # noqa: BLE001  # the class needs other arguments, or an attribute that did not travel
             return None
         return error
 

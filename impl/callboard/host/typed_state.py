@@ -357,9 +357,13 @@ class PersistentAttribute:
         text = _line(text_about(self.declared.name, problem))
         return StateError(f"{self.declared.name} of {self.key} cannot be saved: {text}")
 
-    async def after(self, work: Awaitable[Result], received: Collection[UnknownFields]) -> Result:
+    async def after(self, work: Awaitable[Result], received: Collection[UnknownFields], *, follows: bool) -> Result:
         """Await a turn, then save the attribute. If either raises, undo what has changed since the last save, unless
-        other turns run too. `received`: unknown fields in what the turn receives, also later."""
+        other turns run too. `received`: unknown fields in what the turn receives, also later.
+
+        `follows`: the turn is an interleaving stream. Its cancellation undoes nothing: such a stream usually ends so,
+        and the changes are those of the actor's background tasks.
+        """
         turn = asyncio.current_task()
         if turn is not None:
             self._received[turn] = received
@@ -367,7 +371,9 @@ class PersistentAttribute:
             result = await work
             self.ending.add(turn)
             await self.save()
-        except BaseException:
+        except BaseException as error:
+            if follows and isinstance(error, asyncio.CancelledError):
+                raise
             try:
                 async with self._saving:  # a method that streams beside the turn may be saving what it shows
                     pass
