@@ -28,6 +28,7 @@ from callboard.cli.diagnosis import _id_of, diagnose, earlier, not_examined, ver
 from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
+from callboard.core.log.commands import TakeStore
 from callboard.core.log.host_history import FLAPS
 from callboard.core.log.slot_records import StoreFloor
 from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
@@ -47,7 +48,7 @@ from harness.processes import Cluster, PortLease, ServerProcess, wait_until
 from tests.cart import Cart
 from tests.certificates import DAY, Authority, Name
 from tests.certificates import replica as replica_identity
-from tests.server.support import PATIENT, callboard, host_of, join, memory_settings, serving
+from tests.server.support import PATIENT, callboard, host_of, join, memory_settings, serving, until
 
 pytestmark = pytest.mark.process
 
@@ -486,6 +487,9 @@ async def test_a_store_that_another_cluster_has_taken() -> None:
                 await cart.add()
         trouble = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, trouble)
+        await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
+        await until(lambda: not host.runtime.figures.store_trouble[1], "doctor advises no second take-store")
+        await cart.add()
 
 
 class LateClock(ComputerClock):

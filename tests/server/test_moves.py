@@ -95,6 +95,21 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             assert "is in use. If this command has moved the cluster there before, all is done" in text
 
 
+async def test_a_full_disk_ends_no_group_or_else_resize_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
+        leader_epoch = await former.wait_for_leader_epoch()
+        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))
+        with monkeypatch.context() as patched:
+            patched.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
+            code, text = await resized(former, new, tmp_path / "state")
+        assert (code, "No space left" in text, former.state.successor) == (2, True, None)
+        code, text = await resized(former, new, tmp_path / ("n" * 250))  # its temporary name is too long
+        assert (code, "The former group has ended" in text) == (3, True), text
+        assert (await resized(former, new, tmp_path / "state"))[0] == 0
+
+
 async def test_a_state_that_another_group_took_is_restored_in_a_new_generation(tmp_path: Path) -> None:
     """As when all disks of the new group are lost: nobody may go on with the same versions and fences twice."""
     awaiting = evolve(memory_settings(), await_restore=True)

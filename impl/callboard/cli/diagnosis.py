@@ -290,7 +290,8 @@ def _links(found: Examination) -> Iterator[Finding]:
         if len(set(ids.values()) - {"", NOT_JOINED}) > 1:
             yield Finding(
                 f"The replicas belong to different clusters: {listed([f'{name} to {ids[name]}' for name in ids])}.",
-                "Give all the same --etcd-prefix, and --etcd-endpoints of one etcd only.",
+                "Give all the same --etcd-prefix, and --etcd-endpoints of one etcd only. A replica that changes "
+                "its cluster needs an empty --data-dir.",
             )
         return
     troubles = " ".join(peer.trouble for reply in replies.values() for peer in reply.health.peers if not peer.connected)
@@ -407,15 +408,16 @@ def _restore(found: Examination) -> Iterator[Finding]:
         addresses = ",".join(moved_addresses(reason))
         if addresses:
             yield Finding(
-                f"This group of replicas has ended, and the cluster is served at {addresses}.",
-                "Stop these replicas once hosts, sidecars and routers have the new addresses. Ask there:",
+                f"This group of replicas has ended, for a move of the cluster to {addresses}.",
+                "If the new group still waits for its data, repeat `callboard resize` at once. Stop these replicas "
+                "only when the new group serves, and hosts, sidecars and routers have its addresses. Ask there:",
                 f"callboard doctor --address {addresses}",
             )
             return
         if reason.startswith(WAITS_FOR_RESTORE):
             yield Finding(
                 "This group is empty and waits for its data.",
-                "To move a running cluster here, use `callboard resize`. After a disaster:",
+                "To move a cluster here, or to finish an interrupted move, use `callboard resize`. After a disaster:",
                 "callboard restore FILE",
             )
         else:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from callboard.core.log.slot_records import slot_of
+from callboard.core.log.versions import COUNTER_BITS
 from callboard.core.native.host_events import (
     CancelTurns,
     Drained,
@@ -138,7 +139,8 @@ class Runtime:
             turns=self,
             settings=self._limits.reminders,
         )
-        self._lost_store = False
+        self._refused_generation: int | None = None
+        """Of the fences that the store refuses, since another cluster has taken it."""
         self._leaving = False
         self._closed = False
         self._idle_check: asyncio.TimerHandle | None = None
@@ -584,8 +586,8 @@ class Runtime:
         only the store's answer is missing, a persistent attribute goes on: its next save writes it again."""
         if isinstance(error, StaleFenceError):
             self.figures.stale_refused += 1
-        if isinstance(error, StoreTakenError) and not self._lost_store:
-            self._lost_store = True
+        if isinstance(error, StoreTakenError) and self._refused_generation is None:
+            self._refused_generation = activation.right.fence >> COUNTER_BITS
             log.error(str(error))
         answered = isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError)
         if isinstance(error, StoreTakenError) or (not answered and isinstance(error, Exception)):
@@ -629,6 +631,9 @@ class Runtime:
     # about to end, `cancel` comes first. Last comes `ended`: the gate is shut, and turns that still run are cut off.
 
     def granted(self, effect: Granted) -> None:
+        refused = self._refused_generation
+        if refused is not None and any(span.fence >> COUNTER_BITS > refused for span in effect.spans):
+            self._refused_generation, self.figures.store_trouble = None, (0, "")  # the cluster has its store back
         self._draining.difference_update(_slots(effect.spans))
         self.reminders.granted(effect.spans)
         self.wake_early_calls()
