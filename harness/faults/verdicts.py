@@ -14,6 +14,7 @@ MEANING = {
     "linearizability_mark": "operators read what was written last",
     "linearizability_list": "all answers of an actor fit one order of the calls",
     "acknowledged_once": "what was acknowledged happened once, what surely failed did not",
+    "one_turn": "the method of a call runs at most once",
     "exactly_one": "after the faults every actor runs, in one host",
     "single_activation": "no actor runs in two hosts at once",
     "fence_monotonic": "the state store takes nothing from a former owner",
@@ -33,6 +34,7 @@ def judge(history: History) -> list[CheckResult]:
     """All verdicts. A checker that has nothing to look at says unknown."""
     return [
         *judge_calls(history, ["append", "read"], SEARCH_LIMIT_S),
+        activations.check_one_turn(history),
         activations.check_exactly_one(history),
         activations.check_single_activation(history),
         effects.check_fences(history),

@@ -162,11 +162,14 @@ class TracedHost(Host):
     """A host that writes down its tables and the effects on its slots."""
 
     trace: Trace
+    _holder = 0
+    """The incarnation of the last grant. When its last rights end, the protocol is already that of the next one."""
 
     def carry_out(self, effect: ConnectionEffect) -> None:
         if isinstance(effect, Granted) and not effect.again:
+            self._holder = self.runner.protocol.incarnation
             for held in effect.spans:
-                self._write("granted", first=held.first, count=held.count, fence=held.fence)
+                self._write("granted", first=held.first, count=held.count, fence=held.fence, without=held.without)
         super().carry_out(effect)
         match effect:
             case TableInstalled() if self.view is not None:
@@ -178,7 +181,8 @@ class TracedHost(Host):
                 self._write("ended", reason=EndReason.RELEASED.value, first=right.slot, count=1)
 
     def _write(self, kind: str, **fields: Any) -> None:
-        self.trace.write(kind, host=self.name, incarnation=self.runner.protocol.incarnation, **fields)
+        incarnation = self._holder if kind == "ended" else self.runner.protocol.incarnation
+        self.trace.write(kind, host=self.name, incarnation=incarnation, **fields)
 
 
 @define
@@ -253,12 +257,14 @@ class Journal(Actor):
         ended_ns = real_ns()
         left_ms = self.context.lease_remaining_ms()  # None: a seeded bug has given the lease no end
         in_force = (left_ms is None or left_ms > 0) and self.host.runner.protocol.incarnation == incarnation
-        if in_force and (not cancelled or self._gate_is_open()):
+        right = self.context._activation.right  # noqa: SLF001 - what no application needs to know
+        if in_force and (not cancelled or self.host.runner.protocol.gate_open(right, ComputerClock().now_ms())):
             self.host.trace.write(
                 "turn",
                 actor=f"{self.context.actor_type}/{self.context.actor_id}",
                 host=self.host.name,
                 incarnation=incarnation,
+                slot=right.slot,
                 fence=self.context.fence,
                 begun_ns=begun_ns,
                 ended_ns=ended_ns,
@@ -266,10 +272,6 @@ class Journal(Actor):
                 method=name,
                 token=token,
             )
-
-    def _gate_is_open(self) -> bool:
-        right = self.context._activation.right  # noqa: SLF001 - what no application needs to know
-        return self.host.runner.protocol.gate_open(right, ComputerClock().now_ms())
 
 
 def parse_dial(text: str) -> dict[str, str]:

@@ -26,7 +26,7 @@ def history(*notes: Note, operations: tuple[Operation, ...] = ()) -> History:
 
 def turn(host: str, begun_ms: int, ended_ms: int, *, fence: int = 1, chain: str = "") -> Note:
     """A turn of the actor Journal/k1."""
-    who = {"actor": "Journal/k1", "host": host, "incarnation": 1, "fence": fence, "chain": chain}
+    who = {"actor": "Journal/k1", "host": host, "incarnation": 1, "fence": fence, "chain": chain, "slot": 0}
     return note("turn", begun_ms, begun_ns=begun_ms * MS, ended_ns=ended_ms * MS, **who)
 
 

@@ -8,7 +8,12 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from harness.faults.checkers.activations import check_exactly_one, check_single_activation, check_turn_based
+from harness.faults.checkers.activations import (
+    check_exactly_one,
+    check_one_turn,
+    check_single_activation,
+    check_turn_based,
+)
 from harness.faults.checkers.effects import check_acknowledged_once, check_fences, check_saves
 from harness.faults.checkers.processes import check_logs, check_processes, check_recovery, check_replicas
 from harness.faults.checkers.rights import check_gate, check_grants
@@ -25,8 +30,8 @@ def store(fence: int, at_ms: int = 0, *, accepted: bool = True) -> Note:
     return note("store", at_ms, actor="Journal/k1", fence=fence, accepted=accepted)
 
 
-def granted(host: str, fence: int, first: int = 0) -> Note:
-    return note("granted", host=host, incarnation=1, first=first, count=4, fence=fence)
+def granted(host: str, fence: int, first: int = 0, at_ms: int = 0, without: tuple[str, ...] = ()) -> Note:
+    return note("granted", at_ms, host=host, incarnation=1, first=first, count=4, fence=fence, without=without)
 
 
 def passed(fence: int, asked_ms: int) -> Note:
@@ -72,10 +77,13 @@ WATCHED = note("watched", processes=["r1", "h1"])
 RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_single_activation, (turn("x", 0, 5), turn("x", 6, 8), turn("y", 9, 12, fence=2))),
     (check_turn_based, (turn("x", 0, 5, chain="1"), turn("x", 1, 4, chain="1"), turn("y", 3, 12))),
+    (check_one_turn, (note("turn", token="1"), note("turn", token="2"))),
     (check_exactly_one, (settled(12), turn("x", 10, 11), turn("y", 12, 13))),
     (check_fences, (store(1), store(2), store(1, accepted=False))),
     (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1050))),  # the store's times are not that sharp
     (check_grants, (granted("x", 5), granted("y", 6), granted("x", 7), granted("x", 5, first=4))),
+    (check_grants, (granted("x", 1), turn("x", 1, 2), granted("y", 2, first=4), granted("y", 2, at_ms=3))),
+    (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k1",)))),
     (check_gate, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 10), passed(2, 20))),
     (check_tables, (table("x", 1), table("x", 3), table("y", 3))),
     (check_replicas, (replica("r1", 5, "a", leads=True), replica("r2", 5, "a"), replica("r2", 6, "b", epoch=2))),
@@ -89,12 +97,14 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_single_activation, (turn("x", 0, 5), turn("y", 6, 7, fence=2), turn("x", 8, 9)), "under an older fence"),
     (check_turn_based, (turn("x", 0, 5), turn("x", 4, 6)), "two turns of one actor"),
     (check_turn_based, (turn("x", 0, 5, chain="1"), turn("x", 1, 4, chain="2")), "two turns of one actor"),
+    (check_one_turn, (note("turn", token="1"), note("turn", token="1")), "operation 1 had 2 turns"),
     (check_exactly_one, (settled(0), turn("x", 10, 11), turn("y", 12, 13)), "in 2 places"),
     (check_exactly_one, (settled(20), turn("x", 10, 11)), "runs nowhere"),
     (check_fences, (store(2), store(1)), "accepted after one under 2"),
     (check_fences, (store(1), store(1, accepted=False)), "was refused although"),
     (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1500)), "a turn under 2 had ended"),
     (check_grants, (granted("x", 5), granted("y", 5, first=3)), "slot 3 under fence 5 is granted to x/1 and to y/1"),
+    (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k2",))), "slot 0 under fence 2 is granted"),
     (check_gate, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 11)), "the gate of h1/1 was asked"),
     (check_tables, (table("x", 2), table("x", 1)), "x/1 installs version 1 after 2"),
     (check_tables, (table("x", 2), table("y", 2, "e")), "version 2 has digest d at x and e at y"),

@@ -13,10 +13,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
-from callboard.core.native.host_events import Retained
+from callboard.core.native.host_events import Ended, EndReason, Granted, Retained
 from callboard.host import ActorFailedError, BusyError, Host, OutcomeUnknownError
 from callboard.wire import Code, StatusError
 from harness.faults import witness
@@ -124,7 +125,7 @@ def test_answers_of_replicas_that_surely_did_nothing(error: StatusError, *, not_
 async def test_a_cancelled_turn_counts_if_its_right_was_in_force(
     ended: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    right = object()
+    right = SimpleNamespace(slot=7)
     protocol = SimpleNamespace(incarnation=3, gate_open=lambda _right, _now_ms: ended != "right")
     trace = Trace(os.open(tmp_path / "trace", os.O_WRONLY | os.O_CREAT))
     host = SimpleNamespace(name="h1", runner=SimpleNamespace(protocol=protocol), trace=trace)
@@ -155,6 +156,18 @@ def test_a_slot_that_is_released_but_for_some_actors_has_ended(monkeypatch: pyte
     monkeypatch.setattr(TracedHost, "_write", lambda _, kind, **fields: written.append((kind, fields)))
     object.__new__(TracedHost).carry_out(Retained(cast("Any", SimpleNamespace(slot=7))))
     assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "else the page shows two owners"
+
+
+def test_a_right_ends_under_the_incarnation_that_had_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Host, "carry_out", lambda *_: None)
+    host: Any = object.__new__(TracedHost)
+    monkeypatch.setattr(Host, "runner", SimpleNamespace(protocol=SimpleNamespace(incarnation=3)))
+    host.name, host.trace = "h1", Mock()
+    spans: Any = (SimpleNamespace(first=7, count=1, fence=1, without=()),)
+    host.carry_out(Granted(spans))
+    host.runner.protocol.incarnation = 0
+    host.carry_out(Ended(spans, EndReason.RELEASED))
+    assert [each.kwargs["incarnation"] for each in host.trace.write.call_args_list] == [3, 3]
 
 
 WRITER = """

@@ -7,6 +7,7 @@ interval between them is surely part of it: two that overlap are a proof, not a 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
@@ -32,6 +33,8 @@ class Turn:
     ended_ns: int
     fence: int = 0
     chain: str = ""
+    slot: int = -1
+    """Only the hosts of live runs note the actor's slot."""
 
     @property
     def place(self) -> tuple[str, int]:
@@ -82,6 +85,15 @@ def _stale(by_actor: Mapping[str, Sequence[Turn]]) -> Iterable[tuple[Turn, Turn]
                 yield highest, turn
             if highest is None or turn.fence > highest.fence:
                 highest = turn
+
+
+def check_one_turn(history: History) -> CheckResult:
+    """`DefiniteOrUnknown`: no client repeats a call whose method has begun, even if that turn saved nothing."""
+    turns = Counter(note.fields["token"] for note in history.notes_of(TURN) if note.fields.get("token"))
+    figures = {"calls": len(turns)}
+    if problems := [f"operation {token} had {count} turns" for token, count in turns.items() if count > 1]:
+        return CheckResult("one_turn", Verdict.INVALID, tuple(problems[:20]), figures)
+    return looked_at("one_turn", "calls", figures, NO_TURNS)
 
 
 def check_turn_based(history: History) -> CheckResult:

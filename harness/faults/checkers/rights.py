@@ -6,26 +6,42 @@ Both accuse by facts alone: a freeze of a process at any moment cannot make them
 from __future__ import annotations
 
 from bisect import bisect_left
+from itertools import chain
 
 from harness.faults.checkers.activations import turns_of
 from harness.faults.checkers.verdict import CheckResult, Verdict, looked_at
-from harness.faults.history import History
+from harness.faults.history import History, Note
 
 
 def check_grants(history: History) -> CheckResult:
-    """A fence of a slot is one right: it is granted once, to one incarnation."""
-    first: dict[tuple[int, int], str] = {}
+    """A fence of a slot is one right: it is granted once, to one incarnation, and only when earlier rights have ended.
+
+    A noted turn shows that its right was still in force, also if no call has reached the successor yet.
+    """
+    by_slot: dict[int, dict[int, Note]] = {}
     figures = {"grants": 0}
     for note in history.notes_of("granted"):
-        fields = note.fields
-        host = f"{fields['host']}/{fields['incarnation']}"
-        for slot in range(fields["first"], fields["first"] + fields["count"]):
+        fence = note.fields["fence"]
+        for slot in range(note.fields["first"], note.fields["first"] + note.fields["count"]):
             figures["grants"] += 1
-            before = first.setdefault((slot, fields["fence"]), host)
-            if before is not host:
-                text = f"slot {slot} under fence {fields['fence']} is granted to {before} and to {host}"
+            before = by_slot.setdefault(slot, {}).setdefault(fence, note)
+            if before is not note:
+                text = f"slot {slot} under fence {fence} is granted to {_holder(before)} and to {_holder(note)}"
                 return CheckResult("grants", Verdict.INVALID, (text,), figures)
+    for turn in chain.from_iterable(turns_of(history).values()):
+        for fence, note in by_slot.get(turn.slot, {}).items():
+            is_retained = turn.actor.partition("/")[2] in note.fields["without"]
+            if fence > turn.fence and note.at_ns < turn.ended_ns and not is_retained:
+                text = (
+                    f"slot {turn.slot} under fence {fence} is granted to {_holder(note)} at {note.at_ns / 1e6:.3f} ms, "
+                    "but this turn ended later, with an earlier right still in force:"
+                )
+                return CheckResult("grants", Verdict.INVALID, (text, f"  {turn}"), figures)
     return looked_at("grants", "grants", figures, "nothing was granted")
+
+
+def _holder(note: Note) -> str:
+    return f"{note.fields['host']}/{note.fields['incarnation']}"
 
 
 def check_gate(history: History) -> CheckResult:
@@ -40,7 +56,7 @@ def check_gate(history: History) -> CheckResult:
         for turn in turns[: bisect_left([turn.begun_ns for turn in turns], fields["asked_ns"])]:
             if turn.fence > fields["fence"]:
                 asked = (
-                    f"the gate of {fields['host']}/{fields['incarnation']} was asked after "
+                    f"the gate of {_holder(note)} was asked after "
                     f"{fields['asked_ns'] / 1e6:.3f} ms for {fields['actor']} under fence {fields['fence']}, "
                     "and let it use the store, although this turn had begun:"
                 )
