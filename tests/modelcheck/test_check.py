@@ -35,6 +35,9 @@ def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
     cases = {"Placement_Small": "", "MCLeases": "", "MCLeases_Renewed": "leases", "Leases": "leases"}
     runs = [check(copy / folder, name) for name, folder in cases.items()]
     runs.append(subprocess.run([copy / "check"], cwd=tmp_path, capture_output=True, text=True, check=False))
+    copy = copy.rename(tmp_path / "tla")
+    runs.append(subprocess.run([copy / "check"], cwd=tmp_path, capture_output=True, text=True, check=False))
+    runs.append(check(tmp_path, "MCLeases"))
     assert [(done.returncode, "--spec COPY" in done.stderr) for done in runs] == [(2, True)] * len(runs)
 
 
@@ -42,7 +45,7 @@ def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
     ("line", "said"),
     [
         ("CHECK_DEADLOCK FALSE INVARIANT Zero", "Invariant Zero is violated"),
-        ("CHECK_DEADLOCK TRUE \\* not CHECK_DEADLOCK FALSE", "Deadlock reached"),
+        ("CHECK_DEADLOCK TRUE \\* not CHECK_DEADLOCK FALSE\n(* nor\nCHECK_DEADLOCK FALSE\n*)", "Deadlock reached"),
     ],
 )
 def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str, said: str) -> None:
@@ -53,17 +56,14 @@ def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str
     assert said in check(tmp_path, "Own.tla").stdout
 
 
-@pytest.mark.parametrize(
-    ("name", "checked", "said"),
-    [("Own_Bad", "PROPERTY Stays", "on purpose"), ("SIMOwn", "", "at most 100 steps, not in all states")],
-)
 @pytest.mark.sampled
-def test_the_last_words_say_what_a_result_means(tmp_path: Path, name: str, checked: str, said: str) -> None:
-    (tmp_path / f"{name}.tla").write_text(
-        f"---- MODULE {name} ----\nVARIABLE x\nInit == x = TRUE\nNext == x' = ~x\nStays == [][x' = x]_x\n====\n"
+def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
+    (tmp_path / "SIMOwn.tla").write_text(
+        "---- MODULE SIMOwn ----\nVARIABLE x\nInit == x = TRUE\nNext == x' = ~x\n====\n"
     )
-    (tmp_path / f"{name}.cfg").write_text(f"INIT Init NEXT Next {checked}\n")
-    assert said in check(tmp_path, f"{name}.tla").stdout
+    (tmp_path / "SIMOwn.cfg").write_text("INIT Init NEXT Next\n")
+    assert "at most 100 steps, not in all states" in check(tmp_path, "SIMOwn.tla").stdout
+    assert "on purpose" in check(tmp_path, "MCExclusiveTurns_ReachTurnOutlivesRight").stdout
 
 
 @pytest.mark.sampled
@@ -76,8 +76,11 @@ def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violatio
 
 
 @pytest.mark.sampled
-def test_a_model_without_a_state_does_not_pass(tmp_path: Path) -> None:
-    (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nVARIABLE x\nInit == x \\in {}\nNext == x' = x\n====\n")
-    (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next\n")
+@pytest.mark.parametrize("config", ["INIT Empty", "INIT Init CONSTRAINT Empty"])
+def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> None:
+    (tmp_path / "Own.tla").write_text(
+        "---- MODULE Own ----\nVARIABLE x\nInit == x = 0\nEmpty == x \\in {}\nNext == x' = x\n====\n"
+    )
+    (tmp_path / "Own.cfg").write_text(f"{config} NEXT Next\n")
     done = check(tmp_path, "Own.tla")
     assert (done.returncode, "has no initial state" in done.stderr) == (1, True)

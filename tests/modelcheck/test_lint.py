@@ -85,6 +85,7 @@ def test_a_good_module_has_no_faults() -> None:
         ("/\\ installed[h] < 2", "/\\ installed = 2", "uses installed as a whole, not at its own h"),
         ("/\\ installed[h] < 2", "/\\ history[h] < 2", "reads the ghost variable history outside an assignment"),
         ("/\\ installed[h] < 2", "/\\ budget < 2", "mentions budget, which belongs to environment"),
+        ("/\\ budget > 0", "/\\ history'[1] > 0", "reads the ghost variable history"),
         ("/\\ budget > 0", "/\\ history[1] > 0", "reads the ghost variable history"),
         ("![h] = m.installed]", "![1] = m.installed]", "uses installed at 1, not at its own h"),
         ("\\* @actor: environment", "\\* @actor: server, host", "a server and a host cannot act in one step"),

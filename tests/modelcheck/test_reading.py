@@ -168,6 +168,8 @@ def test_the_right_property_must_be_violated() -> None:
     assert not judge_violation("Agree", CFG, run(12, violated)).ok
     assert not judge_violation("Bounded", CFG, run(0, violated)).ok
     assert not judge_violation("Bounded", CFG, run(0, GOOD_OUTPUT)).ok
+    broken_off = judge_violation("Bounded", CFG, run(255, attrs.evolve(violated, errors=["NullPointerException"])))
+    assert "TLC found Bounded violated, and then stopped" in broken_off.surprises[0]
     # TLC names no temporal property, and a refinement's action by its place: the only property of the cfg is meant.
     assert judge_violation("Steps", CFG, run(13, Output(violated="(temporal)"))).ok
     assert judge_violation("Steps", CFG, run(13, Output(violated="line 7, col 17 to line 7, col 26 of module A"))).ok

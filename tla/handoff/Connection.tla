@@ -83,5 +83,5 @@ LeavesInTime == unanswered <= 2 ^ PatienceDoubledMax
 
 \* While some replica answers before the longest patience is over, the host hears answers again and again.
 HearsAnswers ==
-    []<>((unanswered = 0 /\ silentReplicas = 0) \/ \A r \in 0..(Replicas - 1) : delay[r] >= 2 ^ PatienceDoubledMax)
+    []<>(unanswered >= delay[address] \/ \A r \in 0..(Replicas - 1) : delay[r] >= 2 ^ PatienceDoubledMax)
 =============================================================================

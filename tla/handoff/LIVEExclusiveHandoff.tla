@@ -5,6 +5,7 @@
 EXTENDS MCExclusiveHandoff
 
 \* With Lapses a lease may run out at MaxFence, and TLC would report that bound as a slot that is never served again.
+\* The same happens with several slots, if only some are at MaxFence: this model is for one slot.
 ASSUME ~Lapses
 
 VARIABLE

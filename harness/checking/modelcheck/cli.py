@@ -119,6 +119,6 @@ def explain_one(suite: Suite, tools: Tools, build: Path, name: str, console: Con
         reason = "; ".join(outcome.verdict.surprises) or (
             "no property is violated" if outcome.verdict.finished else "it did not finish in time"
         )
-        raise TlaError(f"{name} has no counterexample: {reason} (see {outcome.run.output_file})")
+        raise TlaError(f"{name} has no counterexample to print: {reason} (see {outcome.run.output_file})")
     title = f"{outcome.task.module}: {outcome.task.name} violates {outcome.verdict.violated}"
     print_steps(title, outcome.verdict.violated, outcome.run.output, console)

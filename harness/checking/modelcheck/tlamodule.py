@@ -84,9 +84,8 @@ class TlaModule:
                 continue  # a field of a record, a LET, or a set of records
             if before.endswith(".") and not before.endswith(".."):
                 continue
-            written = after.startswith("'")
-            rest = after[1:] if written else after
-            yield Mention(match[0], match.start(), _index(match[0], rest), written)
+            written = re.match(r"'\s*(?:=(?!>)|\\in\b)", after) is not None
+            yield Mention(match[0], match.start(), _index(match[0], after.removeprefix("'")), written)
 
     def calls(self, text: str) -> Iterator[tuple[str, tuple[str, ...], int]]:
         """All operators of this module used in a text: name, arguments, offset."""

@@ -82,7 +82,9 @@ def violated(run: Run, cfg: Cfg, *, simulated: bool = False) -> str | None:
         named = output.violated in ("Deadlock", *cfg.invariants, *cfg.properties) or len(cfg.properties) != 1
         return output.violated if named else cfg.properties[0]
     if output.errors:
-        raise TlaError(f"TLC stopped with exit code {run.exit_code}: {output.errors[0]}")
+        # TLC can fail to print the trace of a model that uses RandomElement.
+        found = f"found {output.violated} violated, and then " if output.violated else ""
+        raise TlaError(f"TLC {found}stopped with exit code {run.exit_code}: {output.errors[0]}")
     complete = output.simulated if simulated else output.finished
     if run.exit_code == EXIT_OK and complete and output.violated is None:
         return None
