@@ -197,7 +197,7 @@ def without(*actor_ids: str, since: int = 4, fence: int = 5) -> Held:
 def test_a_host_serves_each_actor_of_a_slot_from_when_a_grant_covers_it() -> None:
     driver = joined()
     driver.grant(without("a", "b"), Held("cart", 1, 1, 4, 5))
-    assert [each.again for each in driver.of(Granted)] == [False]
+    assert driver.of(Granted) == [Granted((without("a", "b"), Held("cart", 1, 1, 4, 5)))]
     assert next_renewal(driver).taken == (without("a", "b"), Held("cart", 1, 1, 4, 5))
     right = driver.right(0)
 
@@ -208,7 +208,7 @@ def test_a_host_serves_each_actor_of_a_slot_from_when_a_grant_covers_it() -> Non
 
     assert [admitted(each) for each in "abc"] == [False, False, True]
     driver.grant(without("b"))
-    assert driver.of(Granted) == [Granted((Held("cart", 0, 1, 4, 5),), again=True)]
+    assert driver.of(Granted) == [Granted((without("b"),), again=True)]
     assert [admitted(each) for each in "abc"] == [True, False, True]
     assert next_renewal(driver).taken == (without("b"),)
     for repeated_or_late in (without("b"), without(fence=4)):

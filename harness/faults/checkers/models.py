@@ -59,7 +59,7 @@ class AppendList:
                 seen = operation.result
                 return ILLEGAL if seen is not None and tuple(seen) != after else after
             case "read":
-                return state if tuple(operation.result) == state else ILLEGAL
+                return state if operation.result is not None and tuple(operation.result) == state else ILLEGAL
         raise ValueError(f"a list has no function {operation.function!r}")
 
     def is_read(self, operation: Operation) -> bool:

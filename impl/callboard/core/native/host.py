@@ -71,7 +71,7 @@ from callboard.core.native.messages import (
     Welcome,
 )
 from callboard.core.native.rights import Rights
-from callboard.core.native.slot_index import Slot, held_runs, slot_runs
+from callboard.core.native.slot_index import Slot, excepting, held_runs, slot_runs
 from callboard.core.native.tables import TableDelta, changed_types, former_owners, patch
 from callboard.core.native.tracing import host_step
 
@@ -450,10 +450,10 @@ class NativeHost:
                 elif self._rights.without and self._rights.covers_now(*right, without):
                     covered.append(right)
         if covered:
-            self._effects.append(Granted(held_runs(covered), again=True))
+            self._effects.append(Granted(excepting(held_runs(covered), self._rights.without), again=True))
             self._prompt(now_ms)
         if accepted:
-            self._effects.append(Granted(held_runs(accepted)))
+            self._effects.append(Granted(excepting(held_runs(accepted), self._rights.without)))
             self._prompt(now_ms)
 
     def _take_owned(self, now_ms: int) -> None:
