@@ -277,7 +277,7 @@ async def log_problems(problems: Callable[[], list[str]], warn: Callable[[str], 
 def _refusal(found: Certificates) -> str | None:
     """Why a peer with the same authorities refuses the certificate, or None if it does not.
 
-    Some processes have such certificates on purpose, so this matters only where those in force are not refused.
+    Some processes have such certificates on purpose, so this matters only if the authorities trust the one in force.
     Python's ssl checks certificates only in handshakes; this one is in memory.
     """
     if not found.certificate:

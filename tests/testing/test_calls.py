@@ -225,3 +225,59 @@ async def test_a_host_names_its_own_limit_before_the_method_runs() -> None:
             await cluster.client.actor(Session, "a").size("x" * 5_000, 0)
         assert Session.ended == []
         assert len(await cluster.client.actor(Session, "a").size("x", 5_000)) == 5_000
+
+
+class Lobby(Actor):
+    left: ClassVar[list[int]] = []
+
+    @method(interleave=True)
+    async def follow(self, number: int) -> AsyncIterator[None]:
+        try:
+            yield
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(number / 100)
+            self.left.append(number)
+
+
+async def test_each_follower_cleans_up_when_its_actor_moves() -> None:
+    Lobby.left.clear()
+    async with ActorTestCluster(actors=[Lobby], hosts=2) as cluster:
+        streams = [cluster.client.actor(Lobby, "a").follow(number) for number in range(3)]
+        for stream in streams:
+            await anext(stream)
+        await cluster.stop(cluster.owner(Lobby, "a"))
+        assert Lobby.left == [0, 1, 2]
+
+
+class Batch(Actor):
+    reports = 0
+
+    @method(interleave=True)
+    async def fan_out(self) -> int:
+        await asyncio.gather(*(self.context.actor(Batch, worker).work() for worker in "xyz"))
+        return self.reports
+
+    @method
+    async def work(self) -> None:
+        await self.context.actor(Batch, "all").report()
+
+    @method
+    async def report(self) -> None:
+        before = self.reports
+        await asyncio.sleep(1)
+        self.reports = before + 1
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+async def test_branches_of_one_chain_take_turns(reentrant: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Batch, "reentrant", reentrant)
+    async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
+        assert await cluster.client.actor(Batch, "all").fan_out() == 3
+
+
+async def test_a_host_that_the_program_lets_leave_has_not_stopped_by_itself() -> None:
+    async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
+        host = cluster.hosts["host-1"]
+        await cluster.stop("host-1")
+        await host.__aexit__(None)

@@ -143,7 +143,9 @@ class Activation:
         """Whether the turn that runs waits for a call of this chain."""
         if not chain.chain_id or self.running is None:
             return False
-        return self.running.chain.chain_id == chain.chain_id and self.name in chain.path
+        # A chain can branch: the turn waits only for the calls whose path leads through the turn itself.
+        through = (*self.running.chain.path, self.name)
+        return self.running.chain.chain_id == chain.chain_id and chain.path[: len(through)] == through
 
     def takes_in(self, called: Method, chain: Chain) -> bool:
         """Whether a call belongs within or beside a turn that runs, also if the actor has moved."""

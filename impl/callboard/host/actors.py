@@ -63,7 +63,7 @@ class DeactivationReason(StrEnum):
     MOVED = "moved"
     """The cluster has given the actor to another host."""
     LEASE = "lease"
-    """The host's lease is about to end, because no leader has renewed it."""
+    """No leader has renewed the host's lease. Only metrics have this reason: the host skips `on_deactivate`."""
     LEAVING = "leaving"
     """The host leaves the cluster."""
     STORE = "store"

@@ -58,7 +58,7 @@ class Raised:
                     slots[name].__set__(error, value)
                 else:
                     error.__dict__[name] = value
-            # Logs and test runners do the same, and would fail in the caller's own handling of the error.
+            # Print it on trial, as logs will: its `__getattr__` or `__len__` may need an attribute that was lost.
             hasattr(error, "__notes__")
             traceback.format_exception(error)
         except Exception:  # noqa: BLE001  # the class needs other arguments, or an attribute that did not travel

@@ -763,9 +763,9 @@ class Runtime:
         if activation.closed.is_set() or activation.deactivates:
             return
         if activation.beside:
-            for task, streams in activation.beside.items():
-                if streams:
-                    task.cancel()
+            for turn, streams in activation.beside.items():
+                if streams and not turn.cancelled:  # a second cancellation would break off its `finally`
+                    turn.cancel()
             return
         activation.deactivates = True
         turn = Turn(activation.key, "on_deactivate")

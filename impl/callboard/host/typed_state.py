@@ -361,8 +361,8 @@ class PersistentAttribute:
         """Await a turn, then save the attribute. If either raises, undo what has changed since the last save, unless
         other turns run too. `received`: unknown fields in what the turn receives, also later.
 
-        `follows`: the turn is an interleaving stream. Its cancellation undoes nothing: such a stream usually ends so,
-        and the changes are those of the actor's background tasks.
+        `follows`: the turn is an interleaving stream. Its cancellation undoes nothing: such a stream should only
+        read, and a reader that leaves must not undo the changes of the actor's background tasks.
         """
         turn = asyncio.current_task()
         if turn is not None:
