@@ -253,14 +253,8 @@ class Callers:
         await asyncio.gather(*map(self._read_until_ok, keys))
         for server in self.cluster.hosts if self.cluster.schedule.web_server else ():
             await self._read_by_each_worker(server, keys)
-        source, caller = self.cluster.clients[0], Caller(self.recorder)
         for replica in self.cluster.replicas:
-            mark = self._key("mark", 0).name
-
-            async def answers(replica: str = replica, mark: str = mark) -> bool:
-                return await self.read_mark(caller, source, mark, replica) is Outcome.OK
-
-            await wait_until(answers, what=f"a linearizable read at {replica}")
+            await self._read_mark_until_ok(self._key("mark", 0).name, replica)
         return [actor_name(key) for key in keys]
 
     async def _read_by_each_worker(self, server: str, keys: list[str]) -> None:
@@ -269,7 +263,7 @@ class Callers:
 
         async def ask() -> None:
             with suppress(CallError):
-                silent.discard((await self._ask_worker(server, keys, "read", ["by each worker"]))[0])
+                silent.discard((await self._ask_worker(server, keys, "read", [""]))[0])  # no operation, so no token
 
         async def all_answered() -> bool:
             await asyncio.gather(*(ask() for _ in range(2 * WORKERS)))  # at once, or one worker may accept them all
@@ -286,8 +280,16 @@ class Callers:
         await wait_until(answered, what=f"an answer of {key}")
         return caller.result
 
+    async def _read_mark_until_ok(self, key: str, replica: str) -> None:
+        caller = Caller(self.recorder)
+
+        async def answered() -> bool:
+            return await self.read_mark(caller, self.cluster.clients[0], key, replica) is Outcome.OK
+
+        await wait_until(answered, what=f"a linearizable read at {replica}")
+
     async def stop(self) -> None:
-        """Let each operation end, raise what a task died of, and read every list once more."""
+        """Let each operation end, raise what a task died of, and read every list and mark once more."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
         gate = asyncio.Semaphore(FINAL_AT_ONCE)
@@ -297,6 +299,9 @@ class Callers:
                 self.recorder.note("final", key=key, value=await self._read_until_ok(key))
 
         await asyncio.gather(*(read(key) for key in self.used if key.startswith("list/")))
+        for key in self.used:
+            if key.startswith("mark/"):  # a mark that nobody has overwritten shows whether a crash has lost it
+                await self._read_mark_until_ok(key, next(iter(self.cluster.replicas)))
 
     async def close(self) -> None:
         """End everything at once. Idempotent."""

@@ -24,7 +24,7 @@ from click.testing import CliRunner, Result
 
 from callboard.certificates import HostIdentity, OperatorIdentity
 from callboard.cli import host_diagnosis
-from callboard.cli.diagnosis import _id_of, diagnose, earlier, not_examined, verdict
+from callboard.cli.diagnosis import _id_of, diagnose, earlier, is_serving, not_examined, verdict
 from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
@@ -399,6 +399,14 @@ def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str
     assert verdict(found).startswith("The cluster does not serve: no replica leads")
     assert [each.what[: len(begin)] for each in diagnose(found)] == [begin]
     assert verdict(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster serves")
+
+
+@pytest.mark.parametrize(("leader", "begin"), [("r1", "The cluster serves"), ("r3", "Whether the cluster serves")])
+def test_a_quorum_does_not_show_that_hosts_reach_the_leader(leader: str, begin: str) -> None:
+    replies = [admin_pb2.StatusReply(replica_id=name, leader=leader, peers_connected=["r3"]) for name in ("r1", "r2")]
+    found = Examination([*(ReplicaReport(each.replica_id, each) for each in replies), ReplicaReport("r3")])
+    assert verdict(found).startswith(begin)
+    assert is_serving(found) is (leader == "r1")
 
 
 def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:

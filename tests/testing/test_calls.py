@@ -281,3 +281,27 @@ async def test_a_host_that_the_program_lets_leave_has_not_stopped_by_itself() ->
         host = cluster.hosts["host-1"]
         await cluster.stop("host-1")
         await host.__aexit__(None)
+
+
+class Survey(Actor):
+    steps = persistent(int)
+
+    @method
+    async def begin(self) -> AsyncIterator[None]:
+        self.steps += 1
+        yield
+        self.steps += 1
+        self.task = asyncio.create_task(self.context.actor(Survey, "a").step())
+
+    @method
+    async def step(self) -> int:
+        self.steps += 1
+        return self.steps
+
+
+async def test_a_task_does_not_belong_to_a_stream_whose_method_has_returned() -> None:
+    async with ActorTestCluster(actors=[Survey]) as cluster:
+        survey = cluster.client.actor(Survey, "a")
+        async for _ in survey.begin():
+            await asyncio.sleep(1)
+        assert await survey.step() == 4

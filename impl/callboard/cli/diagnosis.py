@@ -118,19 +118,34 @@ def _unexplained(found: Examination) -> Finding:
     )
 
 
-def writes_fail(found: Examination) -> bool:
+def _writes_fail(found: Examination) -> bool:
     """Whether the elected replica has failed for long to write the entries on which all leases depend."""
     failing = (work for reply in found.replies.values() for work in reply.health.failing_work)
     return any(work.startswith((StartEpoch.__name__, ConfirmEpoch.__name__)) for work in failing)
 
 
-def nobody_leads(found: Examination) -> bool:
+def _nobody_leads(found: Examination) -> bool:
     """Whether all replicas on etcd answered, and none of them led, then or when asked for its slots. etcd confirms
     reads also without a leader of the replicas."""
     replies = found.replies.values()
     if found.unconfirmed or found.handoff is not None or len(replies) < _group_size(found):
         return False
     return all(reply.engine_needs and not reply.leading and not reply.restore_awaited for reply in replies)
+
+
+def _leader_is_unreached(found: Examination) -> bool:
+    """Whether the leader was asked in vain, and no member answered: a quorum does not show that hosts reach it."""
+    if found.handoff is not None or not len(found.replies) < _group_size(found) <= _asked(found):
+        return False
+    has_members = any(each.is_member and each.health is not None for each in found.hosts)
+    return not has_members and not any(reply.leader in found.replies for reply in found.replies.values())
+
+
+def is_serving(found: Examination) -> bool:
+    """Whether the answers show that the cluster serves."""
+    if not found.replies or found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
+        return False
+    return not (_writes_fail(found) or _nobody_leads(found) or _leader_is_unreached(found))
 
 
 def verdict(found: Examination) -> str:
@@ -155,12 +170,17 @@ def verdict(found: Examination) -> str:
         return f"The cluster does not serve: {needed}. {effect}{_salvage(found)}"
     if any(reply.restore_awaited for reply in replies.values()):
         return "This group of replicas runs, but serves nobody."
-    if writes_fail(found):
+    if _writes_fail(found):
         return "The cluster does not serve: its leader cannot write. Hosts lose their leases, and calls to actors fail."
-    if nobody_leads(found):
+    if _nobody_leads(found):
         return "The cluster does not serve: no replica leads. Hosts lose their leases, and calls to actors fail."
     leader = next((name for name, reply in replies.items() if reply.leading), "")
     leader = leader or next((reply.leader for reply in replies.values() if reply.leader), "an unknown replica")
+    if _leader_is_unreached(found):
+        return (
+            f"Whether the cluster serves is not known: {leader} leads, but did not answer. If hosts cannot reach its "
+            "--port either, stop that replica, so that another one leads."
+        )
     members = [each for each in found.hosts if each.is_member]
     answered = sum(each.health is not None for each in members)
     hosts = f" and {answered} of {len(members)} hosts" if members else ""
@@ -272,7 +292,7 @@ def _etcd(found: Examination) -> Iterator[Finding]:
         yield Finding(what, remedy, "etcdctl alarm disarm")
     elif alarms:
         yield Finding(what, "Repair or replace the member that `etcdctl alarm list` names before you clear the alarm.")
-    elif found.replies and nobody_leads(found):
+    elif found.replies and _nobody_leads(found):
         yield Finding(
             "No replica leads, perhaps because a leader is being elected.",
             "Ask again in ten seconds. If this lasts, look at the logs of the replicas.",

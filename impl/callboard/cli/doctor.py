@@ -27,7 +27,7 @@ from callboard.certificates import (
     problems_of,
     read_der,
 )
-from callboard.cli.diagnosis import diagnose, earlier, nobody_leads, not_examined, verdict, writes_fail
+from callboard.cli.diagnosis import diagnose, earlier, is_serving, not_examined, verdict
 from callboard.cli.examination import Examination, Finding, HostReport, ReplicaReport, Unanswered
 from callboard.cli.host_diagnosis import RENEW
 from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
@@ -57,15 +57,12 @@ def doctor(context: click.Context, /, output: str, **options: Any) -> None:
     Name one replica or more with --address. The others are asked on their computers in --initial-cluster, at the same
     port. Each host is called at the address that it advertises.
 
-    Exit codes: 0 nothing is wrong, 1 something is wrong and the cluster serves, 3 the cluster does not serve, or no
-    quorum answered.
+    Exit codes: 0 nothing is wrong, 1 something is wrong and the cluster serves, 3 the cluster does not serve, or
+    whether it serves is not known.
     """
     found = asyncio.run(examine(options))
     findings = diagnose(found)
-    admits = not any(reply.restore_awaited for reply in found.replies.values())
-    serves = (
-        bool(found.replies) and not found.unconfirmed and admits and not (writes_fail(found) or nobody_leads(found))
-    )
+    serves = is_serving(found)
     if output == "json":
         said = {"serves": serves, "verdict": verdict(found), "findings": [asdict(each) for each in findings]}
         click.echo(json.dumps(said | {"not_examined": not_examined(found), "earlier": earlier(found)}, indent=2))

@@ -496,7 +496,7 @@ class Turn:
     over: bool = False
     """The turn has ended, or its caller gave up before the method began: then the method must not begin."""
     handled: bool = False
-    """`on_reminder` has returned, and the turn only stores the end of the delivery."""
+    """`on_reminder` or a method that streams has returned, and the turn only stores the outcome."""
     timer: asyncio.TimerHandle | None = None
     """Ends the caller's wait at the deadline, or logs the long turn of an actor's timer."""
     attribute: PersistentAttribute | None = None

@@ -222,6 +222,7 @@ class Runtime:
                 self._pass_gate(activation, self.clock.now_ms())
                 await results.put(result, changed=changed)
                 renew_deadline()
+        turn.handled = True
         if attribute is not None and not called.interleaves and attribute.changed():
             await results.change_read(renew_deadline)  # the turn's end saves a change too
 
