@@ -269,11 +269,13 @@ class Batch(Actor):
         self.reports = before + 1
 
 
-@pytest.mark.parametrize("reentrant", [False, True])
-async def test_branches_of_one_chain_take_turns(reentrant: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("reentrant", "reports"), [(False, 3), (True, 1)])
+async def test_branches_of_one_chain_take_turns_unless_the_actor_is_reentrant(
+    reentrant: bool, reports: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Batch, "reentrant", reentrant)
     async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
-        assert await cluster.client.actor(Batch, "all").fan_out() == 3
+        assert await cluster.client.actor(Batch, "all").fan_out() == reports
 
 
 async def test_a_host_that_the_program_lets_leave_has_not_stopped_by_itself() -> None:

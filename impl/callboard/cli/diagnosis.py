@@ -178,8 +178,8 @@ def verdict(found: Examination) -> str:
     leader = leader or next((reply.leader for reply in replies.values() if reply.leader), "an unknown replica")
     if _leader_is_unreached(found):
         return (
-            f"Whether the cluster serves is not known: {leader} leads, but did not answer. If hosts cannot reach its "
-            "--port either, stop that replica, so that another one leads."
+            f"Whether the cluster serves is not known: no leader answered. If {leader} leads, and hosts cannot reach "
+            "its --port either, stop that replica, so that another one leads."
         )
     members = [each for each in found.hosts if each.is_member]
     answered = sum(each.health is not None for each in members)

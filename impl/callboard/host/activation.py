@@ -141,11 +141,12 @@ class Activation:
 
     def is_waited_for_by(self, chain: Chain) -> bool:
         """Whether the turn that runs waits for a call of this chain."""
-        if not chain.chain_id or self.running is None:
+        if not chain.chain_id or self.running is None or self.running.chain.chain_id != chain.chain_id:
             return False
-        # A chain can branch: the turn waits only for the calls whose path leads through the turn itself.
-        through = (*self.running.chain.path, self.name)
-        return self.running.chain.chain_id == chain.chain_id and chain.path[: len(through)] == through
+        if self.kind.actor_class.reentrant:  # all branches of the chain enter, so that they cannot deadlock here
+            return self.name in chain.path
+        through = (*self.running.chain.path, self.name)  # a call of another branch waits, instead of failing
+        return chain.path[: len(through)] == through
 
     def takes_in(self, called: Method, chain: Chain) -> bool:
         """Whether a call belongs within or beside a turn that runs, also if the actor has moved."""
