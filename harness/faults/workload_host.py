@@ -163,7 +163,7 @@ class TracedHost(Host):
 
     trace: Trace
     _holder = 0
-    """The incarnation of the last grant. When its last rights end, the protocol is already that of the next one."""
+    """The incarnation that got the last grant. The runner begins the next incarnation before the last `Ended`."""
 
     def carry_out(self, effect: ConnectionEffect) -> None:
         if isinstance(effect, Granted) and not effect.again:

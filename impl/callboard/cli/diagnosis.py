@@ -134,7 +134,7 @@ def _nobody_leads(found: Examination) -> bool:
 
 
 def _leader_is_unreached(found: Examination) -> bool:
-    """Whether the leader was asked in vain, and no member answered: a quorum does not show that hosts reach it."""
+    """Whether neither the leader nor a member answered `doctor`, although `doctor` asked all replicas."""
     if found.handoff is not None or not len(found.replies) < _group_size(found) <= _asked(found):
         return False
     has_members = any(each.is_member and each.health is not None for each in found.hosts)

@@ -58,7 +58,7 @@ class Raised:
                     slots[name].__set__(error, value)
                 else:
                     error.__dict__[name] = value
-            # Print it on trial, as logs will: its `__getattr__` or `__len__` may need an attribute that was lost.
+            # Try to print the exception, as logs will: its `__getattr__` or `__len__` may need a lost attribute.
             hasattr(error, "__notes__")
             traceback.format_exception(error)
         except Exception:  # noqa: BLE001  # the class needs other arguments, or an attribute that did not travel

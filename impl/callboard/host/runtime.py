@@ -140,7 +140,7 @@ class Runtime:
             settings=self._limits.reminders,
         )
         self._refused_generation: int | None = None
-        """Of the fences that the store refuses, since another cluster has taken it."""
+        """The generation whose fences the store refuses, because another cluster has taken the store."""
         self._leaving = False
         self._closed = False
         self._idle_check: asyncio.TimerHandle | None = None
