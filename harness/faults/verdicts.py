@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from harness.faults.checkers import activations, effects, linearizability, models, processes, rights, tables
+from harness.faults.checkers import activations, calls, effects, processes, rights, tables
 from harness.faults.checkers.verdict import CheckResult
 from harness.faults.history import History
 
@@ -33,7 +31,7 @@ MEANING = {
 def judge(history: History) -> list[CheckResult]:
     """All verdicts. A checker that has nothing to look at says unknown."""
     return [
-        *judge_calls(history, ["append", "read"], SEARCH_LIMIT_S),
+        *calls.judge_calls(history, ["append", "read"], SEARCH_LIMIT_S),
         activations.check_one_turn(history),
         activations.check_exactly_one(history),
         activations.check_single_activation(history),
@@ -47,20 +45,3 @@ def judge(history: History) -> list[CheckResult]:
         processes.check_processes(history),
         processes.check_recovery(history),
     ]
-
-
-def judge_calls(history: History, functions: list[str], search_s: float) -> Iterator[CheckResult]:
-    """The verdicts on what callers saw, in live and in simulated runs.
-
-    Args:
-        history: of lists to which callers append, and of marks of hosts that operators write.
-        functions: of lists, whose operations have an order.
-        search_s: the limit of each search for an order. Beyond it the verdict is unknown.
-    """
-    yield activations.check_turn_based(history)
-    marks, lists = history.by_key(["write", "read"], "mark/"), history.by_key(functions, "list/")
-    yield linearizability.check(marks, models.Register(), time_limit_s=search_s, checker="linearizability_mark")
-    yield linearizability.check(lists, models.AppendList(), time_limit_s=search_s, checker="linearizability_list")
-    final = {note.fields["key"]: note.fields["value"] for note in history.notes_of("final")}
-    appended = history.by_key(["append"], "list/")
-    yield effects.check_acknowledged_once({key: each for key, each in appended.items() if key in final}, final)

@@ -324,6 +324,20 @@ def nobody_is_asked_before_an_election(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(GuardedRaft, "_guard_campaign", campaign)
 
 
+@bug("Convergence")
+def elections_need_every_replica(patched: pytest.MonkeyPatch) -> None:
+    """A replica stands for election only after all other replicas have answered, so no leader follows a dead one."""
+    original = GuardedRaft._on_pre_vote
+
+    def count(self: Any, node: Any, message: codec.PreVote) -> None:
+        if self._pre_vote and message.granted and len(self._pre_vote.granted | {node.id}) < len(self.nodes):
+            self._pre_vote.granted.add(node.id)
+        else:
+            original(self, node, message)
+
+    patched.setattr(GuardedRaft, "_on_pre_vote", count)
+
+
 @bug("EngineFailed", "ReplicaAgreement")
 def snapshots_are_not_checked(patched: pytest.MonkeyPatch) -> None:
     """D4: the checksum of a snapshot is ignored."""

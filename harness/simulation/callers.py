@@ -159,8 +159,9 @@ class Caller:
             async with aclosing(cast("AsyncGenerator[str]", stream(token))) as results:
                 async for result in results:
                     self._see(actor_id, result)
-                    if function == "issue" and result != ticket(token, count):
-                        self.world.violate("DefiniteOrUnknown", f"result {count} of operation {token} is {result}")
+                    if function == "issue" and result != (expected := ticket(token, count)):
+                        text = f"operation {token} repeats or skips a streamed result: {result}, not {expected}"
+                        self.world.violate("DefiniteOrUnknown", text)
                     if count == leaves_after < 2:
                         break
                     if count == slow_after:

@@ -10,9 +10,9 @@ from attrs import evolve
 
 from callboard.core.log.versions import Policy
 from harness.faults.checkers import activations, effects, linearizability
+from harness.faults.checkers.calls import judge_calls
 from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.history import History, Operation, Outcome, Phase
-from harness.faults.verdicts import judge_calls
 from harness.simulation.actors import BEAT_MS
 from harness.simulation.callers import PLANNED_ERRORS
 from harness.simulation.plan import Plan, only_planned

@@ -535,6 +535,7 @@ CAUGHT_BY: dict[str, Story] = {
     "conflicts_go_back_one_entry_at_a_time": test_a_long_conflicting_tail_is_repaired_quickly,
     "chunks_are_not_answered": test_a_leader_stays_while_its_only_follower_receives_a_snapshot,
     "nobody_is_asked_before_an_election": test_a_replica_that_was_cut_off_deposes_nobody,
+    "elections_need_every_replica": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
     "snapshots_are_not_checked": test_a_damaged_snapshot_is_refused,
     "leader_commits_alone": test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome,
     "leaders_rewrite_their_log": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,

@@ -209,7 +209,7 @@ CASES: dict[str, tuple[str, Plan]] = {
         "SeenIsStored: .* lost at the end",
         evolve(BUSY, duration_ms=1500, faults=JOINS[:1]),
     ),
-    "results_come_twice": ("DefiniteOrUnknown: result . of operation", BUSY),
+    "results_come_twice": ("DefiniteOrUnknown: operation .* repeats", BUSY),
     "ended_streams_keep_their_connections": (
         "NothingLeft: .* several connections",
         evolve(BUSY, delay_ms=20, cancel_percent=10),
