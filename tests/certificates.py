@@ -67,7 +67,7 @@ class Authority:
         signs: bool = True,
         usage: x509.ObjectIdentifier | None = None,
     ) -> None:
-        self._usage = usage
+        self.usage = usage
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"authority {id(self)}")])
         above = issuer or self
@@ -100,8 +100,8 @@ class Authority:
             .add_extension(x509.SubjectAlternativeName(_general_names(names)), critical=True)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
         )
-        if self._usage is not None:
-            builder = builder.add_extension(x509.ExtendedKeyUsage([self._usage]), critical=False)
+        if self.usage is not None:
+            builder = builder.add_extension(x509.ExtendedKeyUsage([self.usage]), critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM) + self._chain_pem
 
     def write(self, folder: Path, *names: Name, kind: str = "ECDSA", valid: dt.timedelta = DAY) -> HostTls:

@@ -27,6 +27,9 @@ LOOK_S = 1.0
 EXAMINE_S = 10.0
 """How often a process looks for problems of its own certificates."""
 
+_PURPOSE = "certificate purpose"
+"""In OpenSSL's refusal of a certificate that is only for clients, or only for servers."""
+
 _Stamps: TypeAlias = "tuple[tuple[int, int, int] | None, ...]"
 
 
@@ -146,7 +149,7 @@ class RenewedCertificates:
             found = _read(self.files)
             refusal, former = _refusal(found), _refusal(self._current)
             # OpenSSL looks at the purpose of a certificate only after it has found the authority.
-            was_trusted = former is None or "certificate purpose" in former
+            was_trusted = former is None or _PURPOSE in former
             if was_trusted and refusal not in (None, former):
                 text = (
                     f"certificate {self.files.certificate} is refused by the authorities in {self.files.ca}: {refusal}"
@@ -291,7 +294,13 @@ def _refusal(found: Certificates) -> str | None:
         except ssl.SSLWantReadError:
             continue
         except ssl.SSLCertVerificationError as error:
-            return error.verify_message
+            if _PURPOSE not in error.verify_message:
+                return error.verify_message
+            with suppress(ValueError):  # OpenSSL has not looked at the dates yet
+                facts, now_s = read_certificate(found.certificate), time.time()
+                if not facts.not_before_s <= now_s <= facts.not_after_s:
+                    return facts.date_problems(now_s)[0]
+            return f"{error.verify_message} for a {'server' if side is client else 'client'}"
         except ssl.SSLError:
             return None  # the certificate was not looked at
     return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -57,16 +58,19 @@ def test_unusable_files_are_named(authority: Authority, tmp_path: Path, which: s
     assert "\n" not in str(refused.value)
 
 
-@pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+
+
+@pytest.mark.parametrize("usage", SIDES)
 def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: ObjectIdentifier) -> None:
     identity = replica_identity("r1")
     _, problems = examined(Authority(usage=usage).write(tmp_path, identity), time.time(), identity)
     assert any("certificate purpose" in problem for problem in problems)
 
 
-@pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-def test_only_its_authority_renews_a_certificate_for_one_side(
-    tmp_path: Path, usage: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("usage", "other"), [*permutations(SIDES)])
+def test_only_a_usable_certificate_replaces_a_certificate_for_one_side(
+    tmp_path: Path, usage: ObjectIdentifier, other: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("callboard.tls.LOOK_S", 0)
     own = Authority(usage=usage)
@@ -75,6 +79,12 @@ def test_only_its_authority_renews_a_certificate_for_one_side(
     Authority(usage=usage).write(tmp_path, "x")
     files.ca.write_bytes(own.certificate_pem)
     assert certificates.current() is first
+    own.write(tmp_path, "x", valid=-DAY / 24 / 60)
+    assert certificates.current() is first
+    own.usage = other
+    own.write(tmp_path, "x")
+    assert certificates.current() is first
+    own.usage = usage
     own.write(tmp_path, "x")
     assert certificates.current().certificate == files.certificate.read_bytes()
 
