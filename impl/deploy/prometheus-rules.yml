@@ -14,6 +14,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No replica leads, or the group awaits a restore. Hosts lose their leases, and calls to actors fail.
+      - alert: CallboardSeveralLeaders
+        expr: sum(callboard_leading{job="callboard"}) > 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Several replicas lead, so they belong to different clusters. Give all their addresses to `callboard doctor`.
       - alert: CallboardReplicaDown
         expr: up{job="callboard"} == 0 unless on (instance) last_over_time(callboard_group_ended{job="callboard"}[1d]) == 1
         for: 1m

@@ -94,6 +94,12 @@ async def test_a_missing_link_between_two_running_replicas_is_alerted() -> None:
     assert "CallboardReplicaIsolated" not in lasting(two | links), "a pod that is made anew is no target meanwhile"
 
 
+async def test_the_leader_of_a_second_cluster_is_alerted() -> None:
+    async with three_replicas() as cluster:
+        well = metrics(cluster)
+    assert lasting(well | scrape({"other": "callboard_leading 1\n"})) - lasting(well) == {"CallboardSeveralLeaders"}
+
+
 async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
     async with three_replicas() as cluster:
         scrapes = [metrics(cluster)]

@@ -176,7 +176,7 @@ def test_a_folder_that_cannot_be_synced_is_an_error_only_if_its_disk_fails(
             raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr("os.fsync", sync)
-    with pytest.raises(click.UsageError, match="Input/output") if number == errno.EIO else contextlib.nullcontext():
+    with pytest.raises(click.ClickException, match="Input/output") if number == errno.EIO else contextlib.nullcontext():
         write_durably(tmp_path / "file", b"new")
 
 

@@ -28,6 +28,7 @@ from callboard.cli.diagnosis import _id_of, diagnose, earlier, is_serving, not_e
 from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
+from callboard.consensus.interface import NOT_JOINED
 from callboard.core.log.commands import TakeStore
 from callboard.core.log.host_history import FLAPS
 from callboard.core.log.slot_records import StoreFloor
@@ -133,7 +134,7 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         shutil.rmtree(third.data_dir)
         ticket, everybody = str(tmp_path / "ticket"), f"--address={','.join(cluster.addresses)}"
         unwritten = await run("replica", "replace", "replica-3", str(tmp_path / "nowhere" / "ticket"), everybody)
-        assert (unwritten.exit_code, "cannot write" in unwritten.output) == (2, True)
+        assert (unwritten.exit_code, "cannot write" in unwritten.output) == (1, True)
         replaced = await run("replica", "replace", "replica-3", ticket, everybody)
         assert "replica-1, replica-2 refuse the former directory of replica-3" in replaced.output
         created = await run("replica", "create", f"--data-dir={third.data_dir}", ticket)
@@ -421,10 +422,25 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
     for reply in replies:
         reply.engine_details.update({IN_CONTACT: "yes", "cluster_id": f"of-{reply.replica_id}"})
     (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
-    assert finding.what.startswith("The replicas belong to different clusters: r1 to of-r1")
+    assert finding.what.startswith("The replicas belong to different clusters: r1 at h:1 to of-r1")
     alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
     found = Examination([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
     assert not_examined(found) == ["replicas r2: --address does not name them"]
+
+
+@pytest.mark.parametrize("needs", ["", "etcd"])
+@pytest.mark.parametrize("second", ["r1", "r2"])
+@pytest.mark.parametrize("its_cluster", ["a", "b", NOT_JOINED])
+def test_separate_clusters_are_not_taken_for_one(needs: str, second: str, its_cluster: str) -> None:
+    def report(address: str, name: str, cluster: str) -> ReplicaReport:
+        details = {"cluster_id": cluster}
+        reply = admin_pb2.StatusReply(replica_id=name, engine_needs=needs, leading=True, engine_details=details)
+        return ReplicaReport(address, reply)
+
+    found = Examination([report("h:1", "r1", "a"), report("h:2", second, its_cluster)])
+    said = f"The replicas belong to different clusters: r1 at h:1 to a, {second} at h:2 to b."
+    assert [each.what for each in diagnose(found)] == [said] * (its_cluster == "b")
+    assert is_serving(found) is (its_cluster != "b")
 
 
 @pytest.mark.virtual_time

@@ -117,7 +117,7 @@ async def test_a_state_that_another_group_took_is_restored_in_a_new_generation(t
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))
         failed = await resized(former, new, tmp_path / "nowhere" / "state")
-        assert failed[0] == 2
+        assert failed[0] == 1
         assert "cannot write" in failed[1]
         assert former.state.successor is None, "it has ended, and nobody has its last state"
         assert (await resized(former, new, tmp_path / "state"))[0] == 0

@@ -16,7 +16,8 @@ from callboard.addresses import moved_addresses
 from callboard.cli.examination import Examination, Finding, ReplicaReport, Unanswered, in_namespace, removal
 from callboard.cli.host_diagnosis import RENEW, host_findings, refusals
 from callboard.cli.printing import ago, duration, listed, moment, times_text
-from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT, NOT_JOINED
+from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
+from callboard.consensus.interface import NOT_JOINED
 from callboard.consensus.pysyncobj_engine.identity import DISK_LOST, WITHOUT_VOTE
 from callboard.core.log.commands import ConfirmEpoch, StartEpoch
 from callboard.core.log.slot_records import FORMER_LIFE
@@ -26,6 +27,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.host_history import recent_losses
 from callboard.server.leader_epoch import WAITS_FOR_RESTORE
 
+SERVES = "The cluster serves:"
 SYNC_IS_SLOW_MS = 100
 """As in the alert CallboardDiskSlow."""
 CLOCKS_DIFFER_MS = 1000
@@ -55,7 +57,7 @@ class NoReceiver:
 
 def diagnose(found: Examination) -> list[Finding]:
     """All problems, the worst first."""
-    may_cost_the_quorum = (_silent_replicas, _links, _etcd, _restore, _certificates)
+    may_cost_the_quorum = (_separate_clusters, _silent_replicas, _links, _etcd, _restore, _certificates)
     others = (
         _disks,
         _files,
@@ -143,9 +145,7 @@ def _leader_is_unreached(found: Examination) -> bool:
 
 def is_serving(found: Examination) -> bool:
     """Whether the answers show that the cluster serves."""
-    if not found.replies or found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
-        return False
-    return not (_writes_fail(found) or _nobody_leads(found) or _leader_is_unreached(found))
+    return verdict(found).startswith(SERVES)
 
 
 def verdict(found: Examination) -> str:
@@ -153,6 +153,8 @@ def verdict(found: Examination) -> str:
     replies, size = found.replies, _group_size(found)
     if not replies:
         return "No replica answered: whether the cluster serves is not known. --address names its replicas."
+    if any(_separate_clusters(found)):
+        return "Whether the cluster serves is not known: replicas of several clusters answered."
     if found.unconfirmed:
         needed = f"{size // 2 + 1} of its {size} replicas have to run and to be connected"
         if all(reply.health.never_met for reply in replies.values()):
@@ -188,8 +190,8 @@ def verdict(found: Examination) -> str:
     lost = f" Besides, {'one host has' if vanished == 1 else f'{vanished:,} hosts have'} vanished." if vanished else ""
     if _asked(found) < size:
         asked = f"{_asked(found)} of {size} replicas{hosts}"
-        return f"The cluster serves: {leader} leads. Asked: {asked}; --address names more.{lost}"
-    return f"The cluster serves: {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
+        return f"{SERVES} {leader} leads. Asked: {asked}; --address names more.{lost}"
+    return f"{SERVES} {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
 
 
 def _others_may_serve(found: Examination) -> bool:
@@ -299,6 +301,24 @@ def _etcd(found: Examination) -> Iterator[Finding]:
         )
 
 
+def _separate_clusters(found: Examination) -> Iterator[Finding]:
+    """Report replicas of different clusters. If they refuse each other for that, `_links` reports them instead."""
+    replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
+    ids = {name: reply.engine_details.get("cluster_id", NOT_JOINED) for name, reply in sorted(replies.items())}
+    ids = {name: cluster for name, cluster in ids.items() if cluster != NOT_JOINED}
+    troubles = (peer.trouble for reply in replies.values() for peer in reply.health.peers)
+    if len(set(ids.values())) <= 1 or any("cluster id" in each for each in troubles):
+        return
+    on_etcd = any(reply.engine_needs for reply in replies.values())
+    flags = "--etcd-prefix, and --etcd-endpoints of one etcd" if on_etcd else "--initial-cluster, which names them all"
+    yield Finding(
+        f"The replicas belong to different clusters: {', '.join(f'{name} to {ids[name]}' for name in ids)}.",
+        "If that is intended, as in a resize, give --address the replicas of one cluster only. Otherwise make a backup "
+        f"of each cluster first: all replicas need the same {flags}, and each one that changes its cluster needs an "
+        "empty --data-dir.",
+    )
+
+
 def _links(found: Examination) -> Iterator[Finding]:
     """Report pairs of replicas that both answered and have no link to each other."""
     replies = found.replies
@@ -306,13 +326,6 @@ def _links(found: Examination) -> Iterator[Finding]:
         apart = sorted(name for name, reply in replies.items() if reply.engine_details.get(IN_CONTACT) == "no")
         for name in apart if len(apart) < len(replies) else ():
             yield Finding(f"Replica {name} runs, but does not reach etcd, or is refused there.", "Its log says why.")
-        ids = {name: reply.engine_details.get("cluster_id", "") for name, reply in sorted(replies.items())}
-        if len(set(ids.values()) - {"", NOT_JOINED}) > 1:
-            yield Finding(
-                f"The replicas belong to different clusters: {listed([f'{name} to {ids[name]}' for name in ids])}.",
-                "Give all the same --etcd-prefix, and --etcd-endpoints of one etcd only. A replica that changes "
-                "its cluster needs an empty --data-dir.",
-            )
         return
     troubles = " ".join(peer.trouble for reply in replies.values() for peer in reply.health.peers if not peer.connected)
     is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies.values())

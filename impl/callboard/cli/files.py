@@ -25,7 +25,7 @@ def write_durably(file: Path, content: bytes) -> None:
     A symbolic link stays, and the file that it names is replaced. Devices and pipes get the content.
 
     Raises:
-        click.UsageError: the file cannot be written.
+        click.ClickException: the file cannot be written.
     """
     try:
         if keeps_content(file):
@@ -33,7 +33,7 @@ def write_durably(file: Path, content: bytes) -> None:
         else:
             file.write_bytes(content)
     except OSError as error:
-        raise click.UsageError(f"cannot write {file}: {error.strerror}") from None
+        raise click.ClickException(f"cannot write {file}: {error.strerror}") from None
 
 
 def _replace(file: Path, content: bytes) -> None:

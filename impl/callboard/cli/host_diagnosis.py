@@ -34,7 +34,7 @@ RENEW = (
 )
 FAILURES = {
     "exception": ("actors raised exceptions", "Its log has their tracebacks."),
-    "activation": ("actors could not be activated", "Look at their `on_activate` and their stored state."),
+    "activation": ("actors could not be activated", "Look at `on_activate`, their stored state, and the store."),
     "store": ("the state store was unavailable", "Look at the database, and at the network to it."),
     "cancelled": ("their turns were cancelled", "Look for turns that outlast a move of their actor, or the lease."),
     "busy": ("too many calls were waiting", "Look for slow turns, or for one actor that gets most calls."),

@@ -38,6 +38,9 @@ from callboard.certificates import Identity
 from callboard.lasting_trouble import NotYetError
 from callboard.tls import ClientTlsFiles, RenewedCertificates, TlsFiles
 
+NOT_JOINED = "not joined yet"
+"""Stands in a replica's status in place of the id of its cluster."""
+
 
 class EngineError(Exception):
     """Base of an engine's errors."""

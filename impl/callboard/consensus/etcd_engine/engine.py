@@ -16,10 +16,11 @@ from callboard.consensus.etcd_engine.joining import check_directory, join_cluste
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
 from callboard.consensus.etcd_engine.reads import ConfirmedReads
-from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT, NOT_JOINED, EtcdSettings
+from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT, EtcdSettings
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
+    NOT_JOINED,
     Applied,
     EngineFailed,
     EngineLimits,

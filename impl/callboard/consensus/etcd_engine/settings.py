@@ -16,8 +16,6 @@ ALARMS = "etcd alarms"
 """The key in a replica's status details that has the errors in etcd's own status, or "none"."""
 IN_CONTACT = "in contact with etcd"
 """The key in a replica's status details that says whether etcd answers this replica: "yes" or "no"."""
-NOT_JOINED = "not joined yet"
-"""Stands in a replica's status in place of the id of its cluster."""
 
 
 @frozen

@@ -10,6 +10,7 @@ from typing import Any
 from callboard.consensus.disk import Disk
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
+    NOT_JOINED,
     Applied,
     EngineFailed,
     EngineStartError,
@@ -333,7 +334,7 @@ class PysyncobjEngine:
         if self._directory is not None:
             identity = self._directory.identity
             details += [
-                ("cluster_id", identity.cluster_id or "not formed yet"),
+                ("cluster_id", identity.cluster_id or NOT_JOINED),
                 ("peer_set", str(identity.peer_set)),
                 ("directory_id", identity.directory_id),
                 ("role_in_group", WITHOUT_VOTE if identity.joining else "full member"),
