@@ -15,6 +15,11 @@ def check(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([CHECK, *arguments], cwd=folder, capture_output=True, text=True, check=False)
 
 
+def write_model(path: Path, definitions: str, config: str) -> None:
+    path.with_suffix(".tla").write_text(f"---- MODULE {path.name} ----\nVARIABLE x\n{definitions}\n====\n")
+    path.with_suffix(".cfg").write_text(f"{config}\n")
+
+
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
@@ -49,38 +54,36 @@ def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
     ],
 )
 def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str, said: str) -> None:
-    (tmp_path / "Own.tla").write_text(
-        "---- MODULE Own ----\nVARIABLE x\nInit == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0\n====\n"
+    write_model(
+        tmp_path / "Own", "Init == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0", f"INIT Init NEXT Next\n{line}"
     )
-    (tmp_path / "Own.cfg").write_text(f"INIT Init NEXT Next\n{line}\n")
     assert said in check(tmp_path, "Own.tla").stdout
 
 
 @pytest.mark.sampled
 def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
-    (tmp_path / "SIMOwn.tla").write_text(
-        "---- MODULE SIMOwn ----\nVARIABLE x\nInit == x = TRUE\nNext == x' = ~x\n====\n"
-    )
-    (tmp_path / "SIMOwn.cfg").write_text("INIT Init NEXT Next\n")
+    write_model(tmp_path / "SIMOwn", "Init == x = TRUE\nNext == x' = ~x", "INIT Init NEXT Next")
     assert "at most 100 steps, not in all states" in check(tmp_path, "SIMOwn.tla").stdout
     assert "on purpose" in check(tmp_path, "MCExclusiveTurns_ReachTurnOutlivesRight").stdout
 
 
 @pytest.mark.sampled
 def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violation(tmp_path: Path) -> None:
-    (tmp_path / "Own.tla").write_text(
-        "---- MODULE Own ----\nVARIABLE x\nInit == x = TRUE\nNext == x' = ~x\nEnds == <>[]x\n====\n"
+    write_model(
+        tmp_path / "Own", "Init == x = TRUE\nNext == x' = ~x\nEnds == <>[]x", "INIT Init NEXT Next PROPERTY Ends"
     )
-    (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next PROPERTY Ends\n")
     assert "with 1 worker" in check(tmp_path, "Own.tla").stdout
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("config", ["INIT Empty", "INIT Init CONSTRAINT Empty"])
 def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> None:
-    (tmp_path / "Own.tla").write_text(
-        "---- MODULE Own ----\nVARIABLE x\nInit == x = 0\nEmpty == x \\in {}\nNext == x' = x\n====\n"
-    )
-    (tmp_path / "Own.cfg").write_text(f"{config} NEXT Next\n")
+    write_model(tmp_path / "Own", "Init == x = 0\nEmpty == x \\in {}\nNext == x' = x", f"{config} NEXT Next")
     done = check(tmp_path, "Own.tla")
     assert (done.returncode, "has no initial state" in done.stderr) == (1, True)
+
+
+@pytest.mark.sampled
+def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_path: Path) -> None:
+    write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
+    assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")

@@ -104,6 +104,14 @@ def test_the_projects_own_manifests_and_mutants_apply() -> None:
     assert len(tasks) >= len(suite.configs) + len(suite.mutants)
 
 
+def test_what_a_model_checks_under_a_view_it_also_checks_without_one() -> None:
+    checked: dict[bool, set[tuple[str, str]]] = {True: set(), False: set()}
+    for config in load_suite(Path(__file__).parents[2] / "tla").configs:
+        if not config.violates and config.simulate is None:
+            checked[bool(config.read().names("VIEW"))] |= {(config.module, name) for name in config.properties}
+    assert checked[True] - checked[False] == set()
+
+
 @pytest.mark.sampled
 def test_each_module_can_be_checked_alone() -> None:
     tla = Path(__file__).parents[2] / "tla"

@@ -95,5 +95,5 @@ def _count_changes(config: Config, run: Run) -> list[str]:
         if expected is None and field != "depth":
             surprises.append(f"the manifest has no count of {field} states (found {got}; --update-counts writes it)")
         elif expected is not None and expected != got:
-            surprises.append(f"{field} is {got}, but the manifest says {expected}")
+            surprises.append(f"{field} is {got}, but the manifest says {expected} (no property is violated)")
     return surprises
