@@ -158,7 +158,7 @@ def figures_of(history: History) -> dict[str, Any]:
         "operations": Counter(one.outcome.value for one in history.operations),
         "stale accesses refused": sum(not note.fields["accepted"] for note in history.notes_of("store")),
         "moves of actors": moves_of(history),
-        "leader changes": max(0, len(epochs) - 1),
+        "new leader epochs": max(0, len(epochs) - 1),
         "faults": Counter(fault.kind for fault in history.faults if fault.effect),
     }
 
@@ -245,6 +245,8 @@ class _Run:
         writes_within_ms = 2 * ELECTION_MS + (self.schedule.replicas // 2 + 1) * REQUEST_MS
         await callers.start()
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
+        for members in filter(None, (cluster.replicas, cluster.etcd)):
+            self.recorder.note("group", members=list(members), serves_within_ms=writes_within_ms)
         if len(cluster.hosts) > 1 and not self.schedule.web_server:
             times = self.schedule.times
             self.recorder.note("failover", within_ms=max(times.failure_timeout_ms, times.wait_ms()) + GRANTED_MS)

@@ -103,6 +103,20 @@ SCENARIOS = (
         (on("hosts", "kill", "h1", 1, 16),),  # so long that a call which begins after the bound can time out
         "A host crashes and stays away while nothing else is wrong: other hosts have to take over in time, and answer",
     ),
+    *(
+        Schedule(
+            f"leader-stays-away-on-{engine}",
+            22,
+            44,
+            (on("replicas", "kill", "leader", 1, 18), on(lane, "pause", target, 25, 18)),
+            f"The leader crashes, and later {frozen} freezes: each stays away, and the others have to serve meanwhile",
+            engine=engine,
+        )
+        for engine, lane, target, frozen in (
+            ("etcd", "etcd", "one", "a member of etcd"),
+            ("pysyncobj", "replicas", "leader", "the next leader"),
+        )
+    ),
     Schedule(
         "orleans-5536-cold-start",
         10,
@@ -171,6 +185,10 @@ CONTROLS = (
         control("gate_ignores_the_lease", ("gate",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
         long_turns=0,
         blocking_turns=0.8,
+    ),
+    evolve(
+        control("elections_need_every_replica", ("recovery",), 21, on("replicas", "kill", "leader", 0.5, 20)),
+        finding="without replica",
     ),
     control("fences_do_not_rise", ("grants",), 2, on("hosts", "kill", "h1", 0.2, 1.5)),
     control("gone_is_not_heard", ("recovery",), 9, on("hosts", "pause", "h1", 0.5, 8)),

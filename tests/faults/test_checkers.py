@@ -186,6 +186,22 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
 
 
+def test_a_majority_has_to_serve_without_the_others() -> None:
+    def found(*notes: Note, write_s: int = 20, call_s: int = 20, hit: str = "a (leader)", calm_s: int = 1) -> str:
+        faults = (Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"), Fault("kill", "x", 0, calm_s * S * MS))
+        writes = (operation("write", at_s * S * MS, at_s * S * MS) for at_s in (2, write_s))
+        calls = (operation("read", at_s * S * MS, at_s * S * MS, key="list/k1") for at_s in (2, call_s))
+        notes += (note("group", members=["a", "b", "c"], serves_within_ms=14 * S), settled(40 * S))
+        run = evolve(history(*notes, operations=(*writes, *calls)), faults=faults)
+        return "".join(check_recovery(run).explanation)
+
+    assert found(write_s=31).startswith("no mark was written for 20000 ms")
+    assert found(write_s=11).startswith("no mark was written for 19000 ms")
+    assert found(call_s=25).startswith("no actor answered for 15000 ms")
+    assert found() == found(note("stall", 15 * S, late_ms=1000), call_s=25) == ""
+    assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=12) == ""
+
+
 def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:
     def found(*calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y") -> tuple[str, ...]:
         cut = Fault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")

@@ -6,6 +6,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise, product
 from typing import Any
 
 from harness.faults.checkers.activations import TURN
@@ -92,7 +93,8 @@ def check_processes(history: History) -> CheckResult:
 def check_recovery(history: History) -> CheckResult:
     """`EventuallyServed`: a whole cluster writes marks of hosts within its bound, and after the heal everything works
     again before the run gives up: all hosts are members, and every actor and every replica answers. Other hosts take
-    over from a host that is silent for long, and answer the callers of its actors.
+    over from a host that is silent for long, and answer the callers of its actors. A majority of the replicas, or of
+    etcd's members, serves without the others.
 
     The time for which the computer did not run the harness lengthens the bound.
     """
@@ -102,18 +104,52 @@ def check_recovery(history: History) -> CheckResult:
     for whole in history.notes_of("whole"):
         answered = (each.returned_ns or 0 for each in writes)
         end_ns = min((at_ns for at_ns in answered if at_ns > whole.at_ns), default=history.span_ns()[1])
-        stalls = (note.fields["late_ms"] for note in history.notes_of("stall") if whole.at_ns < note.at_ns < end_ns)
         waited_ms, bound_ms = (end_ns - whole.at_ns) // MS, whole.fields["writes_within_ms"]
-        if waited_ms > bound_ms + sum(stalls):
+        if waited_ms > bound_ms + _stalled_ms(history, whole.at_ns, end_ns):
             problems.append(f"no mark was written for {waited_ms} ms by a whole cluster; the bound is {bound_ms} ms")
-    failovers = list(_failovers(history, writes))
-    figures["failovers"] = len(failovers)
+    failovers, minorities = list(_failovers(history, writes)), list(_lost_minorities(history, writes))
+    figures |= {"failovers": len(failovers), "lost_minorities": len(minorities)}
     problems += [
-        f"{problem} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms" for fault, problem in failovers if problem
+        f"{problem} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms"
+        for fault, problem in failovers + minorities
+        if problem
     ]
     if problems:
         return CheckResult("recovery", Verdict.INVALID, tuple(problems), figures)
     return looked_at("recovery", "settled", figures, "the run did not get that far")
+
+
+def _stalled_ms(history: History, since_ns: int, until_ns: int) -> int:
+    return sum(note.fields["late_ms"] for note in history.notes_of("stall") if since_ns < note.at_ns < until_ns)
+
+
+def _calm_ns(history: History, fault: Fault) -> int:
+    """Return when all other faults had ended that began before the end of this one."""
+    others = (each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns)
+    return max((each.ended_ns for each in others), default=0)
+
+
+def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
+    """Yield each fault that alone hit a minority of the replicas, or of etcd's members, for longer than the bound, and
+    what then paused for too long ("" if nothing): the writes of marks, or the answers of actors."""
+    calls = [each for each in history.operations if each.key.startswith("list/") and each.outcome is Outcome.OK]
+    for group, fault in product(history.notes_of("group"), history.faults):
+        hit, members = set(fault.target.partition(" ")[0].split(",")), set(group.fields["members"])
+        bound_ms, calm_ns = group.fields["serves_within_ms"], _calm_ns(history, fault)
+        is_long = (fault.ended_ns - max(calm_ns, fault.begun_ns)) // MS > bound_ms
+        # The resets of a leader's links can hit each of its requests without deposing it.
+        if not (fault.effect and is_long and hit <= members and 2 * len(hit) < len(members)) or fault.kind == "resets":
+            continue
+        problem = ""
+        for what, operations in (("no actor answered", calls), ("no mark was written", writes)):
+            # The first answer shows that the cluster had recovered from the other faults.
+            answered = (each.returned_ns or 0 for each in operations if each.called_ns > calm_ns)
+            times_ns = {max(at_ns, fault.begun_ns) for at_ns in answered if at_ns < fault.ended_ns}
+            for since_ns, until_ns in pairwise([*sorted(times_ns), fault.ended_ns]):
+                waited_ms = (until_ns - since_ns) // MS
+                if waited_ms > bound_ms + _stalled_ms(history, since_ns, until_ns):
+                    problem = f"{what} for {waited_ms} ms (the bound is {bound_ms} ms) without {fault.target}"
+        yield fault, problem
 
 
 def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
@@ -124,8 +160,7 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
     for fault in history.faults:
         # A fault that also hits callers, such as a partition of "h1,c2", still silences only one host.
         host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))
-        others = [each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns]
-        calm_ns = max((each.ended_ns for each in others), default=0)
+        calm_ns = _calm_ns(history, fault)
         keys = {
             f"list/{note.fields['actor'].partition('/')[2]}"
             for note in history.notes_of(TURN)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from html import escape
 from pathlib import Path
 from typing import Any
 
@@ -70,9 +71,9 @@ def _head(results: dict[str, Any], history: History) -> str:
         (f"{figures['live_s']:.0f} s", "live cluster"),
         (f"{len(history.operations):,}", "operations"),
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
-        *((str(figures[name]), name) for name in ("moves of actors", "leader changes", "stale accesses refused")),
+        *((str(figures[name]), name) for name in ("moves of actors", "new leader epochs", "stale accesses refused")),
     ]
-    about = f"<p>The case that this run tries: {schedule['about']}</p>" if schedule["about"] else ""
+    about = f"<p>The case that this run tries: {escape(schedule['about'])}</p>" if schedule["about"] else ""
     return f'<h1>{verdict}{schedule["name"]}</h1>{about}<p class="soft">{cluster_of(schedule)}</p>{cards(entries)}'
 
 
