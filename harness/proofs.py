@@ -16,6 +16,7 @@ from pathlib import Path
 import click
 import z3
 
+from harness.checking.modelcheck.lint import require_clean
 from harness.checking.modelcheck.manifest import Mutant, load_suite
 from harness.checking.modelcheck.tools import TlaError
 from harness.checking.proof.obligations import Theory, gap_after, prove
@@ -239,12 +240,14 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
 
     tla/Proofs.md explains the proofs. With --mutants a second solver proves the page too.
 
-    Exit code 1 means that something could not be proved, or a mutant changed nothing; 2 that a module cannot be read.
+    Exit code 1 means that something could not be proved, or a mutant changed nothing; 2 that a module cannot be read,
+    or that the lint refuses it.
     """
     good = True
     chosen = names or tuple(THEORIES)
     solvers = () if names else SOLVERS if mutants else ("z3",)
     try:
+        require_clean(load_suite(TLA, chosen))
         dropped = [(name, each) for name in chosen if mutants for each in mutants_of(name, THEORIES[name]())]
         click.echo(f"proving {', '.join(chosen)}", err=True)
         with ProcessPoolExecutor() as pool:
@@ -262,7 +265,8 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
 def _page(solver: str) -> tuple[str, bool]:
     """What to print of the proof of the page Placement, and whether it is complete."""
     proved = set(answers_of(solver)) == {"unsat"}
-    return f"Placement: {'proved' if proved else 'NOT PROVED'} by {solver}: OneOwner", proved
+    caveat = "written by hand: a change of Placement.tla does not change this result"
+    return f"{PAGE.name}: {'proved' if proved else 'NOT PROVED'} by {solver}: OneOwner\n  {caveat}", proved
 
 
 def _proof(name: str) -> tuple[str, bool]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -87,3 +88,20 @@ def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> N
 def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_path: Path) -> None:
     write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
     assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")
+
+
+@pytest.mark.sampled
+def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Path) -> None:
+    root = CHECK.parents[1]
+    for folder in ("tla", "harness"):
+        shutil.copytree(root / folder, tmp_path / folder)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "harness" / "setup.sh").write_text("#!/bin/sh\n")  # it would install into the .venv of these tests
+    leases = tmp_path / "tla" / "leases" / "Leases.tla"
+    added = "\n\\* @actor: environment\nIdle == UNCHANGED vars\n\nNext ==\n    \\/ Idle"
+    leases.write_text(leases.read_text().replace("\nNext ==", added))
+    python = ".venv/bin/python -m harness"
+    for command in ("tla/check MCLeases_Renewed", f"{python}.proofs", f"{python}.checking.modelcheck"):
+        done = subprocess.run(command.split(), cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode
+        assert "Idle is in Next, but not in" in done.stderr

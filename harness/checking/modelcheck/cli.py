@@ -13,7 +13,7 @@ from rich.progress import Progress
 from harness.checking.modelcheck.counts import update_counts
 from harness.checking.modelcheck.execute import Outcome, available_cores, execute
 from harness.checking.modelcheck.explain import print_steps
-from harness.checking.modelcheck.lint import lint_suite
+from harness.checking.modelcheck.lint import require_clean
 from harness.checking.modelcheck.manifest import TIERS, Suite, load_suite
 from harness.checking.modelcheck.plan import plan
 from harness.checking.modelcheck.report import as_json, print_table, result_text
@@ -61,8 +61,7 @@ def main(
         tools = find_tools()
         for note in tools.notes:
             console.print(f"note: {note}", markup=False)
-        if faults := list(lint_suite(suite)):
-            raise TlaError("lint: " + "\n       ".join(faults))
+        require_clean(suite)
         folder = build or REPOSITORY / ".build" / "modelcheck"
         if explain is not None:
             explain_one(suite, tools, folder, explain, console)

@@ -26,13 +26,16 @@ the variables of that owner may be used at this index only.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import attrs
 
-from harness.checking.modelcheck.manifest import Suite
+from harness.checking.modelcheck.manifest import Suite, load_suite
 from harness.checking.modelcheck.modules import extended_text, read_module, whole_text
 from harness.checking.modelcheck.tlamodule import Definition, TlaModule, parse_module
+from harness.checking.modelcheck.tools import TlaError
 
 NETWORK = "network"
 GHOST = "ghost"
@@ -51,6 +54,12 @@ class Use:
     written: bool
     in_ghost_assignment: bool
     definition: str
+
+
+def require_clean(suite: Suite) -> None:
+    """Raise TlaError if the lint finds a fault. No tool may report success then: it may have left out an action."""
+    if faults := list(lint_suite(suite)):
+        raise TlaError("lint: " + "\n       ".join(faults))
 
 
 def lint_suite(suite: Suite) -> Iterator[str]:
@@ -254,3 +263,10 @@ def _end_of_conjunct(body: str, start: int) -> int:
             return position
         position += 1
     return len(body)
+
+
+if __name__ == "__main__":  # for tla/check
+    try:
+        require_clean(load_suite(Path(sys.argv[1])))
+    except TlaError as error:
+        sys.exit(f"\nTLC found no error, but this run does not count:\nerror: {error}")
