@@ -245,11 +245,13 @@ class _Run:
         writes_within_ms = 2 * ELECTION_MS + (self.schedule.replicas // 2 + 1) * REQUEST_MS
         await callers.start()
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
-        for members in filter(None, (cluster.replicas, cluster.etcd)):
-            self.recorder.note("group", members=list(members), serves_within_ms=writes_within_ms)
+        failover_ms = max(self.schedule.times.failure_timeout_ms, self.schedule.times.wait_ms()) + GRANTED_MS
+        for group in filter(None, (list(cluster.replicas), list(cluster.etcd))):
+            self.recorder.note(
+                "group", members=group, serves_within_ms=writes_within_ms, recovers_within_ms=failover_ms
+            )
         if len(cluster.hosts) > 1 and not self.schedule.web_server:
-            times = self.schedule.times
-            self.recorder.note("failover", within_ms=max(times.failure_timeout_ms, times.wait_ms()) + GRANTED_MS)
+            self.recorder.note("failover", within_ms=failover_ms)
         self.say("running without faults")
         await self._run_for(Phase.BEFORE, QUIET_S, callers)
         await self._faults(world, callers)

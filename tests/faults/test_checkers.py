@@ -182,7 +182,8 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
     assert verdict(note("granted", 15 * S, host="y")) is verdict(until_s=17) is Verdict.VALID
     assert verdict(note("granted", 19 * S, host="y")) is Verdict.INVALID, "during the fault, but after the bound"
     assert verdict(hit="x,c1,c2") is Verdict.INVALID
-    assert verdict(note("stall", 15 * S, late_ms=500)) is Verdict.VALID
+    assert verdict(note("stall", 15 * S, late_ms=500)) is verdict(note("stall", 21 * S, late_ms=9 * S)) is Verdict.VALID
+    assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the bound had run out before"
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
 
 
@@ -191,7 +192,10 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
         faults = (Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"), Fault("kill", "x", 0, calm_s * S * MS))
         writes = (operation("write", at_s * S * MS, at_s * S * MS) for at_s in (2, write_s))
         calls = (operation("read", at_s * S * MS, at_s * S * MS, key="list/k1") for at_s in (2, call_s))
-        notes += (note("group", members=["a", "b", "c"], serves_within_ms=14 * S), settled(40 * S))
+        notes += (
+            note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S),
+            settled(40 * S),
+        )
         run = evolve(history(*notes, operations=(*writes, *calls)), faults=faults)
         return "".join(check_recovery(run).explanation)
 
@@ -199,7 +203,8 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
     assert found(write_s=11).startswith("no mark was written for 19000 ms")
     assert found(call_s=25).startswith("no actor answered for 15000 ms")
     assert found() == found(note("stall", 15 * S, late_ms=1000), call_s=25) == ""
-    assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=12) == ""
+    assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=15) == ""
+    assert found(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
 
 
 def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:

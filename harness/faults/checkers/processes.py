@@ -135,17 +135,17 @@ def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[
     calls = [each for each in history.operations if each.key.startswith("list/") and each.outcome is Outcome.OK]
     for group, fault in product(history.notes_of("group"), history.faults):
         hit, members = set(fault.target.partition(" ")[0].split(",")), set(group.fields["members"])
-        bound_ms, calm_ns = group.fields["serves_within_ms"], _calm_ns(history, fault)
-        is_long = (fault.ended_ns - max(calm_ns, fault.begun_ns)) // MS > bound_ms
+        bound_ms = group.fields["serves_within_ms"]
+        alone_ns = max(fault.begun_ns, _calm_ns(history, fault) + group.fields["recovers_within_ms"] * MS)
+        is_long = (fault.ended_ns - alone_ns) // MS > bound_ms
         # The resets of a leader's links can hit each of its requests without deposing it.
         if not (fault.effect and is_long and hit <= members and 2 * len(hit) < len(members)) or fault.kind == "resets":
             continue
         problem = ""
         for what, operations in (("no actor answered", calls), ("no mark was written", writes)):
-            # The first answer shows that the cluster had recovered from the other faults.
-            answered = (each.returned_ns or 0 for each in operations if each.called_ns > calm_ns)
-            times_ns = {max(at_ns, fault.begun_ns) for at_ns in answered if at_ns < fault.ended_ns}
-            for since_ns, until_ns in pairwise([*sorted(times_ns), fault.ended_ns]):
+            answered = (each.returned_ns or 0 for each in operations)
+            times_ns = sorted(at_ns for at_ns in answered if alone_ns < at_ns < fault.ended_ns)
+            for since_ns, until_ns in pairwise([alone_ns, *times_ns, fault.ended_ns]):
                 waited_ms = (until_ns - since_ns) // MS
                 if waited_ms > bound_ms + _stalled_ms(history, since_ns, until_ns):
                     problem = f"{what} for {waited_ms} ms (the bound is {bound_ms} ms) without {fault.target}"
@@ -169,7 +169,13 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not keys:
             continue
         since_ns = _silent_since_ns(history, fault)
-        led_ns = _led_since_ns(history, writes, fault, calm_ns)
+        led_ns = _led_since_ns(history, writes, fault, since_ns)
+        is_stalled_later = False
+        for stall in sorted(history.notes_of("stall"), key=lambda note: note.at_ns):
+            begun_ns = stall.at_ns - stall.fields["late_ms"] * MS
+            if since_ns < stall.at_ns and begun_ns <= led_ns + bound_ms * MS:  # a leader that stood still waits anew
+                since_ns, led_ns = stall.at_ns, _led_since_ns(history, writes, fault, stall.at_ns)
+            is_stalled_later |= since_ns < begun_ns < fault.ended_ns
         if (fault.ended_ns - led_ns) // MS <= bound_ms:
             continue
         grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
@@ -182,22 +188,21 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         if not any(fault.begun_ns < note.at_ns <= led_ns + bound_ms * MS for note in grants):
             yield fault, f"no other host took over from {fault.target} within {bound_ms} ms"
         # A caller that the fault cuts off reaches no successor, and an operation does not name its caller.
-        elif is_overdue and host == fault.target and not is_answered:
+        elif is_overdue and host == fault.target and not (is_answered or is_stalled_later):
             yield fault, f"no successor of {host} answered a call"
         else:
             yield fault, ""
 
 
 def _silent_since_ns(history: History, fault: Fault) -> int:
-    """When the fault began, or later: when a pause took effect, or the leader, like the computer, last stood still."""
+    """When the fault began, or later: when a pause took effect."""
     anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
-    anew_ns += [note.at_ns for note in history.notes_of("stall")]
     return max([fault.begun_ns, *(at_ns for at_ns in anew_ns if at_ns < fault.ended_ns)])
 
 
-def _led_since_ns(history: History, writes: Sequence[Operation], fault: Fault, calm_ns: int) -> int:
-    """From when a leader with a quorum could notice the silent host. `calm_ns`: the end of all other faults."""
-    since_ns = _silent_since_ns(history, fault)
+def _led_since_ns(history: History, writes: Sequence[Operation], fault: Fault, since_ns: int) -> int:
+    """From when, not before `since_ns`, a leader with a quorum could notice the silent host."""
+    calm_ns = _calm_ns(history, fault)
     # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
     answered = (each.returned_ns or 0 for each in writes if each.called_ns > calm_ns)
     written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
