@@ -169,7 +169,7 @@ def fault_suite(name: str) -> str:
         path = CHECKERS / f"{module}.py"
         if not path.exists() or not re.search(rf"^def {function}\(", path.read_text(encoding="utf-8"), re.MULTILINE):
             raise CatalogueError(f"{name}: harness/faults/checkers has no {checker}")
-        if function not in words_of(VERDICTS):
+        if function not in words_of(VERDICTS) | words_of(CHECKERS / "calls.py"):
             raise CatalogueError(f"{name}: harness/faults/verdicts.py does not use {checker}")
         places.append(path)
     return linked(dict.fromkeys(places))

@@ -353,7 +353,7 @@ async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tm
             assert nothing.exit_code == 1
             assert "has no namespaces: there is nothing to restore" in nothing.stderr
             await two_hosts(replica)
-            assert (await callboard(replica, "backup", str(tmp_path / "nowhere" / "file"))).exit_code == 2
+            assert (await callboard(replica, "backup", str(tmp_path / "nowhere" / "file"))).exit_code == 1
             assert replica.state.last_backup_ms == 0, "a backup that nobody has does not count"
             made = json.loads((await callboard(replica, "backup", str(file), "-o", "json")).stdout)
             made_ms = replica.state.last_backup_ms

@@ -104,7 +104,7 @@ async def test_a_full_disk_ends_no_group_or_else_resize_says_so(
         with monkeypatch.context() as patched:
             patched.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
             code, text = await resized(former, new, tmp_path / "state")
-        assert (code, "No space left" in text, former.state.successor) == (2, True, None)
+        assert (code, "No space left" in text, former.state.successor) == (1, True, None)
         code, text = await resized(former, new, tmp_path / ("n" * 250))  # its temporary name is too long
         assert (code, "The former group has ended" in text) == (3, True), text
         assert (await resized(former, new, tmp_path / "state"))[0] == 0
