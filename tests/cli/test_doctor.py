@@ -499,6 +499,27 @@ async def test_reminders_that_end_their_hosts() -> None:
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, trouble)
 
 
+async def test_a_database_that_is_down_while_nobody_calls(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Database(MemoryStore):
+        may_fail_over, is_down = True, False
+
+        async def floor(self, namespace: str) -> StoreFloor:
+            if self.is_down:
+                raise ConnectionError("no connection")
+            return await super().floor(namespace)
+
+    monkeypatch.setattr("callboard.host.runner.FAILOVER_CHECK_S", 0.01)
+    store = Database()
+    async with serving() as replica, host_of(replica, "h", Cart, store=store):
+        store.is_down = True
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "state store .* has failed .*no connection")
+        store.is_down = False
+        await says([f"127.0.0.1:{replica.grpc_port}"], 0)
+    assert (caplog.text.count("host does not answer"), caplog.text.count("answers now")) == (1, 1)
+
+
 async def test_a_store_that_another_cluster_has_taken() -> None:
     store = MemoryStore()
     async with serving() as replica, host_of(replica, "h", Cart, store=store) as host:
@@ -506,13 +527,14 @@ async def test_a_store_that_another_cluster_has_taken() -> None:
         await cart.add()
         ours = await store.floor("default")
         await store.set_floor("default", StoreFloor("another", ours.fence + 2**32), replaces=ours.owner)
-        for _ in range(host_diagnosis.FAILED_MIN):
+        for _ in range(2 * host_diagnosis.FAILED_MIN):
             with pytest.raises(ActorFailedError, match="StoreTakenError"):
                 await cart.add()
         trouble = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, trouble)
         await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         await until(lambda: not host.runtime.figures.store_trouble[1], "doctor advises no second take-store")
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "ask again in a minute")
         await cart.add()
 
 

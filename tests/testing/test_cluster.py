@@ -256,6 +256,8 @@ async def test_mistakes_are_named() -> None:
         Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=WithoutFloors())  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="actors is empty"):
         ActorTestCluster(actors=[])
+    with pytest.raises(ValueError, match="latency_ms is 1: give"):
+        ActorTestCluster(actors=[Cart], latency_ms=1)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="hosts is 0"):
         ActorTestCluster(actors=[Cart], hosts=0)
     with pytest.raises(ValueError, match="'slot_bits' must be <= 16: 40"):

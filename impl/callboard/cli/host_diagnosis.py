@@ -34,7 +34,7 @@ RENEW = (
 )
 FAILURES = {
     "exception": ("actors raised exceptions", "Its log has their tracebacks."),
-    "activation": ("actors could not be activated", "Look at `on_activate`, their stored state, and the store."),
+    "activation": ("actors could not be activated", "Look at their `on_activate` and their stored state."),
     "store": ("the state store was unavailable", "Look at the database, and at the network to it."),
     "cancelled": ("their turns were cancelled", "Look for turns that outlast a move of their actor, or the lease."),
     "busy": ("too many calls were waiting", "Look for slow turns, or for one actor that gets most calls."),
@@ -194,6 +194,8 @@ def _failed_calls(host: HostReport, health: actors_pb2.HostHealth, explained: se
         if failed.count >= max(FAILED_MIN, share * health.turns) and failed.reason not in explained:
             unknown = f"of '{printable(failed.reason)}'", "Look at its log."  # of a newer host
             meaning, remedy = FAILURES.get(failed.reason, unknown)
+            if failed.last.endswith("StoreTakenError") and not health.store_trouble:
+                remedy = "If you have just run `callboard namespace take-store`, ask again in a minute."
             yield Finding(
                 f"{_title(host)} ran {health.turns:,} turns in the last minute, and {failed.count:,} calls failed "
                 f"because {meaning}. The last was {printable(failed.last)}.",

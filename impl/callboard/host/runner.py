@@ -124,7 +124,7 @@ class HostRunner:
         self.no_contact = ""
         """Why the last stream ended, as long as no replica has welcomed this host since."""
         self.store_trouble = ""
-        """Why the state store keeps this host from joining."""
+        """Why this host's own last access to the state store failed; empty if it succeeded."""
         self._talking: asyncio.Task[Disconnected] | None = None
         """Runs the newest stream to a replica, which may have ended."""
         self._outgoing: asyncio.Queue[host_pb2.HostMessage] | None = None
@@ -364,26 +364,35 @@ class HostRunner:
         while self.protocol.policy is Policy.EXCLUSIVE:
             await asyncio.sleep(FAILOVER_CHECK_S)
             incarnation = self.protocol.incarnation
-            with suppress(Exception):  # a custom store may raise anything; actors' own accesses report a failed store
-                if incarnation != NO_INCARNATION and FAILOVER in (await store.floor(self.protocol.namespace)).owner:
-                    gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
-                    self.handle(GoneReceived(self.connection.streams_ended + 1, gone))
+            if incarnation == NO_INCARNATION:
+                continue
+            read = partial(store.floor, self.protocol.namespace)
+            floor = await self._try_store(read, "the state store of this host does not answer")
+            if not isinstance(floor, Exception) and FAILOVER in floor.owner:
+                gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
+                self.handle(GoneReceived(self.connection.streams_ended + 1, gone))
 
     async def _ask_store(self, access: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat an access to the state store until the store answers."""
         while True:
-            try:
-                result = await access()
-                self.store_trouble = ""
-                if self._store_trouble.succeeded():
-                    log.warning("the state store of this host answers now", host=self.connection.record.name)
+            result = await self._try_store(access, "this host cannot join without its state store")
+            if not isinstance(result, Exception):
                 return result
-            except Exception as error:  # noqa: BLE001  # a store of the application may raise what it likes
-                self.store_trouble = repr(error)
-                if self._store_trouble.failed(self._system.clock.now_ms() / 1000):
-                    text = "this host cannot join without its state store"
-                    log.warning(text, host=self.connection.record.name, reason=repr(error))
-                await asyncio.sleep(LONGEST_PAUSE_MS / 1000)
+            await asyncio.sleep(LONGEST_PAUSE_MS / 1000)
+
+    async def _try_store(self, access: Callable[[], Awaitable[Result]], warning: str) -> Result | Exception:
+        """Return the result of an access to the state store, or its error, which the log and `doctor` then report."""
+        try:
+            result = await access()
+        except Exception as error:  # noqa: BLE001  # a store of the application may raise what it likes
+            self.store_trouble = repr(error)
+            if self._store_trouble.failed(self._system.clock.now_ms() / 1000):
+                log.warning(warning, host=self.connection.record.name, reason=repr(error))
+            return error
+        self.store_trouble = ""
+        if self._store_trouble.succeeded():
+            log.warning("the state store of this host answers now", host=self.connection.record.name)
+        return result
 
 
 async def say_farewell(

@@ -124,6 +124,8 @@ class ActorTestCluster:
         for what, number in (("hosts", hosts), ("replicas", replicas)):
             if number < 1:
                 raise ValueError(f"{what} is {number}: a cluster has at least one")
+        if not (isinstance(latency_ms, Sequence) and len(latency_ms) == 2 and min(latency_ms) >= 0):
+            raise ValueError(f"latency_ms is {latency_ms!r}: give the least and the greatest delay, such as (0, 2)")
         handoff = handoff or HandoffSettings()
         problem = handoff.problem(policy)
         if problem is not None:
