@@ -441,6 +441,9 @@ def test_separate_clusters_are_not_taken_for_one(needs: str, second: str, its_cl
     said = f"The replicas belong to different clusters: r1 at h:1 to a, {second} at h:2 to b."
     assert [each.what for each in diagnose(found)] == [said] * (its_cluster == "b")
     assert is_serving(found) is (its_cluster != "b")
+    if (needs, second) == ("", "r2"):
+        found.replies["r1"].health.peers.add(replica_id="r2", trouble="it comes with the directory of another cluster")
+        assert (is_serving(found), len(diagnose(found))) == (True, 1)
 
 
 @pytest.mark.virtual_time

@@ -203,6 +203,7 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
     assert found(write_s=11).startswith("no mark was written for 19000 ms")
     assert found(call_s=25).startswith("no actor answered for 15000 ms")
     assert found() == found(note("stall", 15 * S, late_ms=1000), call_s=25) == ""
+    assert found(note("stall", 25 * S + 1, late_ms=2000), call_s=25) == "", "the answer came before the note"
     assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=15) == ""
     assert found(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
 

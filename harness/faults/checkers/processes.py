@@ -120,7 +120,9 @@ def check_recovery(history: History) -> CheckResult:
 
 
 def _stalled_ms(history: History, since_ns: int, until_ns: int) -> int:
-    return sum(note.fields["late_ms"] for note in history.notes_of("stall") if since_ns < note.at_ns < until_ns)
+    """Return for how much of this time the computer did not run the harness. A stall is noted at its end."""
+    stalls = ((note.at_ns - int(note.fields["late_ms"]) * MS, note.at_ns) for note in history.notes_of("stall"))
+    return sum(max(0, min(end_ns, until_ns) - max(begun_ns, since_ns)) for begun_ns, end_ns in stalls) // MS
 
 
 def _calm_ns(history: History, fault: Fault) -> int:
@@ -147,7 +149,7 @@ def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[
             times_ns = sorted(at_ns for at_ns in answered if alone_ns < at_ns < fault.ended_ns)
             for since_ns, until_ns in pairwise([alone_ns, *times_ns, fault.ended_ns]):
                 waited_ms = (until_ns - since_ns) // MS
-                if waited_ms > bound_ms + _stalled_ms(history, since_ns, until_ns):
+                if waited_ms > bound_ms and waited_ms - _stalled_ms(history, since_ns, until_ns) > bound_ms:
                     problem = f"{what} for {waited_ms} ms (the bound is {bound_ms} ms) without {fault.target}"
         yield fault, problem
 
@@ -170,25 +172,24 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
             continue
         since_ns = _silent_since_ns(history, fault)
         led_ns = _led_since_ns(history, writes, fault, since_ns)
-        is_stalled_later = False
         for stall in sorted(history.notes_of("stall"), key=lambda note: note.at_ns):
             begun_ns = stall.at_ns - stall.fields["late_ms"] * MS
             if since_ns < stall.at_ns and begun_ns <= led_ns + bound_ms * MS:  # a leader that stood still waits anew
                 since_ns, led_ns = stall.at_ns, _led_since_ns(history, writes, fault, stall.at_ns)
-            is_stalled_later |= since_ns < begun_ns < fault.ended_ns
         if (fault.ended_ns - led_ns) // MS <= bound_ms:
             continue
         grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
         calls = [each for each in history.operations if each.key in keys and each.called_ns > since_ns]
         calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < fault.ended_ns]
-        is_overdue = any((each.called_ns - led_ns) // MS > bound_ms for each in calls)
+        late = (each for each in calls if (each.called_ns - led_ns) // MS > bound_ms)
+        is_overdue = any(not _stalled_ms(history, each.called_ns, each.returned_ns or 0) for each in late)
         # A host that is cut off goes on answering until its lease ends.
         its_own = {note.fields.get("token") for note in history.notes_of(TURN) if note.fields["host"] == host}
         is_answered = any(each.outcome is Outcome.OK and str(each.number) not in its_own for each in calls)
         if not any(fault.begun_ns < note.at_ns <= led_ns + bound_ms * MS for note in grants):
             yield fault, f"no other host took over from {fault.target} within {bound_ms} ms"
         # A caller that the fault cuts off reaches no successor, and an operation does not name its caller.
-        elif is_overdue and host == fault.target and not (is_answered or is_stalled_later):
+        elif is_overdue and host == fault.target and not is_answered:
             yield fault, f"no successor of {host} answered a call"
         else:
             yield fault, ""

@@ -302,14 +302,13 @@ def _etcd(found: Examination) -> Iterator[Finding]:
 
 
 def _separate_clusters(found: Examination) -> Iterator[Finding]:
-    """Report replicas of different clusters. If they refuse each other for that, `_links` reports them instead."""
+    """Report replicas of different clusters. If they try to link and are refused, `_links` has the better remedy."""
     replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
     ids = {name: reply.engine_details.get("cluster_id", NOT_JOINED) for name, reply in sorted(replies.items())}
     ids = {name: cluster for name, cluster in ids.items() if cluster != NOT_JOINED}
-    troubles = (peer.trouble for reply in replies.values() for peer in reply.health.peers)
-    if len(set(ids.values())) <= 1 or any("cluster id" in each for each in troubles):
-        return
     on_etcd = any(reply.engine_needs for reply in replies.values())
+    if len(set(ids.values())) <= 1 or (not on_etcd and any(_links(found))):
+        return
     flags = "--etcd-prefix, and --etcd-endpoints of one etcd" if on_etcd else "--initial-cluster, which names them all"
     yield Finding(
         f"The replicas belong to different clusters: {', '.join(f'{name} to {ids[name]}' for name in ids)}.",
