@@ -124,14 +124,25 @@ def excerpt(view: View, result: dict[str, Any]) -> str:
         for one in view.history.operations
         if actor in named_actors([one.key]) and one.called_ns <= last_ns and (one.returned_ns or last_ns) >= first_ns
     ]
+    asked = (note.fields for note in view.history.notes_of("passed") if result["checker"] == "gate")
+    accesses = [each for each in asked if each["actor"] == actor and first_ns <= each["asked_ns"] <= last_ns]
+    gates = sorted({(each["host"], each["incarnation"]) for each in accesses})
+    rows = len({(turn.host, turn.incarnation) for turn in turns}) + len(operations[:EXCERPT_ROWS_MAX])
     chart = Chart(
         view.seconds(int(first_ns)),
         view.seconds(int(last_ns)),
-        EXCERPT_ROW * (len({(turn.host, turn.incarnation) for turn in turns}) + len(operations[:EXCERPT_ROWS_MAX])) + 8,
+        EXCERPT_ROW * (rows + len(gates)) + 8,
         f"{actor}, closely",
         view.bands,
     )
     _close_up(view, chart, turns, operations[:EXCERPT_ROWS_MAX])
+    for row, (host, incarnation) in enumerate(gates, rows):
+        y = 4 + row * EXCERPT_ROW
+        chart.name(y + 12, f"gate {host}/{incarnation}")
+        last = [each for each in accesses if (each["host"], each["incarnation"]) == (host, incarnation)][-1]
+        at_s, words = view.seconds(last["asked_ns"]), f"its last access here, under fence {last['fence']}"
+        chart.bar((at_s, at_s), y + 2, EXCERPT_ROW - 6, view.host_colour(host), words)
+        chart.beside((at_s, at_s), y + 12, words)
     for at_ms in times:
         chart.bar((at_ms / 1000, at_ms / 1000), 0, chart.height, "var(--fail)", f"{at_ms:.3f} ms, named above")
     return f"<h3>{actor} around it (lines: times named above; numbers beside turns: fences)</h3>" + chart.svg()
