@@ -126,6 +126,8 @@ def test_a_new_action_that_the_proof_lacks_is_named() -> None:
     action = "\\* @actor: everybody\n\\* Breaks the leases.\nSelfRenew == base' = hostClock\n"
     changed = replace_once(whole_text(path), "\nNext ==", f"\n{action}\nNext == SelfRenew \\/")
     assert lint_next(read_module(path), changed) == ["SelfRenew is in Next, but not in ProofNext"]
+    renamed = changed.replace("SelfRenew", "PassToNext")
+    assert lint_next(read_module(path), renamed) == ["PassToNext is in Next, but not in ProofNext"]
 
 
 def test_a_view_that_is_not_defined_is_named() -> None:

@@ -97,7 +97,7 @@ def _actions_of(module: TlaModule, root: str) -> set[str]:
         if (name := waiting.pop()) not in reached:
             reached.add(name)
             waiting += [callee for callee, _, _ in module.calls(module.definitions[name].body)]
-    return {name for name in reached if module.definitions[name].actors and not name.endswith("Next")}
+    return {name for name in reached - {root} if module.definitions[name].actors}
 
 
 def _lint_views(suite: Suite) -> Iterator[str]:
