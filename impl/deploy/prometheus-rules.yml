@@ -88,14 +88,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster lost host {{ $labels.namespace }}/{{ $labels.host }} {{ $value }} times in 10 minutes.
-      - alert: CallboardNoHosts # a namespace may be created long before its first host starts
+      - alert: CallboardNoHosts # a namespace keeps the actor types that an application has dropped
         expr: >-
-          max by (namespace) (callboard_native_members{job="callboard"} unless on (instance) callboard_group_ended == 1) == 0
-          and max by (namespace) (max_over_time(callboard_native_members{job="callboard"}[1d])) > 0
+          max by (namespace, actor_type) (callboard_native_type_served{job="callboard"} unless on (instance) callboard_group_ended == 1) == 0
+          and max by (namespace, actor_type) (max_over_time(callboard_native_type_served{job="callboard"}[1d])) == 1
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
-          summary: The last host of namespace {{ $labels.namespace }} is gone. Calls to its actors fail.
+          summary: No host serves {{ $labels.namespace }}/{{ $labels.actor_type }} any more. Calls to these actors fail.
       - alert: CallboardAllHostsCordoned
         expr: max by (namespace) (callboard_native_receiving_members{job="callboard"} == 0 and callboard_native_members > 0)
         for: 10m

@@ -11,17 +11,19 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from structlog.testing import capture_logs
 
-from callboard.cli.diagnosis import diagnose
+from callboard.cli.diagnosis import diagnose, not_examined
 from callboard.cli.examination import Examination, ReplicaReport
 from callboard.host import Actor, CallError, method
 from callboard.protos.generated import admin_pb2
 from callboard.server import health
 from callboard.server.admin_service import AdminService
+from callboard.server.native_views import namespace_status
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
 from harness.alerts import HOSTS, RULES, Scrape, ever_firing, firing_after, scrape
-from tests.server.support import PATIENT
+from tests.cart import Cart
+from tests.server.support import PATIENT, host_of, serving
 
 
 class Lamp(Actor):
@@ -131,6 +133,20 @@ async def test_an_alert_fires_when_the_last_host_has_left_but_not_before_the_fir
         empty = metrics(cluster)
     assert lasting(served, empty) == {"CallboardNoHosts"}
     assert lasting(empty) == set()
+
+
+async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_while_others_stay() -> None:
+    async with serving() as replica, host_of(replica, "stays", Cart):
+
+        def scraped() -> Scrape:
+            return scrape({"r1": replica.metrics.exposition().decode()})
+
+        async with host_of(replica, "leaves", Lamp):
+            served = scraped()
+        unserved, status = scraped(), namespace_status("default", replica.state.native["default"], None)
+    assert lasting(served, unserved) - lasting(served) == {"CallboardNoHosts"}
+    found = Examination([ReplicaReport("h:1", admin_pb2.StatusReply(namespaces=[status]))])
+    assert not_examined(found)[-1].startswith("whether anybody still calls Lamp in namespace default")
 
 
 async def test_alerts_of_ill_hosts() -> None:

@@ -48,7 +48,7 @@ async def test_a_router_calls_without_hosting(replica: Replica) -> None:
         await host.client.actor(Cart, "alice").add()
         async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS) as router:
             assert await router.client.actor(Cart, "alice").add() == 2
-            with pytest.raises(NotServedError, match="no host has actor type Nobody"):
+            with pytest.raises(NotServedError, match="no host serves actor type Nobody"):
                 await router.client.call("Nobody", "a", "m", b"", timeout_ms=1_000)
             assert router.watched is not None
             assert router.watched.leader_known

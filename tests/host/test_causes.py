@@ -118,7 +118,7 @@ async def test_a_call_that_nobody_can_serve_says_so_once_before_its_deadline(cap
         router = Router(cluster="nowhere:1", system=cluster._system("router"))
         host = Host(listen="a:1", cluster="nowhere:1", actors=[Mail], store=MemoryStore(), system=cluster._system("a"))
         for client, cause in (
-            (cluster.client, "no host has actor type Unhosted in namespace test: its hosts have Mail"),
+            (cluster.client, "no host serves actor type Unhosted in namespace test: its hosts serve Mail"),
             (router.client, "has not started its host or router: use `async with`"),
             (host.client, "has not started its host or router: use `async with`"),
         ):

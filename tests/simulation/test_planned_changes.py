@@ -19,7 +19,7 @@ def judged(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verdi
     for holds in (True, False, True):
         recorder.note(condition, holds=holds)
     number = recorder.invoke(1, "append", "list/1", 1)
-    recorder.complete(number, outcome, error="NotServedError: no host has actor type Ledger")
+    recorder.complete(number, outcome, error="NotServedError: no host serves actor type Ledger")
     return check_planned(recorder.history(), {Phase.DURING}, serves_ms=1000, failure_timeout_ms=5000).verdict
 
 

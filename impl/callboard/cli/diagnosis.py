@@ -95,7 +95,16 @@ def not_examined(found: Examination) -> list[str]:
         each.policy == Policy.BARRIER and each.members for reply in found.replies.values() for each in reply.namespaces
     ):
         open_ends.append("Dapr sidecars: they answer no questions of callboard")
-    return open_ends
+    return open_ends + [
+        f"whether anybody still calls {listed(list(each.unserved_types))} in namespace {each.name}: no host serves "
+        "such actors, so calls to them fail"
+        for each in _newest(found).namespaces
+        if each.members and each.unserved_types
+    ]
+
+
+def _newest(found: Examination) -> admin_pb2.StatusReply:
+    return max(found.replies.values(), key=lambda reply: reply.applied_index, default=admin_pb2.StatusReply())
 
 
 def earlier(found: Examination) -> list[str]:
@@ -459,7 +468,7 @@ def _restore(found: Examination) -> Iterator[Finding]:
 
 def _backups(found: Examination) -> Iterator[Finding]:
     """Report backups that have stopped. A cluster that never had one may be a trial; only the alert reports that."""
-    newest = max(found.replies.values(), key=lambda reply: reply.applied_index, default=admin_pb2.StatusReply())
+    newest = _newest(found)
     if 0 < newest.last_backup_ms < newest.health.wall_ms - BACKUP_IS_OLD_MS and not newest.restore_awaited:
         yield Finding(
             f"The last backup was made at {moment(newest.last_backup_ms)}, more than a day ago.",
@@ -531,7 +540,7 @@ def _without_hosts(found: Examination) -> Iterator[Finding]:
     """Report namespaces without hosts, but not those of sidecars: only their members call actors."""
     if found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
         return
-    newest = max(found.replies.values(), key=lambda reply: reply.applied_index, default=admin_pb2.StatusReply())
+    newest = _newest(found)
     joined = {each.namespace for each in found.hosts if each.is_member}  # these were read after the replicas' replies
     for namespace in newest.namespaces:
         if namespace.policy != Policy.BARRIER and not namespace.members and namespace.name not in joined:

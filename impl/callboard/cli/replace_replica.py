@@ -72,6 +72,11 @@ def _survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     peers = {peer.replica_id for reply in found.values() for peer in reply.health.peers}
     if replica_id not in peers:
         raise RefusedError(f"{replica_id} is not one of {', '.join(sorted(peers | found.keys()))}")
+    for name, reply in found.items():
+        if replica_id in {peer.replica_id for peer in reply.health.peers if peer.connected}:
+            raise RefusedError(
+                f"{replica_id} runs, and {name} is connected with it. Stop it first if it is to be replaced"
+            )
     empty = sorted(name for name, reply in found.items() if reply.health.never_met)
     missing = sorted(peers - found.keys() - {replica_id})
     if empty or missing:
@@ -81,11 +86,6 @@ def _survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
             f"all other replicas have to accept the change, and {cause}. If several disks are lost, "
             "`callboard resize` moves a cluster that has a quorum; `callboard doctor` says how to save one without"
         )
-    for name, reply in found.items():
-        if replica_id in {peer.replica_id for peer in reply.health.peers if peer.connected}:
-            raise RefusedError(
-                f"{replica_id} runs, and {name} is connected with it. Stop it first if it is to be replaced"
-            )
     return dict(sorted(addresses.items()))
 
 

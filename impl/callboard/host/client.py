@@ -349,8 +349,8 @@ class Client:
         if view is None:
             return f"no placement server has said yet where actors are: {self.tables.trouble}"
         hosted = sorted(kind for kind, table in view.tables.items() if table.owners[0] in view.hosts)
-        others = f"its hosts have {', '.join(hosted)[:200]}" if hosted else "no host serves this namespace"
-        return f"no host has actor type {actor_type} in namespace {self.namespace}: {others}"
+        others = f"its hosts serve {', '.join(hosted)[:200]}" if hosted else "no host serves this namespace"
+        return f"no host serves actor type {actor_type} in namespace {self.namespace}: {others}"
 
     def _warn(self, call: Invocation, reason: str, now_ms: int) -> None:
         """Log why a call waits. A host or router that has started logs by itself why it has no table."""

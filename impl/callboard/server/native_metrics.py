@@ -13,6 +13,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from callboard.server.host_history import departures, recent_losses
+from callboard.server.native_views import unserved_types
 
 if TYPE_CHECKING:
     from callboard.server.replica import Replica
@@ -44,6 +45,7 @@ class NativeCollector(Collector):
         vanished = _gauge("vanished_seconds", "Time since this host was lost, if it has not come back", "host")
         losses = _gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
         receiving = _gauge("receiving_members", "Members that are neither cordoned nor draining")
+        served = _gauge("type_served", "1 while the slots of this actor type have owners", "actor_type")
         now_s = self._replica.system.clock.wall_ms() // 1000
         for name in sorted(self._replica.native_runners()):
             namespace = self._replica.state.native[name]
@@ -54,7 +56,10 @@ class NativeCollector(Collector):
                     vanished.add_metric([name, host.name], host.departures[-1].ago_s)
             marks = [mark for mark in namespace.marks.values() if mark.name in namespace.members]
             receiving.add_metric([name], len(namespace.members) - sum(each.cordoned or each.draining for each in marks))
-        yield from (vanished, losses, receiving)
+            unserved = set(unserved_types(namespace))
+            for actor_type in namespace.tables:
+                served.add_metric([name, actor_type], actor_type not in unserved)
+        yield from (vanished, losses, receiving, served)
 
     def _of_leader(self) -> Iterator[GaugeMetricFamily]:
         ungranted = _gauge("waiting_slots", "Slots that wait for this earlier owner, or the leader", "giver")

@@ -40,6 +40,11 @@ def hosted_types(namespace: NativeNamespace) -> set[str]:
     return {each for member in namespace.members.values() for each in member.host.actor_types}
 
 
+def unserved_types(namespace: NativeNamespace) -> list[str]:
+    """Return the actor types whose slots have no owner: their hosts are gone, or have joined while cordoned."""
+    return [name for name, table in namespace.tables.items() if table.owners[0] == NOBODY]
+
+
 def namespace_status(name: str, namespace: NativeNamespace, leader: NativeRunner | None) -> admin_pb2.NamespaceStatus:
     """One line of `callboard namespace list`. `leader` is None on a replica that is not leading."""
     return admin_pb2.NamespaceStatus(
@@ -50,6 +55,7 @@ def namespace_status(name: str, namespace: NativeNamespace, leader: NativeRunner
         actor_types=len(hosted_types(namespace)),
         slot_bits=namespace.slot_bits,
         waiting_slots=waiting_slots(namespace, () if leader is None else leader.without_fence()),
+        unserved_types=unserved_types(namespace)[:10],
         tombstones=len(namespace.tombstones),
         settings=message_of(host_pb2.Settings, namespace.settings),
         streams=0 if leader is None else leader.stream_count(),

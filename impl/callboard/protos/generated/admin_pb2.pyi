@@ -363,6 +363,7 @@ class NamespaceStatus(_message.Message):
     WAITING_SLOTS_FIELD_NUMBER: _builtins.int
     TOMBSTONES_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
+    UNSERVED_TYPES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     policy: _builtins.str
     version: _builtins.int
@@ -386,6 +387,10 @@ class NamespaceStatus(_message.Message):
 
     @_builtins.property
     def settings(self) -> _host_pb2.Settings: ...
+    @_builtins.property
+    def unserved_types(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """actor types whose slots have no owner, at most 10"""
+
     def __init__(
         self,
         *,
@@ -402,10 +407,11 @@ class NamespaceStatus(_message.Message):
         waiting_slots: _builtins.int = ...,
         tombstones: _builtins.int = ...,
         settings: _host_pb2.Settings | None = ...,
+        unserved_types: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_types", b"actor_types", "members", b"members", "name", b"name", "policy", b"policy", "round", b"round", "settings", b"settings", "slot_bits", b"slot_bits", "streams", b"streams", "table_bytes", b"table_bytes", "tombstones", b"tombstones", "version", b"version", "waiting_for", b"waiting_for", "waiting_slots", b"waiting_slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_types", b"actor_types", "members", b"members", "name", b"name", "policy", b"policy", "round", b"round", "settings", b"settings", "slot_bits", b"slot_bits", "streams", b"streams", "table_bytes", b"table_bytes", "tombstones", b"tombstones", "unserved_types", b"unserved_types", "version", b"version", "waiting_for", b"waiting_for", "waiting_slots", b"waiting_slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -85,6 +85,7 @@ def _native(name: str, namespace: NativeNamespace, runner: NativeRunner | None, 
             if any(departure.is_loss for departure in each.departures)
         ],
         "actor_types": actor_types,
+        "unserved_types": native_views.unserved_types(namespace),
         "slots_waiting": native_views.waiting_slots(namespace, without_fence),
         "waiting": _waiting(waiting),
         "table": _table(namespace, shown_type, without_fence) if shown_type else None,
