@@ -88,10 +88,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster lost host {{ $labels.namespace }}/{{ $labels.host }} {{ $value }} times in 10 minutes.
-      - alert: CallboardNoHosts # a namespace keeps the actor types that an application has dropped
+      - alert: CallboardNoHosts # after a restore a type has no series until a host brings it; only a leader has the last metric
         expr: >-
-          max by (namespace, actor_type) (callboard_native_type_served{job="callboard"} unless on (instance) callboard_group_ended == 1) == 0
-          and max by (namespace, actor_type) (max_over_time(callboard_native_type_served{job="callboard"}[1d])) == 1
+          max by (namespace, actor_type) (max_over_time(callboard_native_type_served{job="callboard"}[1d])) == 1
+          unless on (namespace, actor_type) callboard_native_type_served{job="callboard"} == 1
+          and on (namespace) (callboard_native_receiving_members{job="callboard"} unless on (instance) callboard_group_ended == 1)
         for: 5m
         labels: {severity: critical}
         annotations:

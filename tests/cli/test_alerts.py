@@ -133,6 +133,10 @@ async def test_an_alert_fires_when_the_last_host_has_left_but_not_before_the_fir
         empty = metrics(cluster)
     assert lasting(served, empty) == {"CallboardNoHosts"}
     assert lasting(empty) == set()
+    restored = {name: value for name, value in empty.items() if "type_served" not in name}
+    assert lasting(served, restored) == {"CallboardNoHosts"}
+    deleted = {name: value for name, value in empty.items() if "namespace=" not in name}
+    assert lasting(served, deleted) == set()
 
 
 async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_while_others_stay() -> None:

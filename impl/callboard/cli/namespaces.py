@@ -411,10 +411,11 @@ def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **option
 @watchable
 @query_options
 def handoff(namespace: str, output: str, **options: Any) -> None:
-    """Show which actors are not served, and why.
+    """Show which slots wait for their handoff, and for whom.
 
     The tables show silent hosts, slots that wait for their former host, and turns that still run there. `callboard
-    cancel` cancels such a turn; the other actors of its slot are served meanwhile.
+    cancel` cancels such a turn; the other actors of its slot are served meanwhile. `callboard doctor` names
+    actor types that have no host.
     """
     request = admin_pb2.HandoffRequest(namespace=namespace)
     try:
@@ -447,7 +448,7 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
         elif not reply.members and not reply.empty_namespaces:
             console.print("there is no namespace of hosts in Python, and Dapr sidecars have no slots")
         elif reply.members and not reply.silent and not stuck:
-            console.print("no slot waits: each is granted to its owner")
+            console.print("no slot waits for a handoff")
 
     print_reply(reply, output, show)
 

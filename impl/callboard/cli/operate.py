@@ -158,6 +158,7 @@ def inspect(file: Path, output: str) -> None:
     marked = {name: sorted(native.marks) for name, native in state.native.items()}
     namespaces = [
         {"namespace": name, "policy": each.policy.value, "members": len(each.members), "marked": marked.get(name, [])}
+        | {"hosts": sorted(each.members)}
         for name, each in sorted((state.namespaces | state.native).items())
     ]
     if output == "json":
@@ -185,6 +186,12 @@ def restore(file: Path, at_least_generation: int, output: str, **options: Any) -
     """
     state, generation = restore_from(file, options, at_least_generation)
     print_facts(f"restored {file}", {**_facts(state), "generation": generation}, output)
+    if hosts := [f"{name}/{host}" for name, native in state.native.items() for host in native.members]:
+        warn(
+            "the cluster does not miss a host that never joins again.\n"
+            f"The backup had {listed(hosts)}.\n"
+            "Compare `callboard members` with `callboard inspect FILE -o json`."
+        )
 
 
 def restore_from(
