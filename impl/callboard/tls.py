@@ -28,7 +28,7 @@ EXAMINE_S = 10.0
 """How often a process looks for problems of its own certificates."""
 
 _PURPOSE = "certificate purpose"
-"""In OpenSSL's refusal of a certificate that is only for clients, or only for servers."""
+"""OpenSSL uses these words when it refuses a certificate that is only for clients, or only for servers."""
 
 _Stamps: TypeAlias = "tuple[tuple[int, int, int] | None, ...]"
 

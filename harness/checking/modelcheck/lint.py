@@ -57,7 +57,7 @@ class Use:
 
 
 def require_clean(suite: Suite) -> None:
-    """Raise TlaError if the lint finds a fault. No tool may report success then: it may have left out an action."""
+    """Raise TlaError if the lint finds a fault. A model with such a fault may lack an action, and pass wrongly."""
     if faults := list(lint_suite(suite)):
         raise TlaError("lint: " + "\n       ".join(faults))
 

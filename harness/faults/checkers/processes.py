@@ -126,7 +126,7 @@ def _stalled_ms(history: History, since_ns: int, until_ns: int) -> int:
 
 
 def _calm_ns(history: History, fault: Fault) -> int:
-    """Return when all other faults had ended that began before the end of this one."""
+    """Return the latest end of any other fault that began before this fault ended; 0 if there is none."""
     others = (each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns)
     return max((each.ended_ns for each in others), default=0)
 

@@ -39,7 +39,7 @@ from callboard.lasting_trouble import NotYetError
 from callboard.tls import ClientTlsFiles, RenewedCertificates, TlsFiles
 
 NOT_JOINED = "not joined yet"
-"""Stands in a replica's status in place of the id of its cluster."""
+"""A replica reports this text as its cluster's id until it has joined a cluster."""
 
 
 class EngineError(Exception):
