@@ -8,13 +8,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
+from attrs import evolve
 from prometheus_client import CollectorRegistry, generate_latest
 from structlog.testing import capture_logs
 
 from callboard.cli.diagnosis import diagnose, not_examined
 from callboard.cli.examination import Examination, ReplicaReport
 from callboard.host import Actor, CallError, method
-from callboard.protos.generated import admin_pb2
+from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import health
 from callboard.server.admin_service import AdminService
 from callboard.server.native_views import namespace_status
@@ -150,7 +151,14 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
         unserved, status = scraped(), namespace_status("default", replica.state.native["default"], None)
     assert lasting(served, unserved) - lasting(served) == {"CallboardNoHosts"}
     found = Examination([ReplicaReport("h:1", admin_pb2.StatusReply(namespaces=[status]))])
-    assert not_examined(found)[-1].startswith("whether anybody still calls Lamp in namespace default")
+    (finding,) = diagnose(evolve(found, retired=["other/Lamp", "default/Cart"]))
+    assert finding.what == "No host serves Lamp in namespace default: calls to such actors fail."
+    assert "`--retired default/Lamp`" in finding.remedy
+    assert not diagnose(evolve(found, retired=["default/Lamp"]))
+    joined_meanwhile = admin_pb2.Member(namespace="default", host=host_pb2.HostDescription(actor_types=["Lamp"]))
+    assert not diagnose(evolve(found, members=[joined_meanwhile]))
+    found.replies[""].namespaces[0].unserved_types.extend("ABCDEFGHI")
+    assert not_examined(found)[-1].startswith("further actor types without hosts in namespace default")
 
 
 async def test_alerts_of_ill_hosts() -> None:

@@ -64,6 +64,7 @@ WRONG_USAGE: list[tuple[tuple[str, ...], str]] = [
     (("namespace", "create", "n", "--policy=nonsense"), "'nonsense' is not one of"),
     (("weight", "h1"), "Missing argument 'WEIGHT'"),
     (("weight", "h1", "10001"), "10001 is not in the range 0<=x<=10000"),
+    (("doctor", "--retired=Cart"), "'Cart' is not NAMESPACE/TYPE"),
     (("remove", " "), "' ' is no name"),
     (("restore", "nowhere.backup"), "cannot read nowhere.backup"),
     (("resize", "/dev/null", "--to=127.0.0.1:1", "--yes"), "/dev/null is no file: it could not keep the last state"),
@@ -369,6 +370,7 @@ async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tm
                 assert "is damaged" in damaged.stderr
             restored = await callboard(replica, "restore", "-", "-o", "json", stdin=file.read_bytes())
             assert facts.items() <= json.loads(restored.stdout).items()
+            assert "does not miss a host that never joins again" in restored.stderr
             assert (
                 replica.metrics.registry.get_sample_value("callboard_last_backup_timestamp_seconds") == made_ms / 1000
             )

@@ -33,6 +33,8 @@ SYNC_IS_SLOW_MS = 100
 CLOCKS_DIFFER_MS = 1000
 NOTES_MAX = 5
 """Of one kind."""
+UNSERVED_TYPES_MAX = 10
+"""Of one namespace, as in `NamespaceStatus` of admin.proto."""
 WAIT_IS_LONG_MS = 2000
 """Slots that wait for less are not reported."""
 BACKUP_IS_OLD_MS = 26 * 3_600_000
@@ -65,6 +67,7 @@ def diagnose(found: Examination) -> list[Finding]:
         _refused,
         _troubles,
         _without_hosts,
+        _types_without_hosts,
         _no_receiver,
         _slots,
         _failing_work,
@@ -96,10 +99,9 @@ def not_examined(found: Examination) -> list[str]:
     ):
         open_ends.append("Dapr sidecars: they answer no questions of callboard")
     return open_ends + [
-        f"whether anybody still calls {listed(list(each.unserved_types))} in namespace {each.name}: no host serves "
-        "such actors, so calls to them fail"
+        f"further actor types without hosts in namespace {each.name}: a replica names at most {UNSERVED_TYPES_MAX}"
         for each in _newest(found).namespaces
-        if each.members and each.unserved_types
+        if each.members and len(each.unserved_types) >= UNSERVED_TYPES_MAX
     ]
 
 
@@ -525,7 +527,7 @@ def _files(found: Examination) -> Iterator[Finding]:
 
 def _refused(found: Examination) -> Iterator[Finding]:
     for text in [text for text, is_finding in refusals(found) if is_finding][:NOTES_MAX]:
-        yield Finding(f"A caller keeps trying in vain: {text}.", "Correct its certificate or settings, or stop it.")
+        yield Finding(f"A caller keeps trying in vain: {text}.", "Remove that cause, or stop the caller.")
 
 
 def _troubles(found: Examination) -> Iterator[Finding]:
@@ -548,6 +550,23 @@ def _without_hosts(found: Examination) -> Iterator[Finding]:
                 f"Namespace {namespace.name} has no host: calls to its actors fail.",
                 "Start its hosts. If they run, see in their logs why they reach no replica. Only if nobody needs it:",
                 f"callboard namespace delete {namespace.name}",
+            )
+
+
+def _types_without_hosts(found: Examination) -> Iterator[Finding]:
+    """Report actor types that have lost their last host, in namespaces that have other hosts."""
+    if found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
+        return
+    # A member with such a type has joined after the replicas' replies, or `_no_receiver` reports that member.
+    hosted = {f"{each.namespace}/{name}" for each in found.members for name in each.host.actor_types}
+    explained = hosted.union(found.retired)
+    for namespace in _newest(found).namespaces:
+        types = [name for name in namespace.unserved_types if f"{namespace.name}/{name}" not in explained]
+        if namespace.members and types:
+            options = " ".join(f"`--retired {namespace.name}/{name}`" for name in types)
+            yield Finding(
+                f"No host serves {listed(types)} in namespace {namespace.name}: calls to such actors fail.",
+                f"Start a host for them. If nobody calls them any more, run `doctor` with {options} from now on.",
             )
 
 

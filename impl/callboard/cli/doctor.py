@@ -49,9 +49,10 @@ Reply = TypeVar("Reply", admin_pb2.HandoffReply, admin_pb2.ListMembersReply)
 
 
 @click.command()
+@click.option("--retired", multiple=True, metavar="NAMESPACE/TYPE", help="An actor type that needs no host any more.")
 @query_options
 @click.pass_context
-def doctor(context: click.Context, /, output: str, **options: Any) -> None:
+def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **options: Any) -> None:
     """Say what is wrong with a cluster, and what to do about it.
 
     Name one replica or more with --address. The others are asked on their computers in --initial-cluster, at the same
@@ -60,7 +61,10 @@ def doctor(context: click.Context, /, output: str, **options: Any) -> None:
     Exit codes: 0 nothing is wrong, 1 something is wrong and the cluster serves, 3 the cluster does not serve, or
     whether it serves is not known.
     """
-    found = asyncio.run(examine(options))
+    for each in retired:
+        if not all(each.partition("/")):
+            raise click.BadParameter(f"{each!r} is not NAMESPACE/TYPE, such as default/Cart", param_hint="'--retired'")
+    found = evolve(asyncio.run(examine(options)), retired=retired)
     findings = diagnose(found)
     serves = is_serving(found)
     if output == "json":

@@ -97,6 +97,8 @@ class Examination:
     hosts: Sequence[HostReport] = field(factory=tuple)
     lacks_members: bool = False
     """Whether replicas gave their status, but none of them listed the members."""
+    retired: Sequence[str] = field(factory=tuple)
+    """NAMESPACE/TYPE of each actor type that needs no host, according to the operator."""
 
     @property
     def replies(self) -> dict[str, admin_pb2.StatusReply]:
