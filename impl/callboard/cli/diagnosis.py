@@ -453,7 +453,8 @@ def _restore(found: Examination) -> Iterator[Finding]:
             yield Finding(
                 f"This group of replicas has ended, for a move of the cluster to {addresses}.",
                 "If the new group still waits for its data, repeat `callboard resize` at once. Stop these replicas "
-                "only when the new group serves, and hosts, sidecars and routers have its addresses. Ask there:",
+                "only when the new group serves, and hosts, sidecars and routers were restarted with its addresses. "
+                "Ask there:",
                 f"callboard doctor --address {addresses}",
             )
             return
