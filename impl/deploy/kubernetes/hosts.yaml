@@ -41,7 +41,7 @@ spec:
             periodSeconds: 2
             failureThreshold: 300
           readinessProbe: # has joined, and has a lease
-            httpGet: {path: /readyz, port: metrics, scheme: HTTPS}
+            httpGet: {path: /readyz, port: metrics, scheme: HTTPS} # under policy eventual, see spec/guide/observe.md
             periodSeconds: 2
           livenessProbe: # its event loop runs
             httpGet: {path: /healthz, port: metrics, scheme: HTTPS}
