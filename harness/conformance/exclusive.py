@@ -118,6 +118,8 @@ class _Projection(Projection):
     gone_by: dict[int, str] = Factory(dict)
     said: set[tuple[object, ...]] = Factory(set)
     writes: set[tuple[int, int]] = Factory(set)
+    passed: set[tuple[int, int]] = Factory(set)
+    """Incarnation and fence of each write that has ever passed the gate."""
     accepted: tuple[int, int] = (0, 0)
     """The write that the store accepted last."""
     begun: bool = field(init=False, default=False)
@@ -462,14 +464,17 @@ class _Projection(Projection):
         """Equal writes on their way are one in the specification."""
         if self._mine(record):
             self.writes.add((who, record["fence"]))
+            self.passed.add((who, record["fence"]))
             line = {"name": "Effect", "i": who, "f": self._fence(record["fence"])}
             if self.lines[-1:] != [line]:
                 self.lines.append(line)
 
     def _host_StoreAccepts(self, record: Record, who: int, _host: _Host) -> None:
-        """Of equal writes on their way the first to arrive: the others change nothing any more."""
+        """Make a line of the first of equal writes, since the others change nothing. A write that has never passed the
+        gate always gets a line, which TLC then rejects."""
         write = (who, record["fence"])
-        if self._mine(record) and record["actor"] == self.stored and write in self.writes - {self.accepted}:
+        is_first = record["actor"] == self.stored and write in self.writes - {self.accepted}
+        if self._mine(record) and (is_first or write not in self.passed):
             self.writes.discard(write)
             if record["event"] == "StoreAccepts":
                 self.accepted = write

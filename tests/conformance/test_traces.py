@@ -10,7 +10,8 @@ from rich.console import Console
 
 from harness import demo
 from harness.checking.modelcheck.traces import Trace, diagnose, judge
-from harness.conformance.gather import SUBJECTS, counts
+from harness.conformance import runs
+from harness.conformance.gather import SUBJECTS, Gathered, counts
 from harness.conformance.tracelines import TraceError, read_files
 from harness.conformance.traces import NEVER, actions_of, lines_taken, looks_of, of_processes, run, zeros
 from harness.demo import Tour, show, tour_of
@@ -70,6 +71,17 @@ def test_a_slot_may_have_no_owner_while_a_host_lives() -> None:
     cordoned = (SUBJECTS["ExclusiveHandoff"].simulate([seed], 1) for seed in range(1, SEEDS_MAX, 4))
     gathered = next(it for it in cordoned if any(line.get("o") == 0 and line.get("m") for line in it.traces[0].lines))
     assert run("ExclusiveHandoff", gathered, whole=False).stuck == []
+
+
+@pytest.mark.sampled
+def test_an_access_to_the_store_that_has_not_passed_the_gate_is_rejected() -> None:
+    subject, records, gathered = SUBJECTS["ExclusiveHandoff"], runs.exclusive(2).records, Gathered()
+    without_gate = [each for each in records if each["event"] != "Effect"]
+    other_fences = [{**each, "fence": 10**6} if each["event"] == "StoreAccepts" else each for each in records]
+    for variant in (records, without_gate, other_fences):
+        subject.project(variant, "seed 2", 1, gathered)
+    assert len(gathered.traces) == 3
+    assert judge(subject.spec, gathered.traces).accepted == {0}
 
 
 def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
