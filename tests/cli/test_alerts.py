@@ -24,7 +24,7 @@ from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
 from harness.alerts import HOSTS, RULES, Scrape, ever_firing, firing_after, scrape
 from tests.cart import Cart
-from tests.server.support import PATIENT, host_of, serving
+from tests.server.support import PATIENT, callboard, host_of, serving
 
 
 class Lamp(Actor):
@@ -149,6 +149,8 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
         async with host_of(replica, "leaves", Lamp):
             served = scraped()
         unserved, status = scraped(), namespace_status("default", replica.state.native["default"], None)
+        for flags, is_reported in (([], True), (["--retired=default/Lamp"], False)):
+            assert ("No host serves Lamp" in (await callboard(replica, "doctor", *flags)).stdout) is is_reported
     assert lasting(served, unserved) - lasting(served) == {"CallboardNoHosts"}
     found = Examination([ReplicaReport("h:1", admin_pb2.StatusReply(namespaces=[status]))])
     (finding,) = diagnose(evolve(found, retired=["other/Lamp", "default/Cart"]))
