@@ -470,8 +470,8 @@ class _Projection(Projection):
                 self.lines.append(line)
 
     def _host_StoreAccepts(self, record: Record, who: int, _host: _Host) -> None:
-        """Make a line of the first of equal writes, since the others change nothing. A write that has never passed the
-        gate always gets a line, which TLC then rejects."""
+        """Add a store access to the trace, unless it repeats a write with the same fence or is for another actor.
+        Always add an access that has not passed the gate, so that TLC rejects the trace."""
         write = (who, record["fence"])
         is_first = record["actor"] == self.stored and write in self.writes - {self.accepted}
         if self._mine(record) and (is_first or write not in self.passed):

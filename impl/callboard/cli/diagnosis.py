@@ -34,7 +34,7 @@ CLOCKS_DIFFER_MS = 1000
 NOTES_MAX = 5
 """Of one kind."""
 UNSERVED_TYPES_MAX = 10
-"""Of one namespace, as in `NamespaceStatus` of admin.proto."""
+"""A replica names at most so many types without hosts in one namespace (`NamespaceStatus` in admin.proto)."""
 WAIT_IS_LONG_MS = 2000
 """Slots that wait for less are not reported."""
 BACKUP_IS_OLD_MS = 26 * 3_600_000
@@ -558,7 +558,7 @@ def _types_without_hosts(found: Examination) -> Iterator[Finding]:
     """Report actor types that have lost their last host, in namespaces that have other hosts."""
     if found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
         return
-    # A member with such a type has joined after the replicas' replies, or `_no_receiver` reports that member.
+    # Skip types that a member offers: that member has just joined, or is cordoned, which `_no_receiver` reports.
     hosted = {f"{each.namespace}/{name}" for each in found.members for name in each.host.actor_types}
     explained = hosted.union(found.retired)
     for namespace in _newest(found).namespaces:
