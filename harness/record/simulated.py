@@ -26,6 +26,7 @@ def run(seeds: range, *, embedded: bool) -> Result:
         counts={
             "clusters": summary["seeds"],
             "violations": len(summary["violations"]),
+            "clusters whose linearizability is undecided": len(summary["undecided seeds"]),
             "simulated seconds": summary["simulated_s"],
             "faults with an effect": sum(faults.values()),
             **{text: summary["calls"].get(outcome, 0) for outcome, text in OUTCOMES.items()},

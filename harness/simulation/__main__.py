@@ -127,7 +127,8 @@ def _one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
 
 
 def _described(result: Result) -> str:
-    said = f"{result.violated}: {result.text}" if result.violated else "every property held"
+    passed = "no violation was found, but linearizability is undecided" if result.undecided else "every property held"
+    said = f"{result.violated}: {result.text}" if result.violated else passed
     return f"seed {result.seed}: {said}\n{result.simulated_s:.1f} s simulated, digest {result.digest}"
 
 

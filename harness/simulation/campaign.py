@@ -66,6 +66,7 @@ class Totals:
             "violations": [
                 {"seed": each.seed, "property": each.violated, "text": each.text} for each in results if each.violated
             ],
+            "undecided seeds": [each.seed for each in results if each.undecided],
             "calls": dict(calls),
             "faults": {kind: [count, effective[kind]] for kind, count in sorted(faults.items())},
             "perturbations": {kind.value: [perturbed[kind], changed[kind]] for kind in Perturbation},

@@ -18,7 +18,7 @@ from harness.simulation.callers import PLANNED_ERRORS
 from harness.simulation.plan import Plan, only_planned
 
 SEARCH_S = 2.0
-"""A search that takes longer is given up, and proves nothing. Few do."""
+"""A search that takes longer is given up, and its run counts as undecided."""
 PROPERTIES = {
     "turn_based": "TurnBased",
     "linearizability_mark": "LinearizableMembership",

@@ -63,6 +63,8 @@ class Result:
     efforts: list[tuple[str, Effort]] = field(factory=list)
     """Of each fault, with its kind; none in a quiet run."""
     rare: dict[str, int] = field(factory=dict)
+    undecided: bool = False
+    """Whether a search for a linearization gave up, so that the run may hide a violation."""
     settled_ms: int = 0
     owner_changes: int = 0
     """Of slots."""
@@ -104,6 +106,7 @@ class _Run:
         self.world: World
         self.faults: Faults
         self.settled_ms = 0
+        self.undecided = False
 
     def logged(self, process: str, level: str, line: str) -> None:
         """A process has logged something."""
@@ -250,7 +253,8 @@ class _Run:
             self.world.sidecars.check()
         except PropertyViolation as violation:
             return violation
-        verdicts = judge(self.world.recorder.history(), self.plan)
+        verdicts = list(judge(self.world.recorder.history(), self.plan))
+        self.undecided = any("undecided" in it.figures for _, it in verdicts)
         found = [
             PropertyViolation(name, "\n".join(it.explanation)) for name, it in verdicts if it.verdict is Verdict.INVALID
         ]
@@ -297,6 +301,7 @@ class _Run:
             quiet=str(self.plan.quiet or ""),
             efforts=[] if self.plan.quiet else self.world.meter.efforts(),
             rare={goal.value: count for goal, count in sorted([*self.world.rare.items(), *seen.items()])},
+            undecided=self.undecided,
             settled_ms=self.settled_ms,
             owner_changes=self.world.book.owner_changes,
             leader_changes=max(0, self.world.book.state.epoch - 1),

@@ -221,6 +221,15 @@ class CertificateFacts:
             raise CertificateError(f"speaks {several}: {self.named()}")
         return found.pop()
 
+    def shared_identity(self) -> SidecarIdentity | None:
+        """Return the identity if it is that of Dapr's placement service alone, as in a replica's certificate from
+        Sentry; else None."""
+        try:
+            identity = self.identity()
+        except CertificateError:
+            return None
+        return identity if isinstance(identity, SidecarIdentity) and identity.app_id == PLACEMENT else None
+
     def named(self) -> str:
         """The names as part of a sentence."""
         return f"it names {', '.join(sorted(self.names)) or 'nothing'}"

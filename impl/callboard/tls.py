@@ -17,7 +17,17 @@ from typing import TypeAlias
 
 from attrs import field, frozen
 
-from callboard.certificates import Identity, chain_problems, claimed_by, problems_of, read_certificate
+from callboard.certificates import (
+    ANY_REPLICA,
+    Identity,
+    ReplicaIdentity,
+    SidecarIdentity,
+    chain_problems,
+    claimed_by,
+    peer_identity,
+    problems_of,
+    read_certificate,
+)
 from callboard.lasting_trouble import NotYetError
 
 logger = logging.getLogger(__name__)
@@ -104,6 +114,18 @@ class Certificates:
     asks: ssl.SSLContext
     requires: ssl.SSLContext
     client: ssl.SSLContext
+    shared_identity: SidecarIdentity | None
+    """The identity in `certificate`, if that is Dapr's placement service. Sentry gives it to all replicas of a group,
+    and no other name. Only an equal identity is a replica: any other namespace may have an application of that id."""
+
+    def expected(self, identity: Identity) -> Identity:
+        """Return whom the certificate of the process `identity` has to speak for."""
+        return self.shared_identity if self.shared_identity and isinstance(identity, ReplicaIdentity) else identity
+
+    def caller(self, connection: ssl.SSLObject) -> Identity:
+        """Return who a client is, after its handshake. Raises CertificateError."""
+        identity = peer_identity(connection)
+        return ANY_REPLICA if identity == self.shared_identity else identity
 
 
 class RenewedCertificates:
@@ -235,7 +257,14 @@ def _read(files: AnyTlsFiles) -> Certificates:
         except (OSError, ValueError) as error:
             reason = getattr(error, "reason", None) or error
             raise TlsFileError(f"certificate authority file {files.ca} holds no PEM certificate ({reason})") from None
-    return Certificates(ca, certificate, key, asks, requires, client)
+    return Certificates(ca, certificate, key, asks, requires, client, _shared_identity(certificate))
+
+
+def _shared_identity(certificate: bytes) -> SidecarIdentity | None:
+    try:
+        return read_certificate(certificate).shared_identity()
+    except ValueError:  # there is no certificate, or `examined` reports the problem
+        return None
 
 
 def examined(files: TlsFiles, now_s: float, expected: Identity) -> tuple[int, list[str]]:

@@ -159,7 +159,7 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
     assert not diagnose(evolve(found, retired=["default/Lamp"]))
     joined_meanwhile = admin_pb2.Member(namespace="default", host=host_pb2.HostDescription(actor_types=["Lamp"]))
     assert not diagnose(evolve(found, members=[joined_meanwhile]))
-    found.replies[""].namespaces[0].unserved_types.extend("ABCDEFGHI")
+    found.replies[""].namespaces[0].unserved_types.extend(map(str, range(99)))
     assert not_examined(found)[-1].startswith("further actor types without hosts in namespace default")
 
 

@@ -131,7 +131,7 @@ def test_the_arguments_of_daprs_chart_ask_sentry_for_a_certificate(started: list
     assert (sentry.anchors, sentry.token) == (Path(anchors), KUBERNETES_TOKEN)
     assert started[0].listen_address == ""
     certified = started[0].certified(TlsFiles(Path("ca"), Path("identity"), Path("identity")))
-    assert certified.engine.shared_identity == sentry.identity("dapr-placement")
+    assert certified.engine.tls == certified.tls
 
 
 def test_durable_by_default_and_memory_only_when_asked(started: list[ServerSettings]) -> None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import enum
 import math
 import re
+import types
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, make_dataclass
@@ -17,6 +18,7 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeVa
 from zoneinfo import ZoneInfo
 
 import attrs
+import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel
@@ -367,3 +369,46 @@ def test_a_save_checks_what_has_changed_and_little_else(change: str, monkeypatch
     assert 0 < sum(checked) < 70, "bytes, of 15,000"
     with pytest.raises(TypeError, match="has type Decimal"):
         save(Decimal(3))  # whose encoding another item has already
+
+
+class Listed(NamedTuple):
+    items: list[int]
+
+
+@dataclass(unsafe_hash=True)
+class Changeable:
+    count: int = 0
+
+
+@attrs.frozen
+class Fixed:
+    part: Changeable | None = None
+
+
+def with_default(library: str, annotation: Any, default: Any) -> Any:
+    """Declare a class with the one field `value`."""
+    bases: dict[str, Any] = {"NamedTuple": (NamedTuple,), "msgspec": (msgspec.Struct,), "pydantic": (BaseModel,)}
+    body = {"__module__": __name__, "__annotations__": {"value": annotation}, "value": default}
+    kind = types.new_class("State", bases.get(library, ()), exec_body=lambda namespace: namespace.update(body))
+    return attrs.define(kind) if library == "attrs" else dataclass(kind) if library == "dataclass" else kind
+
+
+@pytest.mark.parametrize("library", ["attrs", "dataclass", "NamedTuple", "msgspec", "pydantic"])
+def test_a_state_is_refused_exactly_if_its_objects_share_a_mutable_default(library: str) -> None:
+    mutable: list[Any] = [[], {}, set(), bytearray(), Listed([]), Changeable(), Fixed(Changeable())]
+    for default in (*mutable, 1, "a", (1,), frozenset({1}), Path("a"), Fixed()):
+        try:
+            kind = with_default(library, type(default), default)
+        except (TypeError, ValueError, RuntimeError):  # the library itself refuses the default, or its type
+            continue
+        if default in mutable and kind().value is kind().value:
+            with pytest.raises(TypeError, match=r"State\.value has the mutable default"):
+                checked_codec(kind, stored=True)
+        else:
+            checked_codec(kind, stored=True)
+
+
+def test_a_factory_or_a_converter_gives_each_state_its_own_default() -> None:
+    defaults: list[Any] = [attrs.Factory(list), attrs.field(default=[], converter=list), attrs.field()]
+    for default in defaults:
+        checked_codec(with_default("attrs", list[int], default), stored=True)

@@ -28,6 +28,7 @@ from callboard.host import (
     postgres,
     sqlite,
 )
+from callboard.host.checks import SettingError
 from harness import seeded_bugs
 from harness.postgres import PgBouncer, PostgresServer
 from harness.processes import wait_until
@@ -276,14 +277,14 @@ async def test_postgres_says_what_is_wrong_with_its_server(database_server: Post
     assert text == f'store postgresql://127.0.0.1:{database_server.port}/postgres: role "nobody" does not exist'
     text = await opening(PostgresStore("postgresql://callboard@127.0.0.1:1/x", timeout_ms=60_000))
     assert text.startswith("store postgresql://127.0.0.1:1/x: [Errno 111] Connect call failed")
-    with pytest.raises(ValueError, match="dsn begins with 'mysql', not with postgresql://"):
+    with pytest.raises(SettingError, match="dsn begins with 'mysql', not with postgresql://"):
         PostgresStore("mysql://h/d")
     with pytest.raises(TypeError, match="dsn is NoneType, not a str"):
         PostgresStore(None)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"dsn begins with 'postgresql\+asyncpg', as for SQLAlchemy: remove \+asyncpg"):
         PostgresStore("postgresql+asyncpg://h/d")
     for password in ("s3#cret", "s3/cret", "s3?cret", "s3[cret"):  # which cut the address in other places
-        with pytest.raises(ValueError, match=r"^dsn is no address of a database: in a password, write") as error:
+        with pytest.raises(SettingError, match=r"^dsn is no address of a database: in a password, write") as error:
             PostgresStore(f"postgresql://user:{password}@h:5432/d")
         assert "s3" not in str(error.value)
     with pytest.raises(StoreUnavailableError, match="store postgresql://h:5432/d is not open"):

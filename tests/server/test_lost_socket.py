@@ -1,8 +1,9 @@
-"""With TLS, a replica or host whose socket in $TMPDIR was deleted accepts nobody, and reports that."""
+"""Probes say whether a process serves. With TLS, one whose socket in $TMPDIR was deleted accepts nobody."""
 
 from __future__ import annotations
 
 import tempfile
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
@@ -13,13 +14,13 @@ from callboard.certificates import HostIdentity, OperatorIdentity
 from callboard.cli.doctor import _health, doctor
 from callboard.cli.examination import Examination, HostReport
 from callboard.cli.host_diagnosis import host_findings
-from callboard.host import HostSettings, MemoryStore
+from callboard.host import HostSettings, MemoryStore, Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.health import file_problems
 from tests.cart import Cart
 from tests.certificates import Authority
 from tests.certificates import replica as replica_identity
-from tests.server.support import host_of, memory_settings, serving
+from tests.server.support import callboard, host_of, memory_settings, serving, until
 
 
 def sockets_in(directory: str) -> list[Path]:
@@ -61,3 +62,17 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
             report = await _health(asked, doctor.make_context("doctor", flags).params)
             (finding,) = host_findings(Examination([], hosts=[report], handoff=admin_pb2.HandoffReply()))
             assert "/healthz" in finding.remedy
+
+
+async def test_a_host_that_serves_without_replicas_stays_ready() -> None:
+    settings = HostSettings(metrics="127.0.0.1:0", linger_ms=0, leave_timeout_ms=100)
+    async with AsyncExitStack() as hosts:
+        async with serving(memory_settings()) as replica:
+            await callboard(replica, "namespace", "create", "default", "--policy=eventual")
+            host = host_of(replica, "h1", Cart, store=MemoryStore(), policy=Policy.EVENTUAL, settings=settings)
+            await hosts.enter_async_context(host)
+        await until(lambda: not host._contact()[0], "the host has lost its replica")
+        assert host._metrics_port is not None
+        assert host._metrics_port._listener is not None
+        async with aiohttp.request("GET", f"http://127.0.0.1:{host._metrics_port._listener.port}/readyz") as answer:
+            assert answer.status == 200

@@ -7,25 +7,38 @@ import datetime as dt
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 
 import pytest
 from attrs import define, evolve, field
 from cryptography import x509
 
+from callboard.certificates import ReplicaIdentity
+from callboard.server.health import certificate_states
 from callboard.sidecars import sentry
 from callboard.sidecars.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
 from callboard.sidecars.sentry import SentryError, SentryIdentity, SentrySettings
 from callboard.tls import RenewedCertificates
 from callboard.wire import Code, ServerCall, Service, StatusError
 from callboard.wire.over_grpc import GrpcWire
+from callboard.wire.tunnels import Tunnels
 from tests.certificates import DAY, Authority
-from tests.server.support import until
+from tests.cli.test_doctor import says
+from tests.server import support
+from tests.server.support import memory_settings, until
 from tests.wire.worlds import Relay, served
 
 SENTRY = "spiffe://cluster.local/ns/dapr-system/dapr-sentry"
 TOKEN = "only this pod has it"  # noqa: S105
+PLACEMENT = "spiffe://cluster.local/ns/dapr-system/dapr-placement"
+
+
+async def who(_message: bytes, call: ServerCall) -> bytes:
+    return str(call.peer).encode()
+
+
+FOR_REPLICAS = Service("S", {"Who": who}, callers=(ReplicaIdentity,))
 
 
 @define
@@ -167,3 +180,48 @@ async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
         with pytest.raises(SentryError, match=reason):
             await SentryIdentity(settings, GrpcWire()).open()
     assert service.asked == []
+
+
+@pytest.mark.parametrize(
+    ("server", "client", "refusal"),
+    [
+        (PLACEMENT, PLACEMENT, ""),
+        (PLACEMENT.replace("dapr-system", "shop"), PLACEMENT, "UNAVAILABLE: its certificate speaks for"),
+        (SENTRY, SENTRY, "not for a replica"),
+    ],
+)
+async def test_replicas_with_certificates_from_sentry_call_only_each_other(
+    server: str, client: str, refusal: str, tmp_path: Path
+) -> None:
+    authority, tasks = Authority(), asyncio.all_tasks()
+    async with served(FOR_REPLICAS, certificates=RenewedCertificates(authority.write(tmp_path / "a", server))) as port:
+        own = RenewedCertificates(authority.write(tmp_path / "b", client))
+        channel = GrpcWire().dial(f"127.0.0.1:{port.port}", message_bytes=1000, certificates=own)
+        with pytest.raises(StatusError, match=refusal) if refusal else nullcontext():
+            assert await channel.unary("/S/Who", b"", timeout_ms=60_000) == b"a replica"
+        await channel.close()
+    await until(lambda: asyncio.all_tasks() <= tasks, "no task is left")
+
+
+@pytest.mark.parametrize(("part", "other"), [("dapr-system", "shop"), ("dapr-placement", "shop"), ("local", "far")])
+async def test_no_sidecar_passes_for_a_replica(part: str, other: str, tmp_path: Path) -> None:
+    authority, tunnels = Authority(), Tunnels()
+    own = RenewedCertificates(authority.write(tmp_path / "a", PLACEMENT))
+    sidecar = RenewedCertificates(authority.write(tmp_path / "b", PLACEMENT.replace(part, other))).current()
+    async with served(FOR_REPLICAS, certificates=own) as server:
+        address = tunnels.open(*await asyncio.open_connection("127.0.0.1", server.port, ssl=sidecar.client))
+        channel = GrpcWire().dial(address, message_bytes=1000)
+        with pytest.raises(StatusError, match=r"PERMISSION_DENIED.*this is for: replica"):
+            await channel.unary("/S/Who", b"", timeout_ms=60_000)
+        await channel.close()
+        await tunnels.close()
+    assert not Path(address.removeprefix("unix:")).parent.exists()
+
+
+async def test_a_certificate_from_sentry_is_no_problem_of_its_replica(tmp_path: Path) -> None:
+    """Also with an engine that has no links between replicas."""
+    files = Authority().write(tmp_path, PLACEMENT)
+    settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
+    async with support.serving(settings.certified(files)) as replica:
+        assert [list(each.problems) for each in certificate_states(replica.settings, replica.system.clock)] == [[]]
+        await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import pytest
+
+from harness.faults.checkers import linearizability
+from harness.simulation import judge
 from harness.simulation.campaign import Totals
 from harness.simulation.goals import Goal
-from harness.simulation.run import Result
+from harness.simulation.plan import draw
+from harness.simulation.run import Result, run_plan
 
 
 def test_goals_that_no_run_has_met_are_named() -> None:
     summary = Totals(results=[Result(7, rare={Goal.TWIN.value: 5}), Result(8, "TurnBased", "two at once")]).summary()
     assert Goal.TWIN not in summary["never met"]
     assert Goal.REJOINED in summary["never met"]
+
+
+def test_a_run_whose_search_gives_up_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    decided = run_plan(draw(1))
+    monkeypatch.setattr(judge, "SEARCH_S", -1)
+    monkeypatch.setattr(linearizability, "STEPS_PER_TURN", 1)
+    assert Totals(embedded=False, results=[decided, run_plan(draw(1))]).summary()["undecided seeds"] == [1]

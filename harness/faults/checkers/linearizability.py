@@ -167,7 +167,7 @@ def check(
                 left.append((key, search))
                 if time.monotonic() > deadline:
                     text = f"not decided within {time_limit_s} s: {len(left)} keys at least, {key} among them"
-                    return CheckResult(checker, Verdict.UNKNOWN, (text,), figures)
+                    return CheckResult(checker, Verdict.UNKNOWN, (text,), {**figures, "undecided": len(left)})
         undecided, budget = left, budget * 2
     return looked_at(checker, "operations", figures, "there is no operation to order")
 

@@ -26,6 +26,7 @@ from callboard.core.native.views import FINISHES_TURNS, THE_LEADER
 from callboard.protos.generated import admin_pb2
 from callboard.server.host_history import recent_losses
 from callboard.server.leader_epoch import WAITS_FOR_RESTORE
+from callboard.server.native_views import UNSERVED_TYPES_MAX
 
 SERVES = "The cluster serves:"
 SYNC_IS_SLOW_MS = 100
@@ -33,8 +34,6 @@ SYNC_IS_SLOW_MS = 100
 CLOCKS_DIFFER_MS = 1000
 NOTES_MAX = 5
 """Of one kind."""
-UNSERVED_TYPES_MAX = 10
-"""A replica names at most so many types without hosts in one namespace (`NamespaceStatus` in admin.proto)."""
 WAIT_IS_LONG_MS = 2000
 """Slots that wait for less are not reported."""
 BACKUP_IS_OLD_MS = 26 * 3_600_000
@@ -67,7 +66,6 @@ def diagnose(found: Examination) -> list[Finding]:
         _refused,
         _troubles,
         _without_hosts,
-        _types_without_hosts,
         _no_receiver,
         _slots,
         _failing_work,
@@ -540,34 +538,27 @@ def _troubles(found: Examination) -> Iterator[Finding]:
 
 
 def _without_hosts(found: Examination) -> Iterator[Finding]:
-    """Report namespaces without hosts, but not those of sidecars: only their members call actors."""
+    """Report namespaces and actor types without hosts, but not those of sidecars: only their members call actors."""
     if found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
         return
     newest = _newest(found)
     joined = {each.namespace for each in found.hosts if each.is_member}  # these were read after the replicas' replies
-    for namespace in newest.namespaces:
-        if namespace.policy != Policy.BARRIER and not namespace.members and namespace.name not in joined:
-            yield Finding(
-                f"Namespace {namespace.name} has no host: calls to its actors fail.",
-                "Start its hosts. If they run, see in their logs why they reach no replica. Only if nobody needs it:",
-                f"callboard namespace delete {namespace.name}",
-            )
-
-
-def _types_without_hosts(found: Examination) -> Iterator[Finding]:
-    """Report actor types that have lost their last host, in namespaces that have other hosts."""
-    if found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
-        return
     # Skip types that a member offers: that member has just joined, or is cordoned, which `_no_receiver` reports.
     hosted = {f"{each.namespace}/{name}" for each in found.members for name in each.host.actor_types}
     explained = hosted.union(found.retired)
-    for namespace in _newest(found).namespaces:
+    for namespace in newest.namespaces:
         types = [name for name in namespace.unserved_types if f"{namespace.name}/{name}" not in explained]
         if namespace.members and types:
             options = " ".join(f"`--retired {namespace.name}/{name}`" for name in types)
             yield Finding(
                 f"No host serves {listed(types)} in namespace {namespace.name}: calls to such actors fail.",
                 f"Start a host for them. If nobody calls them any more, run `doctor` with {options} from now on.",
+            )
+        if namespace.policy != Policy.BARRIER and not namespace.members and namespace.name not in joined:
+            yield Finding(
+                f"Namespace {namespace.name} has no host: calls to its actors fail.",
+                "Start its hosts. If they run, see in their logs why they reach no replica. Only if nobody needs it:",
+                f"callboard namespace delete {namespace.name}",
             )
 
 

@@ -224,6 +224,11 @@ async def _listens_without_answer(address: str, text: str, options: dict[str, An
         return ReplicaReport(
             address, problem="serves without TLS", remedy="Leave out --tls-ca-file, or start it with TLS."
         )
+    with suppress(CertificateError):  # reported below
+        if certificate is not None and read_der(certificate).shared_identity():
+            problem = "has its certificate from Dapr's Sentry: it serves sidecars, but no commands"
+            remedy = "Keep the certificate. Look at the replica's /readyz, metrics and console instead."
+            return ReplicaReport(address, problem=problem, remedy=remedy)
     if certificate is not None and not with_tls:
         remedy = "Give --tls-ca-file, and --tls-cert-file and --tls-key-file of a certificate that may read."
         return ReplicaReport(address, problem="serves with TLS only", remedy=remedy)

@@ -34,7 +34,6 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 from attrs import Attribute, field, fields, frozen
 from attrs.validators import ge
 
-from callboard.certificates import Identity
 from callboard.lasting_trouble import NotYetError
 from callboard.tls import ClientTlsFiles, RenewedCertificates, TlsFiles
 
@@ -276,8 +275,8 @@ class EngineSettings:
     durable: ClassVar[bool] = True
     """Whether the engine keeps files in `data_dir`."""
     links: ClassVar[bool] = False
-    """Whether replicas dial each other's consensus ports. Other engines ignore `listen_host`, `listen_port`,
-    `tls` and `shared_identity`."""
+    """Whether replicas dial each other's consensus ports. Other engines ignore `listen_host`, `listen_port`
+    and `tls`."""
     files: ClassVar[tuple[str, ...]] = ()
     """The files in `data_dir` without which the replica has lost its data at its next start."""
 
@@ -288,8 +287,6 @@ class EngineSettings:
     listen_port: int = 8201
     tls: TlsFiles | None = None
     """The certificate of the links."""
-    shared_identity: Identity | None = None
-    """The identity in the certificates of all replicas, if they share one. Else each certificate names its replica."""
     allow_plaintext: bool = False
     """Whether the engine may send plain text to other computers."""
 

@@ -120,8 +120,8 @@ class HostMetrics(Collector):
         async def probe(request: web.Request) -> web.Response:
             if reason := self._failure():
                 return web.Response(status=503, text=f"{reason}\n")
-            connected, lease_ms = self._contact()
-            if request.path == "/healthz" or (connected if lease_ms is None else lease_ms > 0):
+            _, lease_ms = self._contact()
+            if request.path == "/healthz" or lease_ms is None or lease_ms > 0:
                 return web.Response(text="ok\n")
             return web.Response(status=503, text="this host has not joined, or its lease has run out\n")
 

@@ -16,7 +16,7 @@ from callboard.core.log.slot_records import StoreFloor
 from callboard.core.log.store_owners import FAILOVER
 from callboard.futures import TimeLimit
 from callboard.host.activation import ActorContext
-from callboard.host.checks import number_problem
+from callboard.host.checks import SettingError, number_problem
 from callboard.host.stores import (
     DELETED_KEPT_MS,
     DELETED_VERSION_MIN,
@@ -167,15 +167,15 @@ def _parts(dsn: str) -> SplitResult:
     try:
         parts = urlsplit(dsn)
     except ValueError:  # whose message may have the password
-        raise ValueError(_NO_DSN) from None
+        raise SettingError(_NO_DSN) from None
     scheme, plus, driver = parts.scheme.partition("+")
     if scheme not in {"postgresql", "postgres"}:
-        raise ValueError(f"dsn begins with {parts.scheme[:20]!r}, not with postgresql://")
+        raise SettingError(f"dsn begins with {parts.scheme[:20]!r}, not with postgresql://")
     if plus:
-        raise ValueError(f"dsn begins with {parts.scheme[:40]!r}, as for SQLAlchemy: remove +{driver[:20]}")
+        raise SettingError(f"dsn begins with {parts.scheme[:40]!r}, as for SQLAlchemy: remove +{driver[:20]}")
     ports = re.findall(r":([^\]:,]+)(?=,|$)", parts.netloc.rpartition("@")[2])
     if "#" in dsn or "@" in parts.path or not all(port.isdecimal() and int(port) < 65536 for port in ports):
-        raise ValueError(_NO_DSN)
+        raise SettingError(_NO_DSN)
     return parts
 
 
@@ -259,7 +259,7 @@ class PostgresStore(StateStore):
         parts = _parts(dsn)
         for name, value in (("connections_max", connections_max), ("timeout_ms", timeout_ms)):
             if problem := number_problem(name, value, 1):
-                raise ValueError(problem)
+                raise SettingError(problem)
         servers = parts.netloc.rpartition("@")[2]
         if not re.search(r":\d+$", servers):
             query = dict(parse_qsl(parts.query))

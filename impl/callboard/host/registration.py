@@ -6,6 +6,8 @@ change a value each time, it would change with each save and each move.
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import re
 import sys
 from collections import abc, deque
@@ -160,6 +162,8 @@ class _Trial:
         if key in self._of_classes:
             return self._of_classes[key]
         _check_declaration(kind, stored=self.stored)
+        if self.stored:
+            _check_defaults(kind)
         given = {
             name: self.samples(part, f"{kind.__qualname__}.{name}: ", by_pydantic=by_pydantic, validated=is_model(kind))
             for name, part in shape.parts.items()
@@ -258,6 +262,45 @@ def _objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
                 del left[name][0]
     others = [first | {name: value} for name, values in samples.items() for value in values]
     yield from _accepted(partial(make_object, kind), [{}, *others])
+
+
+def _check_defaults(kind: Any) -> None:
+    """Raises TypeError if all objects of a class share a mutable default: one actor would store another's changes."""
+    for name, default in _shared_defaults(kind).items():
+        if _is_mutable(default):
+            raise TypeError(
+                f"{kind.__qualname__}.{name} has the mutable default {default!r:.60}, which all actors would share: "
+                "use attrs.Factory or default_factory, or leave the default out"
+            )
+
+
+def _shared_defaults(kind: Any) -> dict[str, Any]:
+    """Return the defaults that a class gives to its objects without a copy, by the names of their fields."""
+    if is_model(kind):  # pydantic copies the defaults that have no hash
+        return {name: each.default for name, each in kind.model_fields.items() if _accepted(hash, [each.default])}
+    if attrs.has(kind):  # a converter may make a copy
+        return {
+            each.name: each.default
+            for each in attrs.fields(kind)
+            if each.converter is None or any(made is each.default for made in _accepted(each.converter, [each.default]))
+        }
+    if dataclasses.is_dataclass(kind):
+        return {each.name: each.default for each in dataclasses.fields(kind)}
+    if is_a(kind, msgspec.Struct):
+        return dict(zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False))
+    return getattr(kind, "_field_defaults", {})
+
+
+def _is_mutable(value: Any) -> bool:
+    """Whether a value that can be stored, or a part of that value, can change in place."""
+    if isinstance(value, tuple | frozenset):
+        return any(map(_is_mutable, value))
+    names = None if isinstance(value, Enum) else attributes(value.__class__)
+    if names is None:
+        return isinstance(value, abc.MutableSequence | abc.MutableSet | abc.MutableMapping)
+    # Each library marks frozen classes in its own way, but all of these refuse an assignment.
+    assigned = _accepted(lambda name: setattr(copy.copy(value), name, getattr(value, name)), names)
+    return bool(assigned) or any(_is_mutable(getattr(value, name, None)) for name in names)
 
 
 def _check_declaration(kind: Any, *, stored: bool) -> None:

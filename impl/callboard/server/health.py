@@ -12,7 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from callboard.addresses import joined
-from callboard.certificates import ReplicaIdentity
+from callboard.certificates import PLACEMENT, ReplicaIdentity
 from callboard.consensus.interface import EngineStatus
 from callboard.listening import descriptor_limit
 from callboard.protos.generated import admin_pb2
@@ -30,7 +30,7 @@ OPEN_FILES = Path("/proc/self/fd")
 def certificate_states(settings: ServerSettings, clock: Clock) -> list[admin_pb2.Certificate]:
     """The certificates that a replica shows to its peers, as their files are now: one entry for each file."""
     services, links = settings.tls, settings.engine.tls
-    expected = settings.engine.shared_identity or ReplicaIdentity(frozenset({settings.replica_id}))
+    own = ReplicaIdentity(frozenset({settings.replica_id}))
     shown = {"services": services, "links between replicas": links}
     if services is not None and links is not None and services.certificate == links.certificate:
         shown = {"services and links": services}
@@ -38,6 +38,7 @@ def certificate_states(settings: ServerSettings, clock: Clock) -> list[admin_pb2
     states: list[admin_pb2.Certificate] = []
     for use, files in shown.items():
         if files is not None:
+            expected = settings.sentry.identity(PLACEMENT) if settings.sentry and files is services else own
             not_after_s, problems = examined(files, now_s, expected)
             file = str(files.certificate)
             states.append(admin_pb2.Certificate(use=use, file=file, not_after_s=not_after_s, problems=problems))

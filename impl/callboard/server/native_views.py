@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from callboard.server.native_runner import NativeRunner
 
 NAMES_SHOWN_MAX = 20
+UNSERVED_TYPES_MAX = 100
+"""A status names at most so many actor types without hosts in one namespace."""
 
 
 def no_namespace(state: ReplicatedState, name: str) -> str:
@@ -55,7 +57,7 @@ def namespace_status(name: str, namespace: NativeNamespace, leader: NativeRunner
         actor_types=len(hosted_types(namespace)),
         slot_bits=namespace.slot_bits,
         waiting_slots=waiting_slots(namespace, () if leader is None else leader.without_fence()),
-        unserved_types=unserved_types(namespace)[:10],
+        unserved_types=unserved_types(namespace)[:UNSERVED_TYPES_MAX],
         tombstones=len(namespace.tombstones),
         settings=message_of(host_pb2.Settings, namespace.settings),
         streams=0 if leader is None else leader.stream_count(),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from attrs import Factory, evolve, field, frozen
 from attrs.validators import ge, le
 
-from callboard.certificates import PLACEMENT
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineSettings
 from callboard.consensus.memory import MemorySettings
@@ -89,8 +88,7 @@ class ServerSettings:
 
     def certified(self, files: TlsFiles) -> ServerSettings:
         """The same settings with the certificate that Sentry gave, also for the links between replicas."""
-        assert self.sentry is not None
         engine = self.engine
         if engine.links and engine.tls is None:
-            engine = evolve(engine, tls=files, shared_identity=self.sentry.identity(PLACEMENT))
+            engine = evolve(engine, tls=files)
         return evolve(self, tls=files, engine=engine)

@@ -8,9 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from contextlib import suppress
 from pathlib import Path
-from urllib.parse import quote
 
 import structlog
 from attrs import define, field, frozen
@@ -26,6 +24,7 @@ from callboard.lasting_trouble import NotYetError
 from callboard.sidecars.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
 from callboard.tls import ClientTlsFiles, PrivateDirectory, RenewedCertificates, TlsFiles
 from callboard.wire import StatusError, Wire
+from callboard.wire.tunnels import Tunnels
 
 log = structlog.get_logger(__name__)
 
@@ -151,35 +150,17 @@ class SentryIdentity:
             token_validator=validator,
             certificate_signing_request=request,
         )
-        inward, outward = await self._connect()
-        passing: list[asyncio.Task[None]] = []
-
-        async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            if outward.transport.is_closing():  # gRPC's library dialled again just before the end
-                writer.transport.abort()
-                return
-            passing.extend(asyncio.ensure_future(each) for each in (_copy(reader, outward), _copy(inward, writer)))
-
-        # gRPC's library refuses servers with Ed25519 keys, which Sentry has. So it gets this connection without TLS.
-        path = str(self._directory.path / "sentry")
+        tunnels = Tunnels()
         try:
-            # A task that is cancelled while a server starts would leave its socket open.
-            tunnel = await asyncio.start_unix_server(pass_on, path, start_serving=False)
-            channel = self.wire.dial(f"unix:{quote(path)}", message_bytes=1 << 20)
+            channel = self.wire.dial(tunnels.open(*await self._connect()), message_bytes=1 << 20)
             try:
-                await tunnel.start_serving()
                 return await channel.unary(
                     "/dapr.proto.sentry.v1.CA/SignCertificate", message.SerializeToString(), timeout_ms=ANSWER_MS
                 )
             finally:
-                tunnel.close()
                 await channel.close()
         finally:
-            with suppress(AttributeError):  # early Python 3.11 raises it if both ends have closed the connection
-                outward.transport.abort()
-            for each in passing:
-                each.cancel()
-            await asyncio.gather(*passing, return_exceptions=True)
+            await tunnels.close()
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Raises OSError, and TlsFileError if the anchors cannot be used."""
@@ -193,15 +174,6 @@ class SentryIdentity:
             writer.close()
             raise CertificateError(f"its certificate {error}") from None
         return reader, writer
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    try:
-        while data := await reader.read(1 << 16):
-            writer.write(data)
-            await writer.drain()
-    finally:
-        writer.close()
 
 
 def _certificate_request() -> tuple[bytes, bytes]:

@@ -8,7 +8,7 @@ import os
 import re
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, NoReturn, TypeAlias, TypeVar, cast
 
 import grpc
@@ -16,7 +16,15 @@ import grpc.aio
 from attrs import define
 
 from callboard.addresses import joined, parse_host_port
-from callboard.certificates import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check, peer_identity
+from callboard.certificates import (
+    ANY_REPLICA,
+    CertificateError,
+    Identity,
+    ServingIdentity,
+    SidecarIdentity,
+    check,
+    peer_identity,
+)
 from callboard.forks import grpc_begins
 from callboard.futures import TimeLimit, shielded
 from callboard.listening import AddressNotYetError, check_can_bind
@@ -34,6 +42,7 @@ from callboard.wire import (
     first_message,
 )
 from callboard.wire.tls_terminator import TlsTerminator
+from callboard.wire.tunnels import Tunnels
 
 log = logging.getLogger(__name__)
 
@@ -341,6 +350,7 @@ class GrpcChannel:
         ]
         if certificates is not None:
             self._options.append(("grpc.ssl_target_name_override", expects.names[-1]))
+        self._tunnels = Tunnels()
         self._open: list[_Connection] = []
         self._closing: set[asyncio.Future[Any]] = set()
         self._closed = False
@@ -422,7 +432,7 @@ class GrpcChannel:
         answer.
         """
         try:
-            address, certificate = await self._server_certificate(certificates)
+            return await self._verified_channel(certificates)
         except CertificateError as error:
             reason = f"its certificate {error}"
         except ssl.SSLCertVerificationError as error:
@@ -435,25 +445,25 @@ class GrpcChannel:
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
         except ValueError as error:  # of the address
             reason = str(error)
-        else:
-            credentials = grpc.ssl_channel_credentials(
-                certificate, certificates.key or None, certificates.certificate or None
-            )
-            return grpc.aio.secure_channel(address, credentials, self._options)
         raise StatusError(Code.UNAVAILABLE, reason, sent=False)
 
-    async def _server_certificate(self, certificates: Certificates) -> tuple[str, bytes]:
-        """The address that answered, and the server's certificate. Raises OSError, TimeoutError, CertificateError."""
+    async def _verified_channel(self, certificates: Certificates) -> grpc.aio.Channel:
+        """Raises OSError, TimeoutError, CertificateError."""
         host, port = parse_host_port(self._address)
         async with TimeLimit(HANDSHAKE_MS / 1000):
-            _, writer = await asyncio.open_connection(host, port, ssl=certificates.client, server_hostname="")
-        try:
-            connection = writer.get_extra_info("ssl_object")
-            check(peer_identity(connection), self._expects)
-            shown = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True))
-            return joined(*writer.get_extra_info("peername")[:2]), shown.encode()
-        finally:
-            writer.close()
+            reader, writer = await asyncio.open_connection(host, port, ssl=certificates.client, server_hostname="")
+        with ExitStack() as opened:
+            opened.callback(writer.close)
+            connection, expected = writer.get_extra_info("ssl_object"), certificates.expected(self._expects)
+            check(peer_identity(connection), expected)
+            if isinstance(expected, SidecarIdentity):
+                opened.pop_all()
+                return grpc.aio.insecure_channel(self._tunnels.open(reader, writer), self._options)
+            shown = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True)).encode()
+            credentials = grpc.ssl_channel_credentials(
+                shown, certificates.key or None, certificates.certificate or None
+            )
+            return grpc.aio.secure_channel(joined(*writer.get_extra_info("peername")[:2]), credentials, self._options)
 
     def release(self, connection: _Connection) -> None:
         """The call is over. Of the connections without calls only the newest stays, and only if it can take a call:
@@ -482,7 +492,10 @@ class GrpcChannel:
         self._closed = True
         while self._open:
             self._drop(self._open[-1], grace_ms)
-        await asyncio.gather(*self._closing, return_exceptions=True)
+        try:
+            await asyncio.gather(*self._closing, return_exceptions=True)
+        finally:
+            await self._tunnels.close()
 
 
 class _StreamCall:

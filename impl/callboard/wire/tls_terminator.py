@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import cast
 from urllib.parse import quote
 
-from callboard.certificates import CertificateError, Identity, peer_identity
+from callboard.certificates import CertificateError, Identity
 from callboard.lasting_trouble import Refusals
 from callboard.listening import AddressError, Listener, computer_of
-from callboard.tls import PrivateDirectory, RenewedCertificates
+from callboard.tls import Certificates, PrivateDirectory, RenewedCertificates
 from callboard.wire import Code, Refused, Service, StatusError
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class TlsTerminator:
         self._private = PrivateDirectory()
         self._directory = self._private.path
         self._listener = Listener(
-            lambda: _ClientSide(self, certificates.current().requires),
+            lambda: _ClientSide(self, certificates.current()),
             callers_max=min(HANDSHAKES_MAX, self._clients_max or HANDSHAKES_MAX),
             caller_s=HANDSHAKE_S,
         )
@@ -237,11 +237,12 @@ class _ServerSide(_Side):
 class _ClientSide(_Side):
     """A client's connection. Encrypts what leaves by it, and decrypts what arrives."""
 
-    def __init__(self, terminator: TlsTerminator, context: ssl.SSLContext) -> None:
+    def __init__(self, terminator: TlsTerminator, certificates: Certificates) -> None:
         super().__init__(self)  # until there is a connection to the gRPC server
         self._terminator = terminator
         self._arrived, self._leaving = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._arrived, self._leaving, server_side=True)
+        self._certificates = certificates
+        self._tls = certificates.requires.wrap_bio(self._arrived, self._leaving, server_side=True)
         self._connecting: asyncio.Task[None] | None = None
         """Runs from the end of the handshake until there is a connection to the gRPC server."""
         self._stalled: asyncio.TimerHandle | None = None
@@ -287,7 +288,7 @@ class _ClientSide(_Side):
             return
         self._write()
         try:
-            self.identity = peer_identity(self._tls)
+            self.identity = self._certificates.caller(self._tls)
         except CertificateError as error:  # each call is refused with the reason, which clients could not read here
             self.identity = error
         self.transport.pause_reading()

@@ -7,7 +7,6 @@ from pathlib import Path
 from attrs import field, frozen
 from attrs.validators import ge
 
-from callboard.certificates import Identity
 from callboard.consensus.interface import EngineLimits, EngineStartError, Peer
 from callboard.tls import RenewedCertificates
 
@@ -66,9 +65,7 @@ class PysyncobjOptions:
     listen_host: str = "127.0.0.1"
     listen_port: int = field(default=0, validator=ge(0))
     tls: RenewedCertificates | None = None
-    """Turns on mutual TLS. The certificate must name the replica."""
-    shared_identity: Identity | None = None
-    """See `EngineSettings`."""
+    """Turns on mutual TLS. The certificate must name the replica, or come from Dapr's Sentry."""
     allow_plaintext: bool = False
     """Without TLS, addresses other than loopback are refused unless this is set."""
     settings: CoreSettings = field(factory=CoreSettings)

@@ -46,7 +46,6 @@ class PysyncobjSettings(EngineSettings):
             listen_host=self.listen_host,
             listen_port=self.listen_port,
             tls=certificates,
-            shared_identity=self.shared_identity,
             allow_plaintext=self.allow_plaintext,
         )
         return PysyncobjEngine(options, state_machine, Surroundings(random=random, trace=trace))

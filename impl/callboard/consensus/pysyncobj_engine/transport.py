@@ -276,7 +276,7 @@ class RaftLinks:
     def _check_certificate(self, writer: asyncio.StreamWriter, replica_id: str) -> None:
         if self._certificates is None:
             return
-        expected = self._options.shared_identity or ReplicaIdentity(frozenset({replica_id}))
+        expected = self._certificates.current().expected(ReplicaIdentity(frozenset({replica_id})))
         try:
             check(peer_identity(writer.get_extra_info("ssl_object")), expected)
         except CertificateError as error:
