@@ -240,8 +240,8 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
 
     tla/Proofs.md explains the proofs. With --mutants a second solver proves the page too.
 
-    Exit code 1 means that something could not be proved, or a mutant changed nothing; 2 that a module cannot be read,
-    or that the lint refuses it.
+    Exit code 1 means that something could not be proved, or a mutant changed nothing or does not fit; 2 that a module
+    cannot be read, or that the lint refuses it.
     """
     good = True
     chosen = names or tuple(THEORIES)
@@ -285,7 +285,10 @@ def _proof(name: str) -> tuple[str, bool]:
 def _without_rule(dropped: tuple[str, Mutant]) -> tuple[str, bool]:
     """What to print of a mutant, and whether it leaves a gap in the proof."""
     name, mutant = dropped
-    gap = gap_after(THEORIES[name](), mutant)
+    try:
+        gap = gap_after(THEORIES[name](), mutant)
+    except TlaError as error:  # the other mutants may still fit a changed module
+        return f"NOT RUN {error}", False
     return f"{name} with {mutant.name}: {f'{gap} fails, as it has to' if gap else 'CHANGES NOTHING'}", gap is not None
 
 

@@ -63,6 +63,8 @@ def seeds_of(text: str, live_s: float) -> range:
     first, dash, last = found.groups()
     if dash and not last and isinf(live_s):
         raise ValueError(f"--fault-seeds {text} has no end: give --fault-time too")
+    if last and int(last) < int(first):
+        raise ValueError(f"--fault-seeds {text} has no seed: {first} is above {last}")
     end = int(last or first) + 1 if last or not dash else int(first) + ceil(live_s / DURATION_S)
     return range(int(first), end)
 

@@ -192,6 +192,10 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
         text = " ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
         trace, unsettled = "".join(traceback.format_exception(error)), isinstance(error, UnsettledError)
         recorder.note(FAILURE, text=f"the run could not be finished: {text[:2000]}", unsettled=unsettled, trace=trace)
+    except BaseException:  # Ctrl-C
+        recorder.note(FAILURE, text="the run was interrupted", unsettled=False, trace="")
+        save(recorder.history(), directory / HISTORY)
+        raise
     save(recorder.history(), directory / HISTORY)
     say("checking the history")
     report = RunReport.of(directory)

@@ -219,6 +219,7 @@ CONTROLS = (
         ),
         long_turns=0.7,
     ),
+    control("stores_compare_only_versions", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
     control("writes_pass_under_any_fence", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
     Schedule(
         "clock-rate-beyond-the-bound",

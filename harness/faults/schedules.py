@@ -155,6 +155,8 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
     its times do not fit, or if its lanes can undo each other's faults: the run would not try what it says."""
     if schedule.engine not in ENGINES:
         raise ValueError(f"{schedule.name}: engine {schedule.engine!r} is none of: pysyncobj, etcd")
+    if schedule.engine != "etcd" and schedule.replicas not in {1, 3, 5}:
+        raise ValueError(f"{schedule.name}: replicas {schedule.replicas} is none of: 1, 3, 5")
     if schedule.web_server not in {"", "uvicorn", "gunicorn"}:
         raise ValueError(f"{schedule.name}: web_server {schedule.web_server!r} is none of: uvicorn, gunicorn")
     for fault in schedule.faults:

@@ -23,7 +23,7 @@ MEANING = {
     "replicas": "replicas agree, and forget nothing that they have promised",
     "logs": "no replica, host or caller wrote of a bug in itself",
     "processes": "no process ended by itself",
-    "recovery": "everything works again after the faults",
+    "recovery": "replicas and actors answer again after the faults",
 }
 """What holds if a checker says valid."""
 

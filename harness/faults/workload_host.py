@@ -143,18 +143,23 @@ class TracedStore(SqliteStore):
     def _checked(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
         """Fences only rise, so that a refusal may be written down a moment after it happened. In a thread, for the turn
         of a zombie is cancelled before it hears of the refusal; in another one, for this one holds the store's lock."""
+        actor, incarnation = f"{key.actor_type}/{key.actor_id}", self.host.runner.protocol.incarnation
+        query = "SELECT fence FROM callboard_actor WHERE namespace = ? AND type = ? AND id = ?"
+        (newest,) = connection.execute(query, (key.namespace, key.actor_type, key.actor_id)).fetchone() or (0,)
         try:
-            return super()._checked(connection, key, fence)
+            checked = super()._checked(connection, key, fence)
         except StaleFenceError:
-            incarnation = self.host.runner.protocol.incarnation
-            self.refusals.submit(self._refused, f"{key.actor_type}/{key.actor_id}", fence, incarnation)
+            self.refusals.submit(self._note_old_fence, actor, fence, incarnation, accepted=False)
             raise
+        if 0 < fence < newest:  # a version conflict may still stop this access, and would hide that its fence passed
+            self.refusals.submit(self._note_old_fence, actor, fence, incarnation, accepted=True)
+        return checked
 
-    def _refused(self, actor: str, fence: int, incarnation: int) -> None:
+    def _note_old_fence(self, actor: str, fence: int, incarnation: int, *, accepted: bool) -> None:
         with closing(self._second_connection()) as connection:
             connection.execute(
-                f"INSERT INTO access ({COLUMNS}) VALUES ({CLOCK}, ?, ?, 0, ?, ?, ?, NULL)",  # noqa: S608
-                (actor, fence, "either", self.host.name, incarnation),
+                f"INSERT INTO access ({COLUMNS}) VALUES ({CLOCK}, ?, ?, ?, ?, ?, ?, NULL)",  # noqa: S608
+                (actor, fence, accepted, "either", self.host.name, incarnation),
             )
 
 

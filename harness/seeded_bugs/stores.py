@@ -10,6 +10,7 @@ from attrs import evolve
 
 from callboard.core.log import slot_membership, store_owners
 from callboard.core.log.slot_records import NativeNamespace, StoreFloor
+from callboard.host import stores
 from callboard.host.sqlite import SqliteStore
 from callboard.host.stores import ActorKey, MemoryStore, Stored
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
@@ -70,6 +71,16 @@ def reads_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
     memory, sqlite = MemoryStore.load, SqliteStore.load
     patched.setattr(MemoryStore, "load", lambda store, key, fence: memory(store, key, 0))
     patched.setattr(SqliteStore, "load", lambda store, key, fence: sqlite(store, key, 0))
+
+
+@bug("FenceMonotonic", "StoreHasOneCluster")
+def stores_compare_only_versions(patched: pytest.MonkeyPatch) -> None:
+    """A store lets the older fences of its cluster pass. Version conflicts still stop most late writes."""
+    original = stores.fence_problem
+    for module in ("stores", "sqlite"):
+        patched.setattr(
+            f"callboard.host.{module}.fence_problem", lambda key, fence, _, floor: original(key, fence, 0, floor)
+        )
 
 
 @bug("FenceMonotonic", "StoreHasOneCluster")

@@ -51,6 +51,7 @@ def test_certificates_from_sentry_count_as_tls(tmp_path: Path) -> None:
     ("line", "text"),
     [
         ("prot = 1", "r1.toml: `callboard serve` has no flag --prot; did you mean port?"),
+        ('tls-ca-file = "~/ca"', "r1.toml: tls-ca-file = '~/ca': only a shell expands ~"),
         ("port = 99999", "r1.toml: port = '99999': 99999 is not in the range"),
         ("drain = 9", "r1.toml: drain = '9': '9' is not a duration"),
         ('raft-logstore-path = "x"', "r1.toml: data-dir is given twice, under two names"),

@@ -165,6 +165,7 @@ def test_seeds_are_given_as_ranges() -> None:
     [
         ({"fault_time": "soon"}, "soon"),
         ({"fault_seeds": "1-"}, "has no end"),
+        ({"fault_seeds": "9-3"}, "has no seed"),
         ({"fault_seeds": "few"}, "'few' is none of"),
         ({"fault_schedule": ["missing.json"]}, "missing.json is no schedule"),
     ],

@@ -332,3 +332,13 @@ class Job(Actor):
     names: dict[str, Any] = {"Actor": Actor}
     exec(compile(source, "job.py", "exec", dont_inherit=sys.version_info >= (3, 14)), names)  # noqa: S102
     assert ActorType.of(names["Job"]).name == "Job"
+
+
+async def test_state_that_is_declared_in_init_is_refused() -> None:
+    class Late(Account):
+        def __init__(self) -> None:
+            self.cents = persistent(int)
+
+    async with ActorTestCluster(actors=[Late]) as cluster:
+        with pytest.raises(ActivationFailedError, match="declare cents in the body of the class"):
+            await cluster.client.actor(Late, "a").owner()

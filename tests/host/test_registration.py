@@ -7,7 +7,7 @@ import enum
 import math
 import re
 import types
-from collections import Counter, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime, time
@@ -412,3 +412,19 @@ def test_a_factory_or_a_converter_gives_each_state_its_own_default() -> None:
     defaults: list[Any] = [attrs.Factory(list), attrs.field(default=[], converter=list), attrs.field()]
     for default in defaults:
         checked_codec(with_default("attrs", list[int], default), stored=True)
+
+
+def test_a_default_that_is_copied_only_in_part_is_refused() -> None:
+    defaults: dict[str, list[int]] = {"a": []}
+    declared = [("required", int), ("value", dict[str, list[int]], field(default_factory=defaults.copy))]
+    with pytest.raises(TypeError, match=r"State\.value has the mutable default \[\]"):
+        checked_codec(make_dataclass("State", declared), stored=True)  # type: ignore[arg-type]
+
+
+def test_containers_in_models_lose_neither_order_nor_factory() -> None:
+    with pytest.raises(TypeError, match=r"State\.value: OrderedDict would not come back as it was"):
+        checked_codec(with_default("pydantic", OrderedDict[str, int], OrderedDict()))
+    with pytest.raises(TypeError, match=r"State\.value` is a defaultdict, which would come back with another factory"):
+        checked_codec(with_default("pydantic", defaultdict[str, int], defaultdict(lambda: 100)), stored=True)
+    for factory in (int, lambda: 0):
+        checked_codec(with_default("pydantic", defaultdict[str, int], defaultdict(factory)), stored=True)

@@ -146,7 +146,9 @@ class TwoSteps(MemoryStore):
         return present + 1
 
 
-@pytest.mark.parametrize("bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence"])
+@pytest.mark.parametrize(
+    "bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence", "stores_compare_only_versions"]
+)
 async def test_scenarios_catch_bugs_of_fences(bug: str) -> None:
     with put_in(seeded_bugs.BUGS[bug]):
         assert await scenarios_that_fail(MemoryStore)

@@ -195,3 +195,11 @@ def test_nothing_to_run_is_an_error(run: Run) -> None:
     result = run("--only", "Nothing*")
     assert result.exit_code == 2
     assert "matches 'Nothing*'" in result.stderr
+
+
+def test_a_change_of_the_text_that_a_mutant_quotes_stops_no_config(run: Run, specs: Path) -> None:
+    change(specs, "counter/Counter.tla", "count < Limit", "Limit > count")
+    change(specs, "counter/Counter.toml", "no_limit", "AnyCounter")
+    result = run("--only", "[AM]*Counter", "-o", "json")
+    assert (result.exit_code, json.loads(result.stdout)["ok"], runs_of(result)["MCCounter"]["ok"]) == (1, False, True)
+    assert "NOT RUN" in result.stderr

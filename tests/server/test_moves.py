@@ -22,6 +22,7 @@ from callboard.host import Actor, MemoryStore, Router, method, parent
 from callboard.server.admin_changes import AdminChanges
 from callboard.server.replica import Replica
 from callboard.wire import Code, StatusError
+from harness.processes import Cluster
 from tests.server.support import PATIENT, callboard, host_of, memory_settings, serving, until
 
 
@@ -157,3 +158,17 @@ async def test_an_interrupted_move_goes_on_without_the_former_group_and_in_no_ot
         assert third.state.is_new
         assert (await resized(former, new, file))[0] == 0
         assert new.state.deleted_namespaces == former.state.deleted_namespaces
+
+
+async def test_no_cluster_moves_to_a_part_of_a_group(tmp_path: Path) -> None:
+    new = Cluster(3, directory=tmp_path)
+    for server in new.servers:
+        server.command.append("--await-restore")
+    try:
+        new.start()
+        async with serving(memory_settings()) as former:
+            result = await callboard(former, "resize", str(tmp_path / "last"), "--yes", f"--to={new.addresses[0]}")
+            assert "--to leaves out replica-2, replica-3" in result.output
+            assert former.state.successor is None
+    finally:
+        await new.close()

@@ -15,6 +15,7 @@ from attrs import define, evolve, field
 from cryptography import x509
 
 from callboard.certificates import ReplicaIdentity
+from callboard.protos.generated.console_pb2 import Question
 from callboard.server.health import certificate_states
 from callboard.sidecars import sentry
 from callboard.sidecars.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
@@ -218,10 +219,17 @@ async def test_no_sidecar_passes_for_a_replica(part: str, other: str, tmp_path: 
     assert not Path(address.removeprefix("unix:")).parent.exists()
 
 
-async def test_a_certificate_from_sentry_is_no_problem_of_its_replica(tmp_path: Path) -> None:
+async def test_a_certificate_from_sentry_is_no_problem_and_makes_no_operator(tmp_path: Path) -> None:
     """Also with an engine that has no links between replicas."""
     files = Authority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
     async with support.serving(settings.certified(files)) as replica:
         assert [list(each.problems) for each in certificate_states(replica.settings, replica.system.clock)] == [[]]
         await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
+        await replica.wait_for_leader_epoch()
+        own = RenewedCertificates(files)
+        channel = GrpcWire().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1000, certificates=own)
+        question = Question(method="RemoveHost", request=b"{}", operator="mallory").SerializeToString()
+        with pytest.raises(StatusError, match="RemoveHost is for operators"):
+            await channel.unary("/callboard.console.v1.Console/Ask", question, timeout_ms=60_000)
+        await channel.close()

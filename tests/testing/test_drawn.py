@@ -16,8 +16,9 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from callboard.host import Actor, method, persistent
-from callboard.testing.drawn import check_releases, check_values, releases
+from callboard.testing.drawn import check_releases, check_values
 from harness.seeded_bugs import BUGS, put_in
+from tests.testing.drawn_classes import releases
 
 TRIALS = settings(deadline=None, suppress_health_check=list(HealthCheck))
 

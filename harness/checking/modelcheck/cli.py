@@ -49,7 +49,7 @@ def main(
 ) -> None:
     """Run TLC over tla/ and compare each result with the manifest.
 
-    Exit code 1 means a surprise, or a run that did not finish in time; 2 a bad setup.
+    Exit code 1 means a surprise, a mutant that does not fit, or a run that did not finish in time; 2 a bad setup.
     """
     console = make_console(stderr=output != "table")
     try:
@@ -67,7 +67,8 @@ def main(
             explain_one(suite, tools, folder, explain, console)
             sys.exit(0)
         tiers = frozenset(TIERS) if tier == "all" else frozenset([tier])
-        tasks = plan(suite, tiers=tiers, only=only)
+        stale: list[str] = []
+        tasks = plan(suite, tiers=tiers, only=only, stale=stale)
         with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
             bar = progress.add_task("runs", total=len(tasks))
 
@@ -84,7 +85,7 @@ def main(
     except KeyboardInterrupt:
         click.echo("interrupted", err=True)
         sys.exit(130)
-    document = as_json(outcomes, tools.notes)
+    document = as_json(outcomes, tools.notes, stale)
     (folder / "results.json").write_text(document, encoding="utf-8")
     if output == "json":
         click.echo(document)
@@ -93,7 +94,9 @@ def main(
     if update:
         for line in update_counts(suite, outcomes):
             console.print(f"updated {line}", markup=False)
-    sys.exit(0 if all(o.verdict.ok for o in outcomes) else 1)
+    for line in stale:
+        console.print(f"NOT RUN {line}", highlight=False, markup=False)
+    sys.exit(0 if not stale and all(o.verdict.ok for o in outcomes) else 1)
 
 
 def make_console(*, stderr: bool) -> Console:
@@ -109,7 +112,7 @@ def explain_one(suite: Suite, tools: Tools, build: Path, name: str, console: Con
     Raises:
         TlaError: when the name fits nothing or several, or when there is no counterexample.
     """
-    tasks = plan(suite, tiers=frozenset(TIERS), only=name)
+    tasks = plan(suite, tiers=frozenset(TIERS), only=name, stale=[])
     tasks = [task for task in tasks if task.name == name] or tasks  # a config may have the name of its module
     if len(tasks) > 1:
         raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 import attrs
 
 from harness.checking.modelcheck.cfgfile import Cfg
-from harness.checking.modelcheck.manifest import Config, Mutant, Suite
+from harness.checking.modelcheck.manifest import TIERS, Config, Mutant, Suite
 from harness.checking.modelcheck.modules import replace_once
 from harness.checking.modelcheck.tlc import Job, Run
 from harness.checking.modelcheck.tools import TlaError
@@ -31,10 +31,11 @@ class Task:
     cost: int = 0
 
 
-def plan(suite: Suite, *, tiers: frozenset[str], only: str | None) -> list[Task]:
+def plan(suite: Suite, *, tiers: frozenset[str], only: str | None, stale: list[str] | None = None) -> list[Task]:
     """All tasks of these tiers whose name, `Module/name` or module matches `only` (a glob).
 
-    The dearest come first.
+    The dearest come first. If `stale` is given, it gets the error of each mutant that does not fit the specification
+    any more, and the other tasks are planned: whoever changes a rule often changes the text that a mutant quotes.
 
     Raises:
         TlaError: when a mutant does not apply exactly once, names a property that its config does not
@@ -50,13 +51,18 @@ def plan(suite: Suite, *, tiers: frozenset[str], only: str | None) -> list[Task]
         if config.kind == "liveness" and not config.violates:
             candidates += _unfair_tasks(config)
         tasks += [task for task in candidates if _matches(task.module, task.name, pattern)]
-    tasks += [
-        mutant_task(suite, mutant)
-        for mutant in suite.mutants
-        if mutant.tier in tiers and _matches(mutant.module, mutant.name, pattern)
-    ]
+    for mutant in suite.mutants:
+        if mutant.tier in tiers and _matches(mutant.module, mutant.name, pattern):
+            try:
+                tasks.append(mutant_task(suite, mutant))
+            except TlaError as error:
+                if stale is None:
+                    raise
+                stale.append(str(error))
     if not tasks:
-        raise TlaError(f"no config or mutant of tier {' or '.join(sorted(tiers))} matches {pattern!r}")
+        advice = "" if tiers == set(TIERS) else "; --tier all has more"
+        text = f"no config or mutant of tier {' or '.join(sorted(tiers))} matches {pattern!r}{advice}"
+        raise TlaError("\n".join(stale or [text]))
     return sorted(tasks, key=lambda task: -task.cost)
 
 
@@ -164,4 +170,4 @@ def mutate(text: str, mutant: Mutant, where: str) -> str:
             text = replace_once(text, find, replace)
         return text
     except (TlaError, ValueError) as error:
-        raise TlaError(f"{where}: {mutant.module}.tla: {error}") from None
+        raise TlaError(f"{where}: {mutant.module}.tla: {error}. Adapt the mutant in its manifest") from None

@@ -85,13 +85,13 @@ def summary_lines(outcomes: Sequence[Outcome]) -> list[str]:
     return lines
 
 
-def as_json(outcomes: Sequence[Outcome], notes: Sequence[str]) -> str:
-    """One object: `ok`, `notes`, `mutants` and a list of `runs`."""
+def as_json(outcomes: Sequence[Outcome], notes: Sequence[str], stale: Sequence[str]) -> str:
+    """One object: `ok`, `notes`, `mutants` and a list of `runs`. `stale`: why some mutants could not run."""
     mutants = [o for o in outcomes if o.task.category == "mutant"]
     document = {
-        "ok": all(o.verdict.ok for o in outcomes),
-        "notes": list(notes),
-        "mutants": {"killed": sum(o.verdict.ok for o in mutants), "total": len(mutants)},
+        "ok": not stale and all(o.verdict.ok for o in outcomes),
+        "notes": [*notes, *stale],
+        "mutants": {"killed": sum(o.verdict.ok for o in mutants), "total": len(mutants) + len(stale)},
         "runs": [_run_object(o) for o in in_order(outcomes)],
     }
     return json.dumps(document, indent=2)

@@ -44,6 +44,8 @@ def read_config(context: click.Context, _parameter: click.Parameter, file: Path 
         if parameter.name in values:
             raise click.UsageError(f"{file}: {key} is given twice, under two names")
         text = _text(value)
+        if isinstance(parameter.type, click.Path) and text.startswith("~"):
+            raise click.UsageError(f"{file}: {key} = {text!r}: only a shell expands ~, so write the whole path")
         try:
             parameter.type.convert(text, parameter, context)
         except click.BadParameter as error:

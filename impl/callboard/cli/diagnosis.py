@@ -199,7 +199,7 @@ def verdict(found: Examination) -> str:
     lost = f" Besides, {'one host has' if vanished == 1 else f'{vanished:,} hosts have'} vanished." if vanished else ""
     if _asked(found) < size:
         asked = f"{_asked(found)} of {size} replicas{hosts}"
-        return f"{SERVES} {leader} leads. Asked: {asked}; --address names more.{lost}"
+        return f"{SERVES} {leader} leads. Asked: {asked}; name the others in --address.{lost}"
     return f"{SERVES} {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
 
 

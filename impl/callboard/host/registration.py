@@ -7,10 +7,9 @@ change a value each time, it would change with each save and each move.
 from __future__ import annotations
 
 import copy
-import dataclasses
 import re
 import sys
-from collections import abc, deque
+from collections import OrderedDict, abc, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
@@ -99,7 +98,7 @@ def _checked_codec(annotation: Any, stored: bool) -> Codec:
         raise TypeError(f"{str(error).splitlines()[0]}; annotations need names of their module") from None
     except RecursionError:
         raise TypeError("an alias that has itself as a part works only within a pydantic model") from None
-    except TypeError as error:
+    except (TypeError, NotImplementedError) as error:
         raise TypeError(f"{_undecodable_field(shape_of(annotation))}{error}") from None
     trial = _Trial(stored)
     trial.check(codec, trial.samples(codec.shape, "", by_pydantic=pydantic_decodes(codec.shape)), "value")
@@ -112,7 +111,7 @@ def _undecodable_field(shape: Shape) -> str:
         for name, part in each.parts.items() if each.has_fields and not is_model(each.kind) else ():
             try:
                 decoder(part)
-            except TypeError:
+            except (TypeError, NotImplementedError):
                 return f"{each.kind.__qualname__}.{name}: "
     return ""
 
@@ -162,13 +161,13 @@ class _Trial:
         if key in self._of_classes:
             return self._of_classes[key]
         _check_declaration(kind, stored=self.stored)
-        if self.stored:
-            _check_defaults(kind)
         given = {
             name: self.samples(part, f"{kind.__qualname__}.{name}: ", by_pydantic=by_pydantic, validated=is_model(kind))
             for name, part in shape.parts.items()
         }
         found = self._of_classes[key] = list(_objects(kind, given))
+        if self.stored and not is_typed_dict(kind):
+            _check_defaults(shape, found[0] if found else None)
         if is_model(kind) or not by_pydantic:
             self.check(Codec(shape.annotation, stored=self.stored), found, kind.__qualname__)
         return found
@@ -181,7 +180,7 @@ def _made_up(shape: Shape, samples: Callable[[Shape], list[Any]], field: str, *,
         return list(shape.choices or islice(kind, SAMPLES_MAX))
     if kind is Union:
         return [value for part in shape.parts.values() for value in samples(part)]
-    if kind in CONTAINERS or (by_pydantic and is_a(kind, (dict, deque))):
+    if kind in CONTAINERS or (by_pydantic and is_a(kind, (dict, deque)) and not is_a(kind, OrderedDict)):
         made = CONTAINERS.get(kind, dict if is_a(kind, dict) else deque)
         parts = [samples(part) for part in shape.parts.values()]
         rows = list(islice(zip(*map(cycle, parts), strict=False), max(map(len, parts), default=0)))
@@ -264,43 +263,46 @@ def _objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
     yield from _accepted(partial(make_object, kind), [{}, *others])
 
 
-def _check_defaults(kind: Any) -> None:
-    """Raises TypeError if all objects of a class share a mutable default: one actor would store another's changes."""
-    for name, default in _shared_defaults(kind).items():
-        if _is_mutable(default):
-            raise TypeError(
-                f"{kind.__qualname__}.{name} has the mutable default {default!r:.60}, which all actors would share: "
-                "use attrs.Factory or default_factory, or leave the default out"
-            )
+def _check_defaults(shape: Shape, sample: Any) -> None:
+    """Raises TypeError if objects of a class share a mutable default: one actor would store another's changes.
+
+    Two objects are made without any field, or else with the other fields of `sample`, an object of the class.
+    """
+
+    def two_objects(given: abc.Iterable[str]) -> list[Any]:
+        return [make_object(shape.kind, {each: copy.deepcopy(getattr(sample, each)) for each in given}) for _ in (1, 2)]
+
+    without_fields = _accepted(two_objects, [()])
+    for name in shape.parts:
+        for objects in without_fields or _accepted(two_objects, [shape.parts.keys() - {name}]):
+            one, other = (_parts_by_id(getattr(each, name, None)) for each in objects)
+            if shared := [part for key, part in one.items() if key in other and _is_mutable(part)]:
+                raise TypeError(
+                    f"{shape.kind.__qualname__}.{name} has the mutable default {shared[0]!r:.60}, which all actors "
+                    "would share: have attrs.Factory or default_factory make a new one, or leave the default out"
+                )
 
 
-def _shared_defaults(kind: Any) -> dict[str, Any]:
-    """Return the defaults that a class gives to its objects without a copy, by the names of their fields."""
-    if is_model(kind):  # pydantic copies the defaults that have no hash
-        return {name: each.default for name, each in kind.model_fields.items() if _accepted(hash, [each.default])}
-    if attrs.has(kind):  # a converter may make a copy
-        return {
-            each.name: each.default
-            for each in attrs.fields(kind)
-            if each.converter is None or any(made is each.default for made in _accepted(each.converter, [each.default]))
-        }
-    if dataclasses.is_dataclass(kind):
-        return {each.name: each.default for each in dataclasses.fields(kind)}
-    if is_a(kind, msgspec.Struct):
-        return dict(zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False))
-    return getattr(kind, "_field_defaults", {})
+def _parts_by_id(value: Any) -> dict[int, Any]:
+    """Return a value and all its stored parts, at any depth."""
+    found, left = dict[int, Any](), [value]
+    while left:
+        part = left.pop()
+        if id(part) not in found and not isinstance(part, Enum):
+            found[id(part)] = part
+            if isinstance(part, dict | list | tuple | set | frozenset | deque):
+                left += part.values() if isinstance(part, dict) else part
+            else:
+                left += [getattr(part, name, None) for name in attributes(part.__class__) or ()]
+    return found
 
 
 def _is_mutable(value: Any) -> bool:
-    """Whether a value that can be stored, or a part of that value, can change in place."""
-    if isinstance(value, tuple | frozenset):
-        return any(map(_is_mutable, value))
-    names = None if isinstance(value, Enum) else attributes(value.__class__)
-    if names is None:
-        return isinstance(value, abc.MutableSequence | abc.MutableSet | abc.MutableMapping)
-    # Each library marks frozen classes in its own way, but all of these refuse an assignment.
-    assigned = _accepted(lambda name: setattr(copy.copy(value), name, getattr(value, name)), names)
-    return bool(assigned) or any(_is_mutable(getattr(value, name, None)) for name in names)
+    if isinstance(value, abc.MutableSequence | abc.MutableSet | abc.MutableMapping):
+        return True
+    # Each library marks frozen classes in its own way, but all such classes refuse an assignment.
+    names = attributes(value.__class__) or ()
+    return bool(_accepted(lambda name: setattr(copy.copy(value), name, getattr(value, name)), names))
 
 
 def _check_declaration(kind: Any, *, stored: bool) -> None:

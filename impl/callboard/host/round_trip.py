@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import marshal
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from datetime import datetime, time
@@ -84,6 +84,9 @@ def difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | No
             return _other_type(value, back, shape)
         if not any(isinstance(value, family) and isinstance(back, family) for family in (Mapping, _ORDERED)):
             return None
+    if stored and _loses_factory(value, back):
+        advice = "annotate its values with Annotated[..., Field(default_factory=...)], and use that function"
+        return f"` is a defaultdict, which would come back with another factory: use dict, or {advice}"
     return _difference_of_parts(value, back, shape, stored=stored)
 
 
@@ -114,6 +117,14 @@ def _difference_of_parts(value: Any, back: Any, shape: Shape, *, stored: bool) -
     return None
 
 
+def _loses_factory(value: Any, back: Any) -> bool:
+    """Whether a defaultdict would give another value for a missing key. Pydantic takes the factory from the type."""
+    if not isinstance(value, defaultdict) or value.default_factory in (None, back.default_factory):
+        return False
+    made = [each.default_factory() for each in (value, back) if each.default_factory]
+    return len(made) < 2 or difference(made[0], made[1], ANY, stored=True) is not None
+
+
 def _loses_zone(value: Any) -> bool:
     """Whether a value is a time of day whose zone has no fixed offset. It is encoded as, and equal to, one without."""
     return isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None
@@ -137,7 +148,7 @@ def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
     """Whether `==` notices each change of a value with parts of these kinds. It does not if the value may have any type
     (a StrEnum is equal to its text), in a state's dicts (a defaultdict is equal to a dict), in times of day
     (`_loses_zone`), and if a class compares only some fields, as by an id."""
-    if Any in kinds or time in kinds or (stored and not kinds.isdisjoint((dict, Mapping, deque))):
+    if Any in kinds or time in kinds or (stored and not kinds.isdisjoint((dict, Mapping, deque, defaultdict))):
         return False
     classes = [kind for kind in kinds if isinstance(kind, type) and attributes(kind) is not None]
     return not any(

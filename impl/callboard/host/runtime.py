@@ -69,6 +69,7 @@ from callboard.host.stores import (
     StoreUnavailableError,
 )
 from callboard.host.timers import Timers
+from callboard.host.typed_state import check_declared_in_class
 from callboard.system import System
 
 log = library_logger(__name__)
@@ -288,6 +289,7 @@ class Runtime:
         failed, variables = None, self.context.copy()
         try:
             actor = variables.run(kind.actor_class)
+            check_declared_in_class(actor)
         except BaseException as error:  # noqa: BLE001  # `_failure` raises it again if the turn was ended from outside
             failed = self._failure(ActivationFailedError, Turn(key, "__init__"), error)
         if failed is not None:

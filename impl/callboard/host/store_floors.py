@@ -67,7 +67,7 @@ async def set_floor(store: StateStore, host: NativeHost, welcome: Welcome) -> bo
         wait_s = max(found.lease_ms, wanted.lease_ms) / 1000
         text = (
             f"actors wait up to {wait_s:g} s for former leases, because the state store comes from before a restore, "
-            "or from another cluster (as between `callboard serve` and `callboard dev`); "
+            "from a deleted namespace, or from another cluster (as between `callboard serve` and `callboard dev`); "
             "the wait ends by itself, and the former cluster can no longer use the store"
         )
         if FAILOVER in found.owner:

@@ -69,6 +69,13 @@ def persistent(kind: type[T], *, version: int = 1, upgrade: Upgrade | None = Non
     return cast("T", Persistent(kind, version, upgrade))
 
 
+def check_declared_in_class(actor: object) -> None:
+    """Raises TypeError if the `__init__` of a new actor has called `persistent`, which stores nothing there."""
+    for name, value in vars(actor).items():
+        if isinstance(value, Persistent) and not value.name:
+            raise TypeError(f"`self.{name} = persistent(...)` stores nothing: declare {name} in the body of the class")
+
+
 class Persistent:
     """The declaration of a persistent attribute. In instances, the value takes its place."""
 

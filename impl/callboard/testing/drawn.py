@@ -6,37 +6,30 @@
     def test_a_rollback_loses_nothing() -> None:
         check_releases(shop_1_4.Cart, Cart)
 
-Both checks use the code by which hosts load, save and send values. They run no method of the actor. `releases` draws
-whole classes, with which callboard's own tests run both checks.
+Both checks use the code by which hosts load, save and send values. They run no method of the actor.
 """
 
 from __future__ import annotations
 
 import copy
-import dataclasses
 import enum
-import importlib.util
-import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import lru_cache, partial
-from ipaddress import IPv4Address
-from pathlib import PurePosixPath
 from typing import Any, ForwardRef, Literal, Union
 from uuid import UUID
 
-import attrs
 import msgspec
 
-from callboard.host.actors import Actor, ActorType, method
+from callboard.host.actors import Actor, ActorType
 from callboard.host.encoding import text_about
 from callboard.host.registration import CONTAINERS, INPUTS, make_object, simple_samples
 from callboard.host.round_trip import Codec, difference
 from callboard.host.shapes import Shape, attributes, is_a
-from callboard.host.typed_state import Persistent, persistent
+from callboard.host.typed_state import Persistent
 
 try:
     from hypothesis import HealthCheck, given, reject, settings
@@ -295,95 +288,3 @@ def _object(kind: Any, fields: dict[str, Any]) -> Any:
     with suppress(Exception):
         return make_object(kind, {name: value for name, value in fields.items() if name not in refused})
     return reject()
-
-
-# -- classes -----------------------------------------------------------------------------------------------------------
-
-
-class _Colour(enum.Enum):
-    RED = "red"
-    BLUE = "blue"
-
-
-@attrs.frozen
-class _Drawn:
-    """An annotation of one release, and what makes the default of a field that has it."""
-
-    annotation: Any
-    default: Callable[[], Any]
-
-
-_DEFAULTS: list[Any] = [0, "", False, 0.0, b"", date.min, datetime(2000, 1, 1, tzinfo=UTC), timedelta(), Decimal()]
-_DEFAULTS += [UUID(int=0), _Colour.RED, PurePosixPath(), IPv4Address(0), re.compile("")]
-_LEAVES = [_Drawn(Any, int), *(_Drawn(type(each), partial(copy.copy, each)) for each in _DEFAULTS)]
-_WRAPPERS: list[Callable[[Any], _Drawn]] = [
-    lambda item: _Drawn(list.__class_getitem__(item), list),
-    lambda item: _Drawn(tuple.__class_getitem__((item, ...)), tuple),
-    lambda item: _Drawn(dict.__class_getitem__((str, item)), dict),
-    lambda item: _Drawn(item | None, type(None)),
-]
-_STYLES = ("dataclass", "frozen dataclass", "attrs", "msgspec")
-_STYLES_OF_PYDANTIC = ("pydantic", "pydantic with aliases") if importlib.util.find_spec("pydantic") else ()
-
-
-@st.composite
-def releases(draw: st.DrawFn) -> tuple[type[Actor], type[Actor]]:
-    """Draw an older and a newer release of an actor class, whose classes differ in fields at every depth.
-
-    Each has a state of dataclasses and classes of attrs, msgspec and (if installed) pydantic, and a method `echo`.
-    """
-    older, newer = _classes(draw, 0, in_pydantic=False)
-    return _actor_class(older.annotation), _actor_class(newer.annotation)
-
-
-def _actor_class(kind: Any) -> type[Actor]:
-    async def echo(self: Actor, value: Any) -> Any:  # noqa: ARG001
-        return value
-
-    echo.__annotations__ = {"value": kind, "return": kind}
-    return type("Drawn", (Actor,), {"state": persistent(kind), "echo": method(echo)})
-
-
-def _annotations(draw: st.DrawFn, depth: int, *, in_pydantic: bool) -> list[_Drawn]:
-    """Draw the annotation of one field in both releases."""
-    if depth < 2 and draw(st.booleans()):
-        both = _classes(draw, depth + 1, in_pydantic=in_pydantic)
-    else:
-        both = [draw(st.sampled_from(_LEAVES))] * 2
-    for wrap in draw(st.lists(st.sampled_from(_WRAPPERS), max_size=2)):
-        both = [wrap(each.annotation) for each in both]
-    return both
-
-
-def _classes(draw: st.DrawFn, depth: int, *, in_pydantic: bool) -> list[_Drawn]:
-    """Draw a class in both releases. Pydantic takes no classes of attrs and msgspec into its models."""
-    style = draw(st.sampled_from(_STYLES[: 2 if in_pydantic else None] + _STYLES_OF_PYDANTIC))
-    fields: tuple[dict[str, _Drawn], ...] = ({}, {})
-    for number, owners in enumerate(draw(st.lists(st.sampled_from([(0, 1), (1,), (0,)]), min_size=1, max_size=3))):
-        both = _annotations(draw, depth, in_pydantic=in_pydantic or style in _STYLES_OF_PYDANTIC)
-        for release in owners:
-            fields[release][f"field_{number}"] = both[release]
-    return [_Drawn(made, made) for made in map(partial(_class, style), fields)]
-
-
-def _class(style: str, fields: dict[str, _Drawn]) -> Any:
-    if style == "attrs":
-        made = {name: attrs.field(factory=each.default, type=each.annotation) for name, each in fields.items()}
-        return attrs.make_class("Drawn", made)
-    if style in _STYLES:
-        field: Any = msgspec.field if style == "msgspec" else dataclasses.field
-        make: Any = msgspec.defstruct if style == "msgspec" else dataclasses.make_dataclass
-        rows = [(name, each.annotation, field(default_factory=each.default)) for name, each in fields.items()]
-        return make("Drawn", rows, frozen=style.startswith("frozen"))
-    import pydantic
-
-    declared: dict[str, Any] = {}
-    for name, each in fields.items():
-        shown: dict[str, Any] = {
-            "validation_alias": f"in_{name}",
-            "serialization_alias": f"out_{name}",
-            "exclude": True,
-        }
-        options = shown if style.endswith("aliases") else {}
-        declared[name] = each.annotation, pydantic.Field(default_factory=each.default, **options)
-    return pydantic.create_model("Drawn", **declared)

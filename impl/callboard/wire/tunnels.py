@@ -31,6 +31,9 @@ class Tunnels:
         """Take over a connection to a server, and return the address that gRPC has to dial. Raises OSError."""
         with ExitStack() as opened:
             opened.callback(_abort, writer)
+            if self._directory is not None and not self._directory.path.exists():  # somebody has emptied $TMPDIR
+                self._directory.remove()
+                self._directory = None
             self._directory = self._directory or PrivateDirectory()
             path = self._directory.path / str(next(self._numbers))
             listener = opened.enter_context(socket.create_server(str(path), family=socket.AF_UNIX))
@@ -56,14 +59,24 @@ class Tunnels:
 
 async def _pass_on(listener: socket.socket, from_server: asyncio.StreamReader, to_server: asyncio.StreamWriter) -> None:
     with suppress(OSError):  # the client's call fails, and reports the lost connection
-        async with TimeLimit(ACCEPT_S):
-            client, _ = await asyncio.get_running_loop().sock_accept(listener)
-        listener.close()
-        from_client, to_client = await asyncio.open_unix_connection(sock=client)
+        from_client, to_client = await asyncio.open_unix_connection(sock=await _accept(listener))
         try:
             await asyncio.gather(_copy(from_client, to_server), _copy(from_server, to_client), return_exceptions=True)
         finally:
             _abort(to_client)
+
+
+async def _accept(listener: socket.socket) -> socket.socket:
+    """Accept one client, and close the listener. asyncio's `sock_accept` can leak a socket when it is cancelled."""
+    loop, dialled = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, dialled.set)
+    try:
+        async with TimeLimit(ACCEPT_S):
+            await dialled.wait()
+        return listener.accept()[0]
+    finally:
+        loop.remove_reader(listener)
+        listener.close()
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

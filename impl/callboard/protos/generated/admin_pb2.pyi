@@ -389,7 +389,7 @@ class NamespaceStatus(_message.Message):
     def settings(self) -> _host_pb2.Settings: ...
     @_builtins.property
     def unserved_types(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """actor types whose slots have no owner, at most 10"""
+        """actor types whose slots have no owner, at most 100"""
 
     def __init__(
         self,

@@ -57,9 +57,9 @@ class ConsoleService:
         return Service(SERVICE, {"Ask": unary(console_pb2.Question, self._asked)}, callers=(ReplicaIdentity,))
 
     async def close(self) -> None:
-        if self._leader is not None:
-            await self._leader[2].close()
-            self._leader = None
+        former, self._leader = self._leader, None
+        if former is not None:
+            await former[2].close()
 
     async def ask(self, method: str, request: bytes, *, operator: str) -> bytes:
         """Answer a browser. `request` and answer are JSON; `operator`: who may change the cluster by this browser;
@@ -83,8 +83,9 @@ class ConsoleService:
             raise StatusError(Code.UNAVAILABLE, str(error)) from None
         if address is None:
             raise StatusError(Code.UNAVAILABLE, f"{leader} has not announced its address")
-        if self._leader is None or self._leader[:2] != (leader, address):
+        if self._leader is not None and self._leader[:2] != (leader, address):
             await self.close()
+        if self._leader is None:  # else another request has dialled meanwhile
             channel = self._replica.system.wire.dial(
                 address,
                 message_bytes=ANSWER_BYTES_MAX,
@@ -99,7 +100,9 @@ class ConsoleService:
     async def _asked(self, question: console_pb2.Question, _call: ServerCall) -> console_pb2.Reply:
         if not self._replica.leads():
             raise StatusError(Code.UNAVAILABLE, f"{self._replica.engine.replica_id} does not lead")
-        return console_pb2.Reply(content=await self._answer(question.method, question.request, question.operator))
+        # No console changes the cluster under Sentry, which may certify anybody as a replica if it checks no tokens.
+        operator = "" if self._replica.settings.sentry else question.operator
+        return console_pb2.Reply(content=await self._answer(question.method, question.request, operator))
 
     async def _answer(self, method: str, request: bytes, operator: str) -> bytes:
         if method == "state":
