@@ -153,12 +153,7 @@ def draw(seed: int) -> Schedule:
 def check(schedule: Schedule, kinds: Collection[str]) -> None:
     """Raise ValueError if a schedule names an engine, web server, kind, target or parameter that does not exist, if
     its times do not fit, or if its lanes can undo each other's faults: the run would not try what it says."""
-    if schedule.engine not in ENGINES:
-        raise ValueError(f"{schedule.name}: engine {schedule.engine!r} is none of: pysyncobj, etcd")
-    if schedule.engine != "etcd" and schedule.replicas not in {1, 3, 5}:
-        raise ValueError(f"{schedule.name}: replicas {schedule.replicas} is none of: 1, 3, 5")
-    if schedule.web_server not in {"", "uvicorn", "gunicorn"}:
-        raise ValueError(f"{schedule.name}: web_server {schedule.web_server!r} is none of: uvicorn, gunicorn")
+    _check_cluster(schedule)
     for fault in schedule.faults:
         choices = next((choices for _, kind, _, choices in DRAWN if kind == fault.kind), {})
         names, drawn = _targets(schedule, fault)
@@ -189,6 +184,15 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
     _check_times(schedule)
     _check_lanes(schedule)
     _check_web_server(schedule)
+
+
+def _check_cluster(schedule: Schedule) -> None:
+    if schedule.engine not in ENGINES:
+        raise ValueError(f"{schedule.name}: engine {schedule.engine!r} is none of: pysyncobj, etcd")
+    if schedule.engine != "etcd" and schedule.replicas not in {1, 3, 5}:
+        raise ValueError(f"{schedule.name}: replicas {schedule.replicas} is none of: 1, 3, 5")
+    if schedule.web_server not in {"", "uvicorn", "gunicorn"}:
+        raise ValueError(f"{schedule.name}: web_server {schedule.web_server!r} is none of: uvicorn, gunicorn")
 
 
 def _check_times(schedule: Schedule) -> None:
