@@ -73,7 +73,7 @@ def reads_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(SqliteStore, "load", lambda store, key, fence: sqlite(store, key, 0))
 
 
-@bug("FenceMonotonic", "StoreHasOneCluster")
+@bug("FenceMonotonic", needs=Needs.CLUSTER)
 def stores_compare_only_versions(patched: pytest.MonkeyPatch) -> None:
     """A store lets the older fences of its cluster pass. Version conflicts still stop most late writes."""
     original = stores.fence_problem

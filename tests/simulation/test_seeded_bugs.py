@@ -171,14 +171,20 @@ CASES: dict[str, tuple[str, Plan]] = {
         "DefiniteOrUnknown: key list/.* is not linearizable",
         evolve(BUSY, faults=JOINS),
     ),
-    "writes_pass_under_any_fence": (
-        "FenceMonotonic: .* was accepted after",
-        evolve(
-            BUSY,
-            handoff=SHORT,
-            callers=4,
-            long_percent=20,
-            faults=(Fault(200, "slow_store", 0, 899, 1500), *(Fault(1690 + n, "kill_host", n, 0, 300) for n in (0, 1))),
+    **dict.fromkeys(
+        ("writes_pass_under_any_fence", "stores_compare_only_versions"),
+        (
+            "FenceMonotonic: .* was accepted after",
+            evolve(
+                BUSY,
+                handoff=SHORT,
+                callers=4,
+                long_percent=20,
+                faults=(
+                    Fault(200, "slow_store", 0, 899, 1500),
+                    *(Fault(1690 + n, "kill_host", n, 0, 300) for n in (0, 1)),
+                ),
+            ),
         ),
     ),
     "the_runtime_asks_no_gate": (
