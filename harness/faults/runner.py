@@ -194,9 +194,9 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
         recorder.note(FAILURE, text=f"the run could not be finished: {text[:2000]}", unsettled=unsettled, trace=trace)
     except BaseException:  # Ctrl-C
         recorder.note(FAILURE, text="the run was interrupted", unsettled=False, trace="")
-        save(recorder.history(), directory / HISTORY)
         raise
-    save(recorder.history(), directory / HISTORY)
+    finally:
+        save(recorder.history(), directory / HISTORY)
     say("checking the history")
     report = RunReport.of(directory)
     report.write()

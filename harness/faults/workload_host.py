@@ -141,8 +141,8 @@ class TracedStore(SqliteStore):
             self.host.trace.write("passed", actor=f"{key.actor_type}/{key.actor_id}", asked_ns=asked_ns, **fields)
 
     def _checked(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
-        """Fences only rise, so that a refusal may be written down a moment after it happened. In a thread, for the turn
-        of a zombie is cancelled before it hears of the refusal; in another one, for this one holds the store's lock."""
+        """Check the fence, and log each access under an old fence. Fences only rise, so the log may come later.
+        A second thread writes the log: the turn may be cancelled first, and this thread holds the store's lock."""
         actor, incarnation = f"{key.actor_type}/{key.actor_id}", self.host.runner.protocol.incarnation
         query = "SELECT fence FROM callboard_actor WHERE namespace = ? AND type = ? AND id = ?"
         (newest,) = connection.execute(query, (key.namespace, key.actor_type, key.actor_id)).fetchone() or (0,)

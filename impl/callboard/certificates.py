@@ -223,11 +223,8 @@ class CertificateFacts:
 
     def shared_identity(self) -> SidecarIdentity | None:
         """Return the identity if it is that of Dapr's placement service alone, as in a replica's certificate from
-        Sentry; else None."""
-        try:
-            identity = self.identity()
-        except CertificateError:
-            return None
+        Sentry; else None. Raises CertificateError."""
+        identity = self.identity()
         return identity if isinstance(identity, SidecarIdentity) and identity.app_id == PLACEMENT else None
 
     def named(self) -> str:

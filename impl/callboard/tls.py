@@ -115,8 +115,8 @@ class Certificates:
     requires: ssl.SSLContext
     client: ssl.SSLContext
     shared_identity: SidecarIdentity | None
-    """The identity in `certificate`, if that is Dapr's placement service. Sentry gives it to all replicas of a group,
-    and no other name. Only an equal identity is a replica: any other namespace may have an application of that id."""
+    """The SPIFFE id that Sentry gives to all replicas of this group; None for any other certificate. A peer is a
+    replica only if its whole id is equal, since another namespace may have an application named `dapr-placement`."""
 
     def expected(self, identity: Identity) -> Identity:
         """Return whom the certificate of the process `identity` has to speak for."""

@@ -226,6 +226,7 @@ async def test_a_certificate_from_sentry_is_no_problem_and_makes_no_operator(tmp
     async with support.serving(settings.certified(files)) as replica:
         assert [list(each.problems) for each in certificate_states(replica.settings, replica.system.clock)] == [[]]
         await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
+    async with support.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
         await replica.wait_for_leader_epoch()
         own = RenewedCertificates(files)
         channel = GrpcWire().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1000, certificates=own)

@@ -19,6 +19,7 @@ def test_goals_that_no_run_has_met_are_named() -> None:
 
 
 def test_a_run_whose_search_gives_up_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(judge, "SEARCH_S", float("inf"))
     decided = run_plan(draw(1))
     monkeypatch.setattr(judge, "SEARCH_S", -1)
     monkeypatch.setattr(linearizability, "STEPS_PER_TURN", 1)

@@ -161,7 +161,7 @@ _sql = partial(in_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", binary=
 
 
 def _parts(dsn: str) -> SplitResult:
-    """The parts of the address. Raises TypeError, or ValueError, whose message never has a part of the password."""
+    """The parts of the address. Raises TypeError, or SettingError, whose message has no part of the password."""
     if not isinstance(dsn, str):
         raise TypeError(f"dsn is {type(dsn).__name__}, not a str such as 'postgresql://user@host/database'")
     try:

@@ -266,7 +266,7 @@ def _objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
 def _check_defaults(shape: Shape, sample: Any) -> None:
     """Raises TypeError if objects of a class share a mutable default: one actor would store another's changes.
 
-    Two objects are made without any field, or else with the other fields of `sample`, an object of the class.
+    The check compares two new objects. If the class requires fields, they get copies of the values in `sample`.
     """
 
     def two_objects(given: abc.Iterable[str]) -> list[Any]:

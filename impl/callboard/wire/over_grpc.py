@@ -448,7 +448,7 @@ class GrpcChannel:
         raise StatusError(Code.UNAVAILABLE, reason, sent=False)
 
     async def _verified_channel(self, certificates: Certificates) -> grpc.aio.Channel:
-        """Raises OSError, TimeoutError, CertificateError."""
+        """Verify the server, and return a channel to it. Raises OSError, TimeoutError, CertificateError."""
         host, port = parse_host_port(self._address)
         async with TimeLimit(HANDSHAKE_MS / 1000):
             reader, writer = await asyncio.open_connection(host, port, ssl=certificates.client, server_hostname="")
@@ -456,7 +456,7 @@ class GrpcChannel:
             opened.callback(writer.close)
             connection, expected = writer.get_extra_info("ssl_object"), certificates.expected(self._expects)
             check(peer_identity(connection), expected)
-            if isinstance(expected, SidecarIdentity):
+            if isinstance(expected, SidecarIdentity):  # gRPC cannot verify a certificate from Sentry
                 opened.pop_all()
                 return grpc.aio.insecure_channel(self._tunnels.open(reader, writer), self._options)
             shown = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True)).encode()

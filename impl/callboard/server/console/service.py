@@ -9,7 +9,7 @@ import msgspec
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import Message
 
-from callboard.certificates import ReplicaIdentity
+from callboard.certificates import ANY_REPLICA, ReplicaIdentity
 from callboard.consensus.interface import ReadFailed
 from callboard.core.log.slot_records import NativeNamespace
 from callboard.protos.generated import admin_pb2, console_pb2
@@ -85,7 +85,7 @@ class ConsoleService:
             raise StatusError(Code.UNAVAILABLE, f"{leader} has not announced its address")
         if self._leader is not None and self._leader[:2] != (leader, address):
             await self.close()
-        if self._leader is None:  # else another request has dialled meanwhile
+        if self._leader is None:  # another request may have dialled during `close`
             channel = self._replica.system.wire.dial(
                 address,
                 message_bytes=ANSWER_BYTES_MAX,
@@ -97,11 +97,11 @@ class ConsoleService:
         answer = await self._leader[2].unary(f"/{SERVICE}/Ask", question, timeout_ms=5000)
         return console_pb2.Reply.FromString(answer).content
 
-    async def _asked(self, question: console_pb2.Question, _call: ServerCall) -> console_pb2.Reply:
+    async def _asked(self, question: console_pb2.Question, call: ServerCall) -> console_pb2.Reply:
         if not self._replica.leads():
             raise StatusError(Code.UNAVAILABLE, f"{self._replica.engine.replica_id} does not lead")
-        # No console changes the cluster under Sentry, which may certify anybody as a replica if it checks no tokens.
-        operator = "" if self._replica.settings.sentry else question.operator
+        # A replica without an id may not speak for an operator: a Sentry that checks no tokens certifies anybody.
+        operator = "" if call.peer == ANY_REPLICA else question.operator
         return console_pb2.Reply(content=await self._answer(question.method, question.request, operator))
 
     async def _answer(self, method: str, request: bytes, operator: str) -> bytes:
