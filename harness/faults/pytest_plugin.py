@@ -71,6 +71,7 @@ def pytest_terminal_summary(
     if not directory.is_dir():
         return
     from harness.faults.campaign import caught, in_words, summary_of
+    from harness.faults.pages.run import remarks
     from harness.faults.pages.terminal import told
 
     if controls := "\n".join(caught(directory)):
@@ -86,6 +87,6 @@ def pytest_terminal_summary(
         title, lines = runs[0].parent.name, [*told(runs[0].parent)]
     else:
         title, lines = "campaign", [f"{name}: {in_words(value)}" for name, value in summary.items()]
-        lines.append(f"more in {directory}")
+        lines += [*remarks(summary), f"more in {directory}"]
     terminalreporter.section(title)
     terminalreporter.write_line("\n".join(lines))

@@ -25,7 +25,7 @@ from attrs import asdict, define, evolve
 from harness.faults import disk_faults, link_faults, process_faults, worker_faults
 from harness.faults.callers import Callers
 from harness.faults.checkers.activations import turns_of
-from harness.faults.checkers.processes import FAILURE
+from harness.faults.checkers.processes import FAILURE, check_recovery
 from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ELECTION_MS, FaultCluster
 from harness.faults.history import Fault, History, Outcome, Phase, Recorder, load, save
@@ -153,12 +153,16 @@ def figures_of(history: History) -> dict[str, Any]:
     """Counts of what was done and seen, which a campaign adds up: numbers, and dictionaries of numbers."""
     first_ns, last_ns = history.span_ns()
     epochs = {note.fields["epoch"] for note in history.notes_of("replica") if note.fields.get("leads")}
+    judged = check_recovery(history).figures
     return {
         "live_s": round((last_ns - first_ns) / 1e9, 1),
         "operations": Counter(one.outcome.value for one in history.operations),
         "stale accesses refused": sum(not note.fields["accepted"] for note in history.notes_of("store")),
         "moves of actors": moves_of(history),
         "new leader epochs": max(0, len(epochs) - 1),
+        "failovers of hosts judged": judged["failovers"],
+        "failovers of replicas or etcd judged": judged["lost_minorities"],
+        "stalls of the computer": sum(1 for _ in history.notes_of("stall")),
         "faults": Counter(fault.kind for fault in history.faults if fault.effect),
     }
 

@@ -49,6 +49,11 @@ def test_the_timeline_shows_a_leader_only_between_polls_that_saw_it_lead() -> No
     assert states(View(history(*polls))) == {"r1": [(0, 1, 0), (1, 1.5, 2), (1.5, 2, 0)]}
 
 
+def test_the_timeline_shows_a_killed_replica_as_down_until_it_answers() -> None:
+    polls = (note("replica", ms, replica="r1", alive=ms != 500, leads=False, epoch=0) for ms in (0, 500, 2000))
+    assert states(View(history(*polls))) == {"r1": [(0, 0, 0), (0, 0.5, -1), (2, 2, 0)]}
+
+
 def test_the_terminal_shows_a_leadership_that_is_shorter_than_one_character() -> None:
     epochs = {0: 0, 30_100: 2, 30_200: 2, 30_300: 0, 59_000: 0}
     polls = (note("replica", ms, replica="r1", alive=True, leads=bool(each), epoch=each) for ms, each in epochs.items())
@@ -393,6 +398,7 @@ def leave_run(directory: Path, *, stale: bool) -> None:
     if stale:
         recorder.note("passed", asked_ns=now_ns + 35 * MS, access="load", **served)
     recorder.note("phase", at_ns=now_ns + 40 * MS, phase="after")
+    recorder.note("stall", at_ns=now_ns + 40 * MS, late_ms=1)
     save_schedule(Schedule("seed-4", 4, 9.0, ()), directory / SCHEDULE)
     save(recorder.history(), directory / HISTORY)
 
@@ -409,11 +415,13 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert max(map(float, re.findall(r"\d+\.\d{3}\b", said))) < 1000, "milliseconds since the run began"
     summary = summary_of(tmp_path)
     assert in_words(summary["faults"]) == "pause (2)"
+    assert (summary["failovers of hosts judged"], summary["stalls of the computer"]) == (0, 2)
     assert (summary["runs"], summary["operations"]) == (2, {"ok": 2, "fail": 4, "info": 2})
     page = Structure((tmp_path / "good" / PAGE).read_text())
     assert set(page.ids) >= {"timeline", "latency", "owners", "verdicts", "faults", "files"}
     assert "pause on h1 <b>&; effect: stopped by SIGSTOP" in page.words, "what comes from histories is escaped"
     assert "right of h1/1, fence 1; ended: lease" in page.words
+    assert "Stalls of the computer: 1." in page.words
     page = Structure((tmp_path / "bad" / PAGE).read_text())
     assert page.ids[0] == "findings"
     assert "Journal/k1 around it" in page.words

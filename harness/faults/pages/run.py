@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterator
 from html import escape
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,16 @@ def cluster_of(schedule: dict[str, Any]) -> str:
     return ", ".join(f"{name} {value}" for name, value in shown.items())
 
 
+def remarks(figures: dict[str, Any]) -> Iterator[str]:
+    """Say how far a run, or a campaign, has put failovers to the test. `figures`: see `runner.figures_of`."""
+    hosts, replicas = figures["failovers of hosts judged"], figures["failovers of replicas or etcd judged"]
+    yield f"Faults long enough to judge a failover: {hosts} of hosts, {replicas} of replicas or etcd."
+    if not (hosts and replicas):
+        yield 'To judge both: make faults ONLY="leader-stays or host-crashes"'
+    if stalls := figures["stalls of the computer"]:
+        yield f"Stalls of the computer: {stalls}. A stall lengthens bounds on times, and can hide a slow failover."
+
+
 def _head(results: dict[str, Any], history: History) -> str:
     schedule, figures = results["schedule"], results["figures"]
     verdict = badge("passed" if results["passed"] else "failed")
@@ -101,7 +112,8 @@ def _verdicts(results: dict[str, Any]) -> str:
         )
         for result in results["results"]
     ]
-    return table(("verdict", "what must hold", "checker", "looked at"), rows)
+    below = "".join(f"<p>{escape(remark)}</p>" for remark in remarks(results["figures"]))
+    return table(("verdict", "what must hold", "checker", "looked at"), rows) + below
 
 
 def _faults(view: View) -> str:

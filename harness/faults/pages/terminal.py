@@ -12,7 +12,7 @@ from textwrap import wrap
 from harness.faults.checkers.activations import TURN
 from harness.faults.history import History, Outcome, load
 from harness.faults.pages.charts import step_of
-from harness.faults.pages.run import PAGE
+from harness.faults.pages.run import PAGE, remarks
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
 from harness.faults.verdicts import MEANING
@@ -39,9 +39,8 @@ def told(run: Path) -> Iterator[str]:
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
     yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
     yield from ("", "Verdicts:", *(f"  {each['verdict']:8} {MEANING[each['checker']]}" for each in results["results"]))
-    judged = next(each["figures"] for each in results["results"] if each["checker"] == "recovery")
-    hosts, replicas = judged["failovers"], judged["lost_minorities"]
-    yield f"Faults long enough to judge a failover: {hosts} of hosts, {replicas} of replicas or etcd."
+    for remark in remarks(results["figures"]):
+        yield from wrap(remark, WIDTH)
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"The page about all this: {run / PAGE}")

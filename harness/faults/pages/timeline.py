@@ -52,7 +52,8 @@ def states(view: View) -> dict[str, list[tuple[float, float, int]]]:
         if follows and (spans[-1][2] == state or spans[-1][2] <= 0 < state):
             spans[-1] = (spans[-1][0], at_s, spans[-1][2])
         if not follows or spans[-1][2] != state:  # a replica leads only between polls that have seen it lead
-            spans.append((spans[-1][1] if follows and state <= 0 else at_s, at_s, state))
+            is_seamless = follows and state <= 0 <= spans[-1][2]
+            spans.append((spans[-1][1] if is_seamless else at_s, at_s, state))
     return found
 
 
