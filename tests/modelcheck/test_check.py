@@ -104,4 +104,4 @@ def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Pa
     for command in ("tla/check MCLeases_Renewed", f"{python}.proofs", f"{python}.checking.modelcheck"):
         done = subprocess.run(command.split(), cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode
-        assert "Idle is in Next, but not in" in done.stderr
+        assert "action Idle is not in" in done.stderr

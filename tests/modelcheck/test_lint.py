@@ -125,9 +125,40 @@ def test_a_new_action_that_the_proof_lacks_is_named() -> None:
     path = REPOSITORY / "tla" / "leases" / "LeasesProof.tla"
     action = "\\* @actor: everybody\n\\* Breaks the leases.\nSelfRenew == base' = hostClock\n"
     changed = replace_once(whole_text(path), "\nNext ==", f"\n{action}\nNext == SelfRenew \\/")
-    assert lint_next(read_module(path), changed) == ["SelfRenew is in Next, but not in ProofNext"]
-    renamed = changed.replace("SelfRenew", "PassToNext")
-    assert lint_next(read_module(path), renamed) == ["PassToNext is in Next, but not in ProofNext"]
+    for name in ("SelfRenew", "PassToNext"):
+        faults = lint_next(read_module(path), changed.replace("SelfRenew", name))
+        assert list(faults) == [f"action {name} is not in ProofNext, so TLC never takes it"]
+
+
+def test_an_action_that_was_taken_out_of_next_is_named() -> None:
+    changed = replace_once(read_module(REPOSITORY / "tla" / "leases" / "Leases.tla"), r" \/ Cancel(h)", "")
+    assert list(lint_next(changed, changed)) == ["action Cancel is not in Next, so TLC never takes it"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "ignored"),
+    [
+        (r"\/ Admit(h) \/", r"\/ (Admit(h) /\ h # 1) \/", r"( /\ h # 1)"),
+        (r"\/ Admit(h) \/", r"\/ Admit(h + 1) \/", "(h + 1)"),
+        ("Hosts :\n           \\/ SendRenewal", "tombs :\n           \\/ SendRenewal", r"\E h \in tombs :"),
+        (
+            "Hosts :\n           \\/ SendRenewal",
+            "Hosts \\ {1} :\n           \\/ SendRenewal",
+            r"\E h \in Hosts \ {1} :",
+        ),
+    ],
+)
+def test_a_condition_in_next_that_a_model_would_ignore_is_named(old: str, new: str, ignored: str) -> None:
+    path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
+    (fault,) = lint_next(read_module(path), replace_once(whole_text(path), old, new))
+    assert fault == f"MCNext does not evaluate Next, so TLC would ignore `{ignored}` there: put it into an action"
+
+
+def test_a_step_beside_next_is_named() -> None:
+    path = REPOSITORY / "tla" / "leases" / "Leases.tla"
+    changed = replace_once(read_module(path), "[][Next]_vars", r"[][Next \/ Evil]_vars")
+    (fault,) = lint_next(changed, changed)
+    assert fault == r"Spec has the step `Next \/ Evil`, which no model reads: put its actions into Next"
 
 
 def test_a_view_that_is_not_defined_is_named() -> None:

@@ -275,7 +275,7 @@ LosePower(r) ==
 (* cluster on them with empty logs. No message of the old cluster arrives  *)
 (* at the new one.                                                         *)
 (***************************************************************************)
-\* @actor: environment
+\* Not in Next: only the action Restore of RaftMembership takes this step.
 AnotherCluster ==
   /\ term' = [r \in Replicas |-> 0]
   /\ vote' = [r \in Replicas |-> Nobody]

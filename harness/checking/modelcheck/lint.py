@@ -75,29 +75,47 @@ def lint_suite(suite: Suite) -> Iterator[str]:
         yield from (f"{path.name}: {fault}" for fault in lint_next(read_module(path), whole_text(path)))
 
 
-def lint_next(own: str, whole: str) -> list[str]:
-    """Check that a module which lists the actions of another one again, as in `MCNext`, leaves none out.
+def lint_next(own: str, whole: str) -> Iterator[str]:
+    """Check that a module's last `...Next` takes every action, and ignores no condition of a specification's `Next`.
 
-    `own`: the text of the module, whose last `...Next` is checked. `whole`: with the modules that it extends.
+    A model that lists the actions again, as in `MCNext`, never evaluates the list that it copies.
+    `own`: the text of the module. `whole`: with the modules that it extends.
     """
-    module, roots = parse_module(whole), [name for name in parse_module(own).definitions if name.endswith("Next")]
-    return [
-        f"{action} is in {other}, but not in {root}"
-        for root in roots[-1:]
-        for other in module.definitions
-        if other.endswith("Next")
-        for action in sorted(_actions_of(module, other) - _actions_of(module, root))
-    ]
+    module = parse_module(whole)
+    for name, definition in parse_module(own).definitions.items():
+        for step in re.findall(r"\[\]\[(.*?)\]_", definition.body, re.DOTALL) if name.endswith("Spec") else ():
+            if not re.fullmatch(r"\w*Next", step.strip()):
+                yield f"{name} has the step `{' '.join(step.split())}`, which no model reads: put its actions into Next"
+    for root in [name for name in parse_module(own).definitions if name.endswith("Next")][-1:]:
+        reached = _reached(module, root)
+        copy = "\n".join(module.definitions[name].body for name in sorted(reached) if name.endswith("Next"))
+        for name, definition in module.definitions.items():
+            if name in reached or name.startswith(("MC", "SIM")):  # the conditions of other models are their bounds
+                continue
+            if definition.actors:
+                yield f"action {name} is not in {root}, so TLC never takes it"
+            elif name.endswith("Next") and (rest := _conditions(module, definition.body, copy)).strip("() "):
+                yield f"{root} does not evaluate {name}, so TLC would ignore `{rest}` there: put it into an action"
 
 
-def _actions_of(module: TlaModule, root: str) -> set[str]:
-    """Return the definitions with an actor that `root` calls, directly or through others."""
+def _reached(module: TlaModule, root: str) -> set[str]:
+    """Return `root` and the definitions that it calls, directly or through others."""
     reached, waiting = set[str](), [root]
     while waiting:
         if (name := waiting.pop()) not in reached:
             reached.add(name)
             waiting += [callee for callee, _, _ in module.calls(module.definitions[name].body)]
-    return {name for name in reached - {root} if module.definitions[name].actors}
+    return reached
+
+
+def _conditions(module: TlaModule, listed: str, copy: str) -> str:
+    r"""Return what the text `listed` says beyond a choice among actions. Conjuncts such as `/\ TurnsKept` that the
+    text `copy` has too do not count, nor does a choice from a set from which `copy` chooses too."""
+    steps = "|".join(name for name, each in module.definitions.items() if each.actors or name.endswith("Next"))
+    shared = map(re.escape, re.findall(r"/\\ \w+$", copy, re.MULTILINE))
+    sets = "|".join(re.findall(r"\\in (\w+)", copy))
+    choices = (r"\\/", rf"\\E (?:[\w, ]+ \\in (?:{sets}),?)+ :", rf"\b(?:{steps})\b(?:\([\w, ]*\))?", *shared)
+    return " ".join(re.sub("|".join(choices), "", listed).split())
 
 
 def _lint_views(suite: Suite) -> Iterator[str]:
