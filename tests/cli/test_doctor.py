@@ -443,6 +443,8 @@ def test_separate_clusters_are_not_taken_for_one(needs: str, second: str, its_cl
     assert is_serving(found) is (its_cluster != "b")
     if (needs, second) == ("", "r2"):
         found.replies["r1"].health.peers.add(replica_id="r2", trouble="it comes with the directory of another cluster")
+        assert is_serving(found) is (its_cluster != "b"), "r2 does not name r1: it was started as a cluster of its own"
+        found.replies["r2"].health.peers.add(replica_id="r1")
         assert (is_serving(found), len(diagnose(found))) == (True, 1)
 
 

@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 from attrs import evolve
+from click.testing import CliRunner
 from structlog.testing import capture_logs
 
+from callboard.cli.main import main
 from callboard.consensus.interface import EngineStartError, NotApplied
 from callboard.core.log.commands import (
     BeginRestore,
@@ -75,6 +77,18 @@ async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pyte
         [each.name for each in HOSTS] + [each.name for each in hosts]
     )
     assert [each["name"] for each in listed["marked"]] == ["x"]
+
+
+async def test_no_backup_is_made_of_one_of_two_clusters(tmp_path: Path) -> None:
+    async with serving(on_disk(tmp_path / "one")) as one, serving(on_disk(tmp_path / "other")) as other:
+        await fill(one)
+        await fill(other)
+        for replicas, code in (((one, other), 1), ((one, one), 0)):
+            addresses = ",".join(f"127.0.0.1:{each.grpc_port}" for each in replicas)
+            command = ["backup", str(tmp_path / "file"), f"--address={addresses}"]
+            made = await asyncio.to_thread(CliRunner().invoke, main, command)
+            assert (made.exit_code, "different clusters" in made.stderr) == (code, code == 1), made.output
+            assert (tmp_path / "file").exists() is (code == 0)
 
 
 async def test_a_backup_moves_from_engine_to_engine_into_a_new_generation(tmp_path: Path) -> None:

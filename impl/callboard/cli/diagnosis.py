@@ -311,12 +311,13 @@ def _etcd(found: Examination) -> Iterator[Finding]:
 
 
 def _separate_clusters(found: Examination) -> Iterator[Finding]:
-    """Report replicas of different clusters. If they try to link and are refused, `_links` has the better remedy."""
+    """Report replicas of different clusters. If all name the same replicas, `_links` has the better remedy."""
     replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
     ids = {name: reply.engine_details.get("cluster_id", NOT_JOINED) for name, reply in sorted(replies.items())}
     ids = {name: cluster for name, cluster in ids.items() if cluster != NOT_JOINED}
     on_etcd = any(reply.engine_needs for reply in replies.values())
-    if len(set(ids.values())) <= 1 or (not on_etcd and any(_links(found))):
+    groups = {frozenset([one.replica_id, *(peer.replica_id for peer in one.health.peers)]) for one in replies.values()}
+    if len(set(ids.values())) <= 1 or (not on_etcd and len(groups) == 1 and any(_links(found))):
         return
     flags = "--etcd-prefix, and --etcd-endpoints of one etcd" if on_etcd else "--initial-cluster, which names them all"
     yield Finding(

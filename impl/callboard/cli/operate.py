@@ -14,7 +14,16 @@ from attrs import evolve
 
 from callboard.cli.files import write_durably
 from callboard.cli.printing import console, json_names, listed, moment, print_facts, table_of, warn
-from callboard.cli.query import RefusedError, UnknownError, ask, output_option, query_options, stream, unary
+from callboard.cli.query import (
+    RefusedError,
+    UnknownError,
+    ask,
+    clusters_at,
+    output_option,
+    query_options,
+    stream,
+    unary,
+)
 from callboard.cli.replace_replica import replace as replace_running
 from callboard.cli.types import Decorator, ReplicaId
 from callboard.consensus.interface import EngineError
@@ -46,6 +55,9 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
 
     `-` stands for standard output.
     """
+    if data_dir is None and len(clusters := clusters_at(options)) > 1:
+        found = "; ".join(f"{', '.join(addresses)} to {name}" for name, addresses in clusters.items())
+        raise RefusedError(f"{file} was not written: the replicas belong to different clusters: {found}")
     content, state = fetch_backup(options) if data_dir is None else _salvaged(data_dir)
     if not state.namespaces and not state.native:
         source = data_dir or "the cluster"

@@ -248,6 +248,18 @@ def _their_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator
                 yield named.leader_address
 
 
+def clusters_at(options: dict[str, Any]) -> dict[str, list[str]]:
+    """Return the addresses by cluster id, for the replicas that answer within a second and know a leader."""
+    clusters: dict[str, list[str]] = {}
+    status = unary("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options | {"timeout_ms": 1_000})
+    for address in options["addresses"] if len(options["addresses"]) > 1 else ():
+        with contextlib.suppress(StatusError):
+            reply = _runner().run(_ask_at(address, status, options))
+            if reply.leader:
+                clusters.setdefault(reply.engine_details.get("cluster_id", ""), []).append(address)
+    return clusters
+
+
 def _runner() -> asyncio.Runner:
     """The event loop of the whole command: gRPC tells a loop also of channels that are closed already."""
     context = click.get_current_context().find_root()
