@@ -20,7 +20,9 @@ from callboard.host import (
     ActorKey,
     CallError,
     CallSettings,
+    MemoryStore,
     OutcomeUnknownError,
+    Stored,
     StoreUnavailableError,
     client,
     method,
@@ -349,3 +351,39 @@ async def test_a_jump_of_the_wall_clock_is_ignored_for_a_while(steady_ms: int, i
     assert steady.wall_ms() == now_ms()
     await advance(CLOCK_CHECK_MS + 1)
     assert steady.wall_ms() == now_ms() + HOUR_MS
+
+
+class SlowStore(MemoryStore):
+    """Serves 20 accesses a second, in the order in which they came."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._queue = asyncio.Lock()
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        async with self._queue:
+            await asyncio.sleep(0.05)
+        return await super().load(key, fence)
+
+    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+        async with self._queue:
+            await asyncio.sleep(0.05)
+        return await super().save(key, value, expected_version=expected_version, fence=fence)
+
+
+class Tally(Actor):
+    count = persistent(int)
+
+    @method
+    async def add(self) -> None:
+        self.count += 1
+
+
+@pytest.mark.parametrize(("loads_max", "ended"), [(10, range(85, 101)), (300, range(20))])
+async def test_a_burst_of_calls_to_inactive_actors_ends_as_many_calls_as_the_store_allows(
+    loads_max: int, ended: range, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runtime, "LOADS_MAX", loads_max)
+    async with ActorTestCluster(actors=[Tally], hosts=1, store=SlowStore()) as cluster:
+        calls = (cluster.client.actor(Tally, str(number)).add() for number in range(300))
+        assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) in ended

@@ -372,7 +372,7 @@ class ActorContext:
     async def load(self) -> bytes | None:
         """The stored state. Raises StoreError, OutcomeUnknownError."""
         self._runtime.client.check_loop()
-        async with self._access:
+        async with self._access, self._runtime.loading:
             store = self._runtime.store_at_gate(self._activation)
             stored = await accessed(self._runtime, self._activation, store.load(self._activation.key, self.fence))
             if self._activation.attribute is None and (stored.value or b"").startswith(MARK):

@@ -88,6 +88,9 @@ NAMED_MAX = 10
 """The most turns that one line of the log names."""
 MOVED_NAMED_MAX = 100
 """The most turns of moved actors that a host reports to operators."""
+LOADS_MAX = 100
+"""The most actors that load their state at once. A store serves accesses in order: if all loads of a burst of calls
+waited there, no save would be served before the deadlines of these calls."""
 CLOSE_GRACE_MS = 1_000
 CANCEL_AGAIN_MS = 60_000
 """How long after its cancellation the turn of a retained actor is cancelled again."""
@@ -116,6 +119,7 @@ class Runtime:
         self._namespace = namespace
         self._kinds = dict(kinds)
         self._store = store
+        self.loading = asyncio.Semaphore(LOADS_MAX)
         self.context = copy_context()
         """The context variables (`contextvars`) of the program that started the host. Turns begin with these, and not
         with those of the caller, which may be in another process."""
