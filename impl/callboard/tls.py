@@ -23,6 +23,7 @@ from callboard.certificates import (
     ReplicaIdentity,
     SidecarIdentity,
     chain_problems,
+    check,
     claimed_by,
     peer_identity,
     problems_of,
@@ -131,9 +132,10 @@ class Certificates:
 class RenewedCertificates:
     """Reads TLS files again when they have changed. Safe to use from several threads."""
 
-    def __init__(self, files: AnyTlsFiles) -> None:
-        """Raises TlsFileError, naming the file that cannot be used."""
+    def __init__(self, files: AnyTlsFiles, own: Identity | None = None) -> None:
+        """`own`: whom a renewed certificate has to speak for. Raises TlsFileError for a file that cannot be used."""
         self.files = files
+        self._own = own
         self._lock = threading.Lock()
         self._looked = time.monotonic()
         self._stamps = _stamps(files)
@@ -177,6 +179,8 @@ class RenewedCertificates:
                     f"certificate {self.files.certificate} is refused by the authorities in {self.files.ca}: {refusal}"
                 )
                 found = TlsFileError(text)
+            elif (other := self._names_another(found)) and not self._names_another(self._current):
+                found = TlsFileError(f"certificate {self.files.certificate} {other}")
         except TlsFileError as error:
             found = error
         if _stamps(self.files) != stamps:
@@ -187,6 +191,15 @@ class RenewedCertificates:
         elif stamps != self._logged:
             self._logged = stamps
             logger.error("renewed TLS files are not used, the former ones stay in force: %s", found)
+
+    def _names_another(self, found: Certificates) -> str | None:
+        """Return a phrase if the certificate does not speak for this process, so that peers would refuse it."""
+        try:
+            if self._own is not None:
+                check(read_certificate(found.certificate).identity(), found.expected(self._own))
+        except ValueError as error:
+            return str(error)
+        return None
 
 
 def _stamps(files: AnyTlsFiles) -> _Stamps:

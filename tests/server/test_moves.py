@@ -96,6 +96,18 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             assert "is in use. If this command has moved the cluster there before, all is done" in text
 
 
+async def test_a_move_begins_no_generation_and_so_needs_no_right_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
+        leader_epoch = await former.wait_for_leader_epoch()
+        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))
+        await new.wait_for_leader_epoch()
+        monkeypatch.setattr("time.time_ns", lambda: 2**31 * 10**9)
+        code, text = await resized(former, new, tmp_path / "state")
+        assert code == 0, text
+
+
 async def test_a_full_disk_ends_no_group_or_else_resize_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from callboard.certificates import HostIdentity, OperatorIdentity, SidecarIdentity
+from callboard.certificates import HostIdentity, Identity, OperatorIdentity, SidecarIdentity
 from callboard.host import Host, HostTls, MemoryStore
 from callboard.server.replica import Replica
 from callboard.tls import RenewedCertificates
@@ -69,6 +69,9 @@ async def test_every_port_of_a_replica_uses_renewed_files(tmp_path: Path, caplog
         reports = [record.message for record in caplog.records if "are not used" in record.message]
         assert len(reports) == 1
         assert str(files.certificate) in reports[0]
+
+        former.write(tmp_path, replica_identity("r2"))
+        await until(lambda: _looked(replica, "not for replica r1" in caplog.text), "the wrong name is reported")
 
         certificate, key = newer.issue(*REPLICA)  # without the authority that vouches for it
         files.certificate.write_bytes(certificate)
@@ -131,6 +134,34 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
                 await all_answer(everybody)
                 after = [host.runner.connection.streams_ended for host in (one, two)]
                 assert after == streams, "a stream from before ended"
+
+
+@pytest.mark.parametrize(
+    ("own", "other"),
+    [
+        (replica_identity("r1"), replica_identity("r2")),
+        (replica_identity("r1"), OPS),
+        (replica_identity("r1"), "localhost"),
+        (HostIdentity("shop", "h1"), HostIdentity("shop", "h2")),
+    ],
+)
+def test_a_process_keeps_its_certificate_if_the_renewed_one_names_somebody_else(
+    own: Identity,
+    other: Identity | str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    authority = Authority()
+    certificates = RenewedCertificates(authority.write(tmp_path, own), own)
+    former = certificates.current()
+    authority.write(tmp_path, other)
+    assert certificates.current() is certificates.current() is former
+    (record,) = caplog.records
+    assert str(other) in record.getMessage()
+    files = authority.write(tmp_path, own)
+    assert certificates.current().certificate == files.certificate.read_bytes()
 
 
 def test_renewed_files_are_used_once_they_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,7 +55,7 @@ CONNECTIONS_MAX = 40
 HANDSHAKE_MS = 10_000
 """A connection is closed if its handshakes of TLS and HTTP/2 take longer."""
 IDLE_MS = 60_000
-"""A connection without a call is closed after so long."""
+"""gRPC looks for idle connections at about this interval, so it closes one after once or twice this time."""
 METHODS_END_MS = 1_000
 """The longest wait of `GrpcServer.stop` for the methods of cancelled calls."""
 CONNECT_MS = 1_000

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from attrs import frozen
 
+from callboard.certificates import ReplicaIdentity
 from callboard.consensus.interface import Engine, EngineSettings, StateMachine
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
@@ -38,7 +39,7 @@ class PysyncobjSettings(EngineSettings):
         if self.tls is None:
             certificates = None
         elif certificates is None or certificates.files != self.tls:
-            certificates = RenewedCertificates(self.tls)
+            certificates = RenewedCertificates(self.tls, ReplicaIdentity(frozenset({replica_id})))
         options = PysyncobjOptions(
             data_dir=self.directory(),
             replica_id=replica_id,

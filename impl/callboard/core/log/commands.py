@@ -118,7 +118,7 @@ class CommitBatch:
 
 @frozen
 class RaiseGeneration:
-    """Start a new generation, above every version used before; after a restore or a change of engine."""
+    """Start a new generation, above every version used before; after a restore, or a start of the memory engine."""
 
     generation: int = field(validator=ge(1))
 

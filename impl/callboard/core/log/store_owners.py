@@ -1,6 +1,6 @@
 """The log decides which placement cluster a state store belongs to (`StoreHasOneCluster`).
 
-A new cluster, a restored one or another engine begins with lower fences than a store remembers of the cluster before.
+A new or restored cluster does not know which fences a store has seen, nor which hosts still hold leases.
 So a host that joins says which floor it found in its store, and a namespace takes each store once: it begins above all
 fences of the other cluster, and grants nothing before the leases of that cluster's hosts are over. Its hosts raise the
 floor of the store before they serve. A namespace may use another store and come back: nobody waits then, unless another

@@ -32,7 +32,7 @@ class Version:
     """The version of a namespace's tables: (generation, counter), compared in that order.
 
     The counter rises by one with every change of a table (`GenerationExact`). The generation rises when a
-    backup is restored or the engine is changed, so that no version is ever used twice. On the wire a version
+    backup is restored or the memory engine starts, so that no version is ever used twice. On the wire a version
     is one unsigned 64-bit number, which keeps the order.
     """
 
