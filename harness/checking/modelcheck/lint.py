@@ -88,7 +88,8 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
                 yield f"{name} has the step `{' '.join(step.split())}`, which no model reads: put its actions into Next"
     for root in [name for name in parse_module(own).definitions if name.endswith("Next")][-1:]:
         reached = _reached(module, root)
-        copy = "\n".join(module.definitions[name].body for name in sorted(reached) if name.endswith("Next"))
+        lists = (name for name in sorted(reached) if name == root or _lists_actions(module, name))
+        copy = "\n".join(module.definitions[name].body for name in lists)
         for name, definition in module.definitions.items():
             if name in reached or name.startswith(("MC", "SIM")):  # the conditions of other models are their bounds
                 continue
@@ -96,6 +97,11 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
                 yield f"action {name} is not in {root}, so TLC never takes it"
             elif name.endswith("Next") and (rest := _conditions(module, definition.body, copy)).strip("() "):
                 yield f"{root} does not evaluate {name}, so TLC would ignore `{rest}` there: put it into an action"
+
+
+def _lists_actions(module: TlaModule, name: str) -> bool:
+    """Whether a definition calls actions."""
+    return any(module.definitions[callee].actors for callee, _, _ in module.calls(module.definitions[name].body))
 
 
 def _reached(module: TlaModule, root: str) -> set[str]:
