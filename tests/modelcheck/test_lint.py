@@ -154,6 +154,23 @@ def test_a_condition_in_next_that_a_model_would_ignore_is_named(old: str, new: s
     assert fault == f"MCNext does not evaluate Next, so TLC would ignore `{ignored}` there: put it into an action"
 
 
+@pytest.mark.parametrize("line", [r"\E m \in msgs: Admit(m)", r"\E S \in SUBSET msgs : Admit(S)", "Admit(Farewell(1))"])
+def test_a_line_that_both_lists_have_is_accepted(line: str) -> None:
+    path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
+    changed = whole_text(path).replace("Next ==\n", f"Next ==\n    \\/ {line}\n")
+    assert changed.count(line) == 2
+    assert not list(lint_next(read_module(path), changed))
+
+
+def test_a_guard_of_a_wrapper_does_not_count_as_a_choice_of_the_list() -> None:
+    path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
+    changed = replace_once(
+        whole_text(path), "\nNext ==\n    \\/ \\E i \\in Incarnations", "\nNext ==\n \\E i \\in members"
+    )
+    (fault,) = lint_next(read_module(path), changed)
+    assert r"`\E i \in members :`" in fault
+
+
 def test_a_step_beside_next_is_named() -> None:
     path = REPOSITORY / "tla" / "leases" / "Leases.tla"
     changed = replace_once(read_module(path), "[][Next]_vars", r"[][Next \/ Evil]_vars")

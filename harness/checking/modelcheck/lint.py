@@ -115,13 +115,15 @@ def _reached(module: TlaModule, root: str) -> set[str]:
 
 
 def _conditions(module: TlaModule, listed: str, copy: str) -> str:
-    r"""Return what the text `listed` says beyond a choice among actions. Conjuncts such as `/\ TurnsKept` that the
-    text `copy` has too do not count, nor does a choice from a set from which `copy` chooses too."""
+    r"""Return what the text `listed` says beyond a choice among actions. What the text `copy` has too does not count:
+    whole lines, quantifiers such as `\E h \in Hosts :`, and conjuncts such as `/\ TurnsKept`."""
     steps = "|".join(name for name, each in module.definitions.items() if each.actors or name.endswith("Next"))
+    lines = copy.replace(" ", "").splitlines()
+    rest = "\n".join(line for line in listed.splitlines() if line.replace(" ", "") not in lines)
+    rest = re.sub(r"\\E [^:]*:", lambda found: "" if found[0].replace(" ", "") in "\n".join(lines) else found[0], rest)
     shared = map(re.escape, re.findall(r"/\\ \w+$", copy, re.MULTILINE))
-    sets = "|".join(re.findall(r"\\in (\w+)", copy))
-    choices = (r"\\/", rf"\\E (?:[\w, ]+ \\in (?:{sets}),?)+ :", rf"\b(?:{steps})\b(?:\([\w, ]*\))?", *shared)
-    return " ".join(re.sub("|".join(choices), "", listed).split())
+    choices = (r"\\/", rf"\b(?:{steps})\b(?:\([\w, ]*\))?", *shared)
+    return " ".join(re.sub("|".join(choices), "", rest).split())
 
 
 def _lint_views(suite: Suite) -> Iterator[str]:
