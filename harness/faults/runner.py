@@ -268,12 +268,15 @@ class _Run:
         await cluster.group.wait_ready()
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
         self.say("waiting until everything works again")
+        waits_for = "not all hosts were members"
         try:
             async with asyncio.timeout(self.schedule.settle_s):
                 await cluster.wait_members()
+                waits_for = "not all actors answered"
                 actors = await callers.settle()
         except TimeoutError as error:
-            raise UnsettledError(f"after the heal not everything works again: {error or 'deadline'}") from None
+            why = str(error) or f"{waits_for} within {self.schedule.settle_s:g} s (settle_s)"
+            raise UnsettledError(f"after the heal not everything works again: {why}") from None
         self.recorder.note("settled", actors=actors)
         await self._run_for(Phase.AFTER, QUIET_S, callers)
         self.say("reading everything once more")
@@ -318,6 +321,11 @@ class _Run:
             leader = await world.leader()
             spec, label = evolve(spec, target=leader or "one"), " (leader)" if leader else " (no replica led)"
         begun_ns, target, effect, problem = time.monotonic_ns(), "", "", ""
+
+        def record(problem: str) -> None:
+            hit, now_ns = target or "nobody", time.monotonic_ns()
+            self.recorder.faults.append(Fault(spec.kind, hit, begun_ns, now_ns, spec.parameters, effect, problem))
+
         async with aclosing(KINDS[spec.kind](spec, world)) as course:
             try:
                 async with asyncio.timeout(spec.duration_s + DEADLINE_S) as limit:
@@ -334,6 +342,8 @@ class _Run:
                         await asyncio.sleep(max(0.0, until - time.monotonic()))
             except (NoEffectError, TimeoutError, ProcessError) as error:
                 problem = str(error)[:500] or f"nothing happened for {DEADLINE_S:.0f} s"
-        fault = Fault(spec.kind, target or "nobody", begun_ns, time.monotonic_ns(), spec.parameters, effect, problem)
-        self.recorder.faults.append(fault)
+            except BaseException:  # the run ends early, and its checkers have to know of this fault too
+                record(problem="" if effect else "the run ended first")
+                raise
+        record(problem)
         self.say(f"{spec.kind} is over")

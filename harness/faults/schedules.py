@@ -202,6 +202,8 @@ def _check_times(schedule: Schedule) -> None:
     for ppm in (int(fault.parameters["ppm"]) for fault in schedule.faults if fault.kind == "clock_rate"):
         if abs(ppm) < PPM_MIN:
             raise ValueError(f"{schedule.name}: ppm {ppm} is too small to be measured: use {PPM_MIN} or more")
+        if ppm <= -1_000_000:
+            raise ValueError(f"{schedule.name}: ppm {ppm} would stop the clock: use more than -1000000")
 
 
 def _check_web_server(schedule: Schedule) -> None:

@@ -208,6 +208,7 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"lane": "Etcd", "target": "one"}, "in lane 'Etcd': .* would hit hosts"),
         ({"times": {"lease_ms": 2500}}, "times: lease 2500 ms is not above"),
         ({"kind": "clock_rate", "parameters": {"ppm": -20}}, "ppm -20 is too small to be measured"),
+        ({"kind": "clock_rate", "parameters": {"ppm": -2_000_000}}, "ppm -2000000 would stop the clock"),
         ({"duration_s": -2}, "must not be negative"),
         ({"lane": "etcd", "target": "one"}, "target 'one' is none of"),
         ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' is none of: style, from"),
@@ -324,6 +325,28 @@ async def test_a_fault_of_the_leader_says_if_no_replica_led(tmp_path: Path, monk
         fault = FaultSpec("aimed", 0, 0, "replicas", "leader")
         await _Run(tmp_path, schedule, recorder, print)._fault(fault, World(cluster, recorder, Random(1)))
     assert [each.target for each in recorder.faults] == ["replica-1 (no replica led)"]
+
+
+@pytest.mark.parametrize("effect", ["", "an effect"])
+async def test_a_run_that_ends_early_records_the_fault_that_lasts(
+    effect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def endless(_: FaultSpec, __: World) -> Course:
+        yield "h1"
+        injected.set()
+        yield effect or await asyncio.get_running_loop().create_future()
+
+    monkeypatch.setitem(KINDS, "clock_rate", endless)
+    injected, recorder = asyncio.Event(), Recorder()
+    nothing: Any = None
+    run = _Run(tmp_path, Schedule("s", 1, 0, ()), recorder, print)
+    lane = asyncio.ensure_future(run._fault(FaultSpec("clock_rate", 0, 600, "hosts", "h1"), nothing))
+    await injected.wait()
+    lane.cancel()
+    await asyncio.gather(lane, return_exceptions=True)
+    assert [(each.effect, each.problem) for each in recorder.faults] == [
+        (effect, "" if effect else "the run ended first")
+    ]
 
 
 def report(*results: tuple[str, Verdict], expect: tuple[str, ...] = (), failure: str = "") -> RunReport:

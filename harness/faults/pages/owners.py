@@ -105,6 +105,15 @@ def named_actors(explanations: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(f"Journal/{found}" for line in explanations for found in ACTOR.findall(line)))
 
 
+def _nearest(operations: list[Operation], times_ns: list[float]) -> list[Operation]:
+    """The operations that began or ended closest to one of these times, in the order of their calls."""
+
+    def distance_ns(one: Operation) -> float:
+        return min(abs(end - at) for end in (one.called_ns, one.returned_ns or one.called_ns) for at in times_ns)
+
+    return sorted(sorted(operations, key=distance_ns)[:EXCERPT_ROWS_MAX], key=lambda one: one.called_ns)
+
+
 def excerpt(view: View, result: dict[str, Any]) -> str:
     """A close look at the moments and the actor that a checker named: turns by host, and operations."""
     lines = result["explanation"]
@@ -124,10 +133,11 @@ def excerpt(view: View, result: dict[str, Any]) -> str:
         for one in view.history.operations
         if actor in named_actors([one.key]) and one.called_ns <= last_ns and (one.returned_ns or last_ns) >= first_ns
     ]
+    operations = _nearest(operations, [view.first_ns + at_ms * 1e6 for at_ms in times])
     asked = (note.fields for note in view.history.notes_of("passed") if result["checker"] == "gate")
     accesses = [each for each in asked if each["actor"] == actor and first_ns <= each["asked_ns"] <= last_ns]
     gates = sorted({(each["host"], each["incarnation"]) for each in accesses})
-    rows = len({(turn.host, turn.incarnation) for turn in turns}) + len(operations[:EXCERPT_ROWS_MAX])
+    rows = len({(turn.host, turn.incarnation) for turn in turns}) + len(operations)
     chart = Chart(
         view.seconds(int(first_ns)),
         view.seconds(int(last_ns)),
@@ -135,7 +145,7 @@ def excerpt(view: View, result: dict[str, Any]) -> str:
         f"{actor}, closely",
         view.bands,
     )
-    _close_up(view, chart, turns, operations[:EXCERPT_ROWS_MAX])
+    _close_up(view, chart, turns, operations)
     for row, (host, incarnation) in enumerate(gates, rows):
         y = 4 + row * EXCERPT_ROW
         chart.name(y + 12, f"gate {host}/{incarnation}")
