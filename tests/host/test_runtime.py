@@ -225,7 +225,8 @@ async def test_no_actor_hangs_for_ever_as_it_is_activated_or_deactivated(caplog:
         ended_with(begun, NotServedError, "")
         waiting = await host.begin(host.actor(Stuck, timeout_ms=500).leave())
         await advance(500)
-        ended_with(waiting, NotServedError, f"until the deadline, last default/Stuck/a.{hook}")
+        why = ": it waited for its state" if hook == "on_activate" else f", last default/Stuck/a.{hook}"
+        ended_with(waiting, NotServedError, f"until the deadline{why}")
         await advance(HOOK_MS)
         assert await host.actor(Stuck).leave() == activations
         assert "TimeoutError" in caplog.text

@@ -469,6 +469,15 @@ def test_mistakes_are_named_where_they_are_made() -> None:
     with pytest.raises(AttributeError, match=r"Two\.one is not loaded yet"):
         _ = Two().one
 
+    class Counts(Actor):
+        count = persistent(int)
+
+    class BeginsWithFive(Counts):
+        count = 5
+
+    with pytest.raises(TypeError, match=r"BeginsWithFive overrides Counts\.count, which would then not be stored"):
+        ActorType.of(BeginsWithFive)
+
 
 async def test_a_task_that_outlives_its_method_may_call_the_actor_during_the_save() -> None:
     class SlowStore(MemoryStore):

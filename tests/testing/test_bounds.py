@@ -387,3 +387,5 @@ async def test_a_burst_of_calls_to_inactive_actors_ends_as_many_calls_as_the_sto
     async with ActorTestCluster(actors=[Tally], hosts=1, store=SlowStore()) as cluster:
         calls = (cluster.client.actor(Tally, str(number)).add() for number in range(300))
         assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) in ended
+        if loads_max == 10:
+            await cluster.client.actor(Tally, "later", timeout_ms=3_000).add()  # no abandoned load is ahead of it

@@ -208,6 +208,8 @@ class Activation:
 
     def _expire(self, turn: Turn) -> None:
         text = f"{self.name} had other calls to run until the deadline, last {self.turn_name}"
+        if not self.activated:
+            text = f"{self.name} was not activated until the deadline: it waited for its state, or for on_activate"
         self.dequeue(turn)
         fail(turn.reply, NotServedError(text))
 
@@ -372,7 +374,7 @@ class ActorContext:
     async def load(self) -> bytes | None:
         """The stored state. Raises StoreError, OutcomeUnknownError."""
         self._runtime.client.check_loop()
-        async with self._access, self._runtime.loading:
+        async with self._access:
             store = self._runtime.store_at_gate(self._activation)
             stored = await accessed(self._runtime, self._activation, store.load(self._activation.key, self.fence))
             if self._activation.attribute is None and (stored.value or b"").startswith(MARK):

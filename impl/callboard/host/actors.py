@@ -319,6 +319,9 @@ class ActorType:
         if declared:
             made.persistent = declared[0].with_types(type_arguments(actor_class).get(declared[0].owner, {}))
             return made
+        for hidden in (each for base in actor_class.__mro__ for each in vars(base).values()):
+            if isinstance(hidden, Persistent):
+                raise TypeError(f"{actor_class.__qualname__} overrides {hidden.name}, which would then not be stored")
         for parameter in _signature(actor_class).parameters.values():
             if isinstance(parameter.default, Persistent):  # attrs and slots take the defaults of fields off the class
                 raise TypeError(

@@ -89,8 +89,8 @@ NAMED_MAX = 10
 MOVED_NAMED_MAX = 100
 """The most turns of moved actors that a host reports to operators."""
 LOADS_MAX = 100
-"""The most actors that load their state at once. A store serves accesses in order: if all loads of a burst of calls
-waited there, no save would be served before the deadlines of these calls."""
+"""The most actors that load their persistent attribute at once. A store serves accesses in order: if all loads of a
+burst of calls waited there, no save would be served before the deadlines of these calls."""
 CLOSE_GRACE_MS = 1_000
 CANCEL_AGAIN_MS = 60_000
 """How long after its cancellation the turn of a retained actor is cancelled again."""
@@ -119,7 +119,7 @@ class Runtime:
         self._namespace = namespace
         self._kinds = dict(kinds)
         self._store = store
-        self.loading = asyncio.Semaphore(LOADS_MAX)
+        self._loading = asyncio.Semaphore(LOADS_MAX)
         self.context = copy_context()
         """The context variables (`contextvars`) of the program that started the host. Turns begin with these, and not
         with those of the caller, which may be in another process."""
@@ -489,7 +489,11 @@ class Runtime:
         failed, before = None, copy_context()
         try:
             if activation.attribute is not None:
-                await activation.attribute.load(rewrite=activation.key in self._late_writers)
+                async with self._loading:
+                    if turn.over and not activation.waiting:  # no call waits any more: the store has other work
+                        self._begin_closing(activation, DeactivationReason.IDLE)
+                        return
+                    await activation.attribute.load(rewrite=activation.key in self._late_writers)
             async with _limited(turn, "on_activate", HOOK_MS):
                 hook = activation.keeping(turn, activation.actor.on_activate())
                 await watched(hook, turn, self.clock.now_ms(), self.clock, self._limit)
