@@ -374,6 +374,14 @@ def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, reason
     assert (len(diagnose(found)), len(earlier(found))) == (is_finding, not is_finding)
 
 
+def test_one_attempt_that_each_replica_has_refused_is_no_finding() -> None:
+    replies = [admin_pb2.StatusReply(replica_id=name, leading=name == "r1") for name in ("r1", "r2", "r3")]
+    for reply in replies:
+        reply.health.refusals.add(caller="host default/h1", reason="it has another store", count=1)
+    found = Examination([ReplicaReport("h:1", reply) for reply in replies])
+    assert (len(diagnose(found)), len(earlier(found))) == (0, 1)
+
+
 def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
     for work, begin in (("ConfirmEpoch", "The cluster does not serve"), ("RaiseFences", "The cluster serves")):
         reply = admin_pb2.StatusReply(replica_id="r1", leading=True)

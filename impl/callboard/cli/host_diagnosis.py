@@ -254,7 +254,8 @@ def refusals(found: Examination) -> Iterator[tuple[str, bool]]:
         ago_s, times = min(cases)[0], sum(count for _, count, _ in cases)
         has_name = " " in caller or "it names" in reason
         is_operator = caller.startswith("operator ") or "it names 'operator " in reason
-        lasts = ago_s <= REFUSED_WITHIN_S and times >= REFUSED_MIN and not is_operator
+        repeats = max(count for _, count, _ in cases) >= REFUSED_MIN  # one attempt may ask each replica once
+        lasts = ago_s <= REFUSED_WITHIN_S and repeats and not is_operator
         replicas = ", ".join(name for _, _, name in cases)
         text = f"{replicas} refused {caller} {times_text(times)}, last {ago(ago_s)}: {reason}"
         yield printable(text), has_name and lasts and not any(each in reason for each in examined)

@@ -132,9 +132,13 @@ def _row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
 @_REQUEST_ID
 @query_options
 def delete(name: str, request_id: str | None, output: str, **options: Any) -> None:
-    """Delete namespace NAME. It must have no hosts."""
+    """Delete namespace NAME. It must have no hosts.
+
+    Its state store stays as it is. A new namespace of this name takes the store of its first host, whichever that is.
+    """
     request = admin_pb2.DeleteNamespaceRequest(name=name, request_id=_id(request_id))
     _print_change(_change("DeleteNamespace", request, options), f"namespace {name} is deleted", output)
+    warn("a new namespace of this name takes the state store of its first host.")
 
 
 @namespace.command("take-store")
