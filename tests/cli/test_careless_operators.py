@@ -256,7 +256,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("namespace", "create", "lamps", "--policy=eventual", "--lease=5s"), 1, "", "exists with lease_ms 4000, which"),
     (("namespace", "list"), 0, "lamps", ""),
     (("namespace", "delete", "lamps"), 0, "namespace lamps is deleted", "takes the state store of its first host"),
-    (("namespace", "delete", "lamps"), 0, "deleted before", ""),
+    (("namespace", "delete", "lamps"), 0, "deleted before", "takes the state store"),
     (("namespace", "delete", "carts"), 1, "", "namespace carts still has 2 members"),
     (("namespace", "delete", "shpo"), 1, "", "no namespace shpo"),
     (("namespace", "take-store", "shpo"), 1, "", "no native namespace shpo"),
