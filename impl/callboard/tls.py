@@ -133,7 +133,7 @@ class RenewedCertificates:
     """Reads TLS files again when they have changed. Safe to use from several threads."""
 
     def __init__(self, files: AnyTlsFiles, own: Identity | None = None) -> None:
-        """`own`: whom a renewed certificate has to speak for. Raises TlsFileError for a file that cannot be used."""
+        """`own`: the identity that a renewed certificate must have. Raises TlsFileError for an unusable file."""
         self.files = files
         self._own = own
         self._lock = threading.Lock()
@@ -193,7 +193,7 @@ class RenewedCertificates:
             logger.error("renewed TLS files are not used, the former ones stay in force: %s", found)
 
     def _names_another(self, found: Certificates) -> str | None:
-        """Return a phrase if the certificate does not speak for this process, so that peers would refuse it."""
+        """Return why the certificate lacks the identity of this process; None if it has that identity."""
         try:
             if self._own is not None:
                 check(read_certificate(found.certificate).identity(), found.expected(self._own))

@@ -78,7 +78,8 @@ def lint_suite(suite: Suite) -> Iterator[str]:
 def lint_next(own: str, whole: str) -> Iterator[str]:
     """Check that a module's last `...Next` takes every action, and ignores no condition of a specification's `Next`.
 
-    A model that lists the actions again, as in `MCNext`, never evaluates the list that it copies.
+    A model that lists the actions again, as in `MCNext`, never evaluates the list that it copies. Nor does a model
+    evaluate `Spec`, so the step of a `...Spec` has to be a `...Next` and nothing else.
     `own`: the text of the module. `whole`: with the modules that it extends.
     """
     module = parse_module(whole)

@@ -311,7 +311,7 @@ def _etcd(found: Examination) -> Iterator[Finding]:
 
 
 def _separate_clusters(found: Examination) -> Iterator[Finding]:
-    """Report replicas of different clusters. If all name the same replicas, `_links` has the better remedy."""
+    """Report replicas of different clusters, unless all have the same peers and `_links` reports the refusals."""
     replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
     ids = {name: reply.engine_details.get("cluster_id", NOT_JOINED) for name, reply in sorted(replies.items())}
     ids = {name: cluster for name, cluster in ids.items() if cluster != NOT_JOINED}

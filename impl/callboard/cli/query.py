@@ -249,7 +249,10 @@ def _their_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator
 
 
 def clusters_at(options: dict[str, Any]) -> dict[str, list[str]]:
-    """Return the addresses by cluster id, for the replicas that answer within a second and know a leader."""
+    """Return the addresses by cluster id, for the replicas that answer within a second and know a leader.
+
+    Asks nobody if there is only one address. Raises click.UsageError if files of TLS cannot be read.
+    """
     clusters: dict[str, list[str]] = {}
     status = unary("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options | {"timeout_ms": 1_000})
     for address in options["addresses"] if len(options["addresses"]) > 1 else ():

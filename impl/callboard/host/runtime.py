@@ -490,7 +490,7 @@ class Runtime:
         try:
             if activation.attribute is not None:
                 async with self._loading:
-                    if turn.over and not activation.waiting:  # no call waits any more: the store has other work
+                    if turn.over and not activation.waiting:  # every caller has given up, so skip the load
                         self._begin_closing(activation, DeactivationReason.IDLE)
                         return
                     await activation.attribute.load(rewrite=activation.key in self._late_writers)
