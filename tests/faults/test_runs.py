@@ -26,6 +26,7 @@ from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ETCD, RAFT, FaultCluster
 from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
 from harness.faults.link_faults import links_of
+from harness.faults.pages.owners import EXCERPT_ROWS_MAX, excerpt
 from harness.faults.pages.run import PAGE
 from harness.faults.pages.terminal import picture, told, waited_s
 from harness.faults.pages.timeline import states
@@ -59,6 +60,15 @@ def test_the_terminal_shows_a_leadership_that_is_shorter_than_one_character() ->
     polls = (note("replica", ms, replica="r1", alive=True, leads=bool(each), epoch=each) for ms, each in epochs.items())
     (row,) = (line for line in picture(View(history(*polls))) if line.split()[0] == "r1")
     assert row.count("█") == 1
+
+
+def test_the_close_look_shows_the_operations_that_a_finding_names() -> None:
+    """More operations lie between the two named ones than the picture has rows."""
+    appends = (operation("append", ms * MS, (ms + 1) * MS, f"v{ms}", key="list/k1") for ms in range(0, 200, 2))
+    finding = {"checker": "lists", "explanation": ["list/k1: [0.000, 1.000] ms, and then [198.000, 199.000] ms"]}
+    shown = re.findall(r"append\((v\d+)\)", excerpt(View(history(operations=tuple(appends))), finding))
+    assert {"v0", "v198"} <= set(shown)
+    assert len(set(shown)) == EXCERPT_ROWS_MAX
 
 
 async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

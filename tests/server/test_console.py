@@ -7,6 +7,7 @@ from typing import Any
 
 import aiohttp
 import pytest
+from attrs import evolve
 
 from callboard.certificates import ClientIdentity, OperatorIdentity
 from callboard.core.log.commands import CommitNativeBatch, CreateNativeNamespace, Removal
@@ -17,7 +18,7 @@ from callboard.server.replica import Replica
 from tests.browser import PHONE, hard_to_read, page_of
 from tests.cart import Cart
 from tests.certificates import Authority
-from tests.server.support import PATIENT, group, host_of, join, report_of, serving, sidecar, until
+from tests.server.support import PATIENT, group, host_of, join, memory_settings, report_of, serving, sidecar, until
 
 DESKTOP = {"viewport": {"width": 1280, "height": 900}}
 
@@ -126,6 +127,13 @@ async def test_pages_of_other_sites_can_neither_change_nor_read(headers: dict[st
         for method in ("RemoveHost", "state"):
             assert (await asked(console_of(replica), method, fields, headers))[0] == 403
         assert "h1" in replica.state.native["default"].members
+
+
+async def test_the_console_answers_under_an_advertised_name_with_capitals() -> None:
+    """Browsers send the name in lower case."""
+    async with serving(evolve(memory_settings(), advertise_host="Placement.Example")) as replica:
+        headers = {"Origin": "http://placement.example", "Host": "placement.example"}
+        assert (await asked(console_of(replica), "state", {}, headers))[0] == 200
 
 
 async def test_every_replica_asks_the_leader_in_the_name_of_the_browsers_certificate(tmp_path: Path) -> None:
