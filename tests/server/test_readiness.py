@@ -64,15 +64,23 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
             assert "/healthz" in finding.remedy
 
 
-async def test_a_host_that_serves_without_replicas_stays_ready() -> None:
-    settings = HostSettings(metrics="127.0.0.1:0", linger_ms=0, leave_timeout_ms=100)
-    async with AsyncExitStack() as hosts:
-        async with serving(memory_settings()) as replica:
-            await callboard(replica, "namespace", "create", "default", "--policy=eventual")
-            host = host_of(replica, "h1", Cart, store=MemoryStore(), policy=Policy.EVENTUAL, settings=settings)
-            await hosts.enter_async_context(host)
-        await until(lambda: not host._contact()[0], "the host has lost its replica")
+@pytest.mark.parametrize(("policy", "alone"), [(Policy.EVENTUAL, 200), (Policy.EXCLUSIVE, 503)])
+async def test_a_host_is_ready_as_long_as_it_may_serve(policy: Policy, alone: int) -> None:
+    """Without replicas, a host of policy `eventual` goes on serving, and one of `exclusive` loses its lease."""
+
+    async def readiness() -> int:
         assert host._metrics_port is not None
         assert host._metrics_port._listener is not None
         async with aiohttp.request("GET", f"http://127.0.0.1:{host._metrics_port._listener.port}/readyz") as answer:
-            assert answer.status == 200
+            return answer.status
+
+    settings = HostSettings(metrics="127.0.0.1:0", linger_ms=0, leave_timeout_ms=100)
+    async with AsyncExitStack() as hosts:
+        async with serving(memory_settings()) as replica:
+            await callboard(replica, "namespace", "create", "default", f"--policy={policy.value}")
+            host = host_of(replica, "h1", Cart, store=MemoryStore(), policy=policy, settings=settings)
+            await hosts.enter_async_context(host)
+            await until(lambda: host._contact()[1] != 0, "the host has its lease, or needs none")
+            assert await readiness() == 200
+        await until(lambda: not any(host._contact()), "the host has neither a replica nor a lease")
+        assert await readiness() == alone
