@@ -85,6 +85,18 @@ def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> N
 
 
 @pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("constants", "status"),
+    [("Wait = 0", 12), ("wait\n= 0", 2), ("Delay=0", 2), ('h1 = h1 Wait = 1 Text = "a = b"', 0)],
+)
+def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path, constants: str, status: int) -> None:
+    definitions = "Wait == 1 \\* Delay\nText == 0\nInit == x = Wait\nNext == x' = x\nWaits == x # 0"
+    write_model(tmp_path / "Own", definitions, f"INIT Init NEXT Next INVARIANT Waits CONSTANT {constants}")
+    done = check(tmp_path, "Own.tla")
+    assert (done.returncode, "TLC has ignored" in done.stderr) == (status, status == 2)
+
+
+@pytest.mark.sampled
 def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_path: Path) -> None:
     write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
     assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")
