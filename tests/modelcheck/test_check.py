@@ -97,6 +97,12 @@ def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path, constant
 
 
 @pytest.mark.sampled
+def test_a_model_of_the_checkout_passes_without_a_complaint() -> None:
+    done = check(CHECK.parents[1], "Connection")
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.sampled
 def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_path: Path) -> None:
     write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
     assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")
