@@ -5,7 +5,7 @@
 (* The leader keeps the members in memory only: a new leader starts with   *)
 (* none, at version 0, and rebuilds them from whoever connects first; the  *)
 (* consensus engine serves to elect it and for nothing else.  A report     *)
-(* that changes the members starts a round at once, also in the middle of  *)
+(* that changes a host's types starts a round at once, even during         *)
 (* another one (compressed rounds): a stream may be sent lock after lock.  *)
 (* A host that is cut off and does not notice goes on serving.             *)
 (*                                                                         *)
