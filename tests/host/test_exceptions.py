@@ -7,12 +7,15 @@ import pickle
 import traceback
 from dataclasses import dataclass
 from email.message import Message
+from http import HTTPStatus
 from urllib.error import HTTPError
 
 import attrs
 import msgspec
 import pytest
 from attrs import evolve
+from hypothesis import given
+from hypothesis import strategies as st
 
 from callboard.host import Actor, ActorFailedError, BadCallError, DeactivationReason, method
 from callboard.host.exceptions import (
@@ -55,6 +58,40 @@ def test_an_exception_arrives_with_class_text_and_plain_attributes() -> None:
     ):
         found = caught(error).exception()
         assert (type(found), str(found)) == (type(error), str(error))
+
+
+KEYS = st.one_of(
+    *(st.decimals(allow_nan=False), st.uuids(), st.dates(), st.datetimes(), st.times(), st.timedeltas()),
+    *(st.sampled_from(HTTPStatus), st.sampled_from(DeactivationReason), st.none(), st.integers(0, 9), st.just("a")),
+)
+VALUES = st.recursive(
+    KEYS | st.sets(KEYS, max_size=1) | st.frozensets(KEYS, max_size=1),
+    lambda parts: st.lists(parts) | st.tuples(parts, parts) | st.dictionaries(KEYS, parts),
+    max_leaves=4,
+)
+
+
+@given(VALUES)
+def test_arguments_and_attributes_arrive_with_their_types(value: object) -> None:
+    error = ValueError(value)
+    vars(error)["value"] = value
+    arrived = raised(error, "").exception()
+    assert arrived is not None
+    assert (arrived.args, vars(arrived), type(arrived.args[0])) == (error.args, vars(error), type(value))
+
+
+@pytest.mark.parametrize("value", [object(), "x" * STATE_BYTES_MAX, [0] * STATE_BYTES_MAX], ids=type)
+def test_an_exception_names_the_attributes_that_it_has_lost(value: object) -> None:
+    error = SoldOutError("tea", 0)
+    error.shelf = value
+    note = "The actor's host could not send these attributes: shelf"
+    assert vars(caught(error).exception()) == {"item": "tea", "left": 0, "__notes__": [note]}
+
+
+@pytest.mark.parametrize("name", ["http:HTTPStatus", "nowhere:Status", "builtins:bytearray"])
+def test_a_sender_cannot_choose_other_classes_and_unknown_members_arrive_as_values(name: str) -> None:
+    state = msgspec.msgpack.encode([[msgspec.msgpack.Ext(0, msgspec.msgpack.encode([name, 7]))], {}])
+    assert repr(Raised("builtins:ValueError", state).exception()) == "ValueError(7)"
 
 
 @attrs.define
@@ -108,7 +145,7 @@ class ManyError(Exception):
     """Python asks for its length when it prints it."""
 
     def __init__(self) -> None:
-        self.parts = (1, 2)
+        self.parts = range(2)
 
     def __len__(self) -> int:
         return len(self.parts)

@@ -1,4 +1,4 @@
-"""How an exception that an actor raises travels to the caller: as its class, its text, plain values and its traceback.
+"""How an exception that an actor raises travels to the caller: as its class, its text, its values and its traceback.
 
 A caller gets an exception of the same class if its program has imported that class. Nothing is imported or unpickled,
 and no `__init__` of an application runs, for what another process sent.
@@ -8,10 +8,15 @@ from __future__ import annotations
 
 import sys
 import traceback
+from collections.abc import Iterator
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, EnumType
 from pathlib import Path
 from types import MemberDescriptorType, ModuleType
 from typing import Any
+from uuid import UUID
 
 import msgspec
 from attrs import frozen
@@ -20,6 +25,9 @@ TEXT_BYTES_MAX = 64 * 1024
 STATE_BYTES_MAX = 64 * 1024
 """The size of the encoded arguments and attributes of an exception."""
 TRACEBACK_CHARACTERS_MAX = 16 * 1024
+_CONTAINERS = (tuple, set, frozenset, dict)
+_SCALARS = (Decimal, UUID, datetime, date, time, timedelta)
+"""Values of these classes, and members of enums, travel with the name of their class: no annotation names it."""
 
 
 def sendable(text: str) -> str:
@@ -43,10 +51,10 @@ class Raised:
         """An exception of the same class, arguments and attributes; None if this program has not imported the class, or
         could not print the exception."""
         found = _class(self.class_name)
-        if found is None:
+        if found is None or not issubclass(found, BaseException):
             return None
         try:
-            arguments, attributes = msgspec.msgpack.decode(self.state, type=tuple[list[Any], dict[str, Any]])
+            arguments, attributes = _decode(self.state)
             if issubclass(found, BaseExceptionGroup):
                 arguments[1] = [Raised(*part).exception() or Exception(part[0]) for part in arguments[1]]
             error = found.__new__(found, *arguments)
@@ -81,18 +89,21 @@ def raised(error: BaseException, text: str) -> Raised:
     for name, slot in _slots(kind).items():
         with suppress(AttributeError):  # the slot is empty
             attributes[name] = slot.__get__(error)
-    attributes = {name: value for name, value in attributes.items() if _is_plain(value)}
     attributes.pop("__notes__", None)
     arguments = list(_builtin(kind).__reduce__(error)[1])  # `args`, and the file of an OSError
     if isinstance(error, BaseExceptionGroup):  # as a TaskGroup raises it
         parts = [raised(each, text_of(each)) for each in error.exceptions]
         arguments = [error.message, [[part.class_name, part.state] for part in parts]]
-    if not _is_plain(arguments):
-        arguments = [text]
-    state = msgspec.msgpack.encode((arguments, attributes)) if _is_plain([arguments, attributes]) else b""
-    if not 0 < len(state) <= STATE_BYTES_MAX:
-        state = msgspec.msgpack.encode(([sendable(text)[: STATE_BYTES_MAX // 8]], {}))
-    return Raised(f"{_module_name(kind)}:{kind.__qualname__}", state, traceback_text(error))
+    kept = {name: value for name, value in attributes.items() if _encoded(value)}
+    state = _encoded([arguments if _encoded(arguments) else [text], kept | _note_of_loss(attributes.keys() - kept)])
+    state = state or _encoded([[sendable(text)[: STATE_BYTES_MAX // 8]], _note_of_loss(set(attributes))])
+    return Raised(_class_name(kind), state, traceback_text(error))
+
+
+def _note_of_loss(names: set[str]) -> dict[str, list[str]]:
+    """Return the attribute with which an exception names its lost attributes when it is printed."""
+    note = f"The actor's host could not send these attributes: {', '.join(sorted(map(str, names))):.1000}"
+    return {"__notes__": [sendable(note)]} if names else {}
 
 
 def _builtin(kind: type[BaseException]) -> Any:
@@ -106,12 +117,46 @@ def _slots(kind: type[BaseException]) -> dict[str, MemberDescriptorType]:
     return {name: member for name, member in members if isinstance(member, MemberDescriptorType)}
 
 
-def _is_plain(value: Any) -> bool:
-    """Whether a value arrives as what it was: numbers, texts, bytes, and lists and dicts of them."""
+def _encoded(value: Any) -> bytes:
+    """Encode a value. Returns b"" if the value is too large, or would not arrive equal."""
     try:
-        return bool(msgspec.msgpack.decode(msgspec.msgpack.encode(value)) == value)
-    except Exception:  # noqa: BLE001  # no msgpack for it, no UTF-8, an application's __eq__
-        return False
+        payload = msgspec.msgpack.encode(_tagged(value, iter(range(STATE_BYTES_MAX))))
+        return payload if len(payload) <= STATE_BYTES_MAX and _decode(payload) == value else b""
+    except Exception:  # noqa: BLE001  # no msgpack for it, no UTF-8, too many parts, an application's __eq__
+        return b""
+
+
+def _tagged(value: Any, budget: Iterator[int]) -> Any:
+    """Add the name of its class to each part of a value that msgpack would change. Each part uses one of `budget`."""
+    next(budget)
+    kind = next((each for each in _SCALARS + _CONTAINERS if isinstance(value, each)), type(value))
+    if isinstance(value, Enum):
+        kind, value = type(value), _tagged(value.value, budget)
+    elif isinstance(value, list):
+        return [_tagged(each, budget) for each in value]
+    elif kind is dict and all(type(key) is str for key in value):
+        return {key: _tagged(each, budget) for key, each in value.items()}
+    elif kind in _CONTAINERS and not hasattr(value, "_fields"):
+        value = [_tagged(each, budget) for each in (map(list, value.items()) if kind is dict else value)]
+    elif kind not in _SCALARS:
+        return value
+    return msgspec.msgpack.Ext(0, msgspec.msgpack.encode([_class_name(kind), value]))
+
+
+def _untagged(_code: int, content: memoryview) -> Any:
+    """Reverse `_tagged`. A member of an enum arrives as its value if this program does not have the member."""
+    name, value = _decode(content)
+    kind: Any = _class(name)
+    if kind in _SCALARS:
+        return msgspec.convert(value, kind)
+    if kind in _CONTAINERS or isinstance(kind, EnumType):
+        with suppress(ValueError):
+            return kind(value)
+    return value
+
+
+def _decode(payload: bytes | memoryview) -> Any:
+    return msgspec.msgpack.decode(payload, ext_hook=_untagged)
 
 
 def traceback_text(error: BaseException) -> str:
@@ -130,13 +175,13 @@ def _is_ours(module: str | None) -> bool:
     return module is not None and module.startswith("callboard.host.")
 
 
-def _class(name: str) -> type[BaseException] | None:
-    """The exception class "module:Class", if that module is imported here."""
+def _class(name: str) -> type | None:
+    """The class "module:Class", if that module is imported here."""
     module_name, _, path = name.partition(":")
     found: Any = _module(module_name)
     for part in path.split("."):
         found = getattr(found, part, None)
-    return found if isinstance(found, type) and issubclass(found, BaseException) else None
+    return found if isinstance(found, type) else None
 
 
 def _module(name: str) -> ModuleType | None:
@@ -144,10 +189,11 @@ def _module(name: str) -> ModuleType | None:
     return main if main is not None and name == _name_of_main(main) else sys.modules.get(name)
 
 
-def _module_name(kind: type) -> str:
-    """The module under whose name others import the class."""
+def _class_name(kind: type) -> str:
+    """Return "module:Class", with the name under which others import the module."""
     main = sys.modules.get("__main__")
-    return _name_of_main(main) if main is not None and kind.__module__ == "__main__" else kind.__module__
+    module = _name_of_main(main) if main is not None and kind.__module__ == "__main__" else kind.__module__
+    return f"{module}:{kind.__qualname__}"
 
 
 def _name_of_main(main: ModuleType) -> str:
