@@ -15,7 +15,7 @@ bug = Registrar(BUGS)
 @bug()
 def models_are_read_by_aliases(patched: pytest.MonkeyPatch) -> None:
     """A host writes the fields of a pydantic model under their names, and reads them under their aliases."""
-    patched.setattr(encoding, "_validated", lambda model, plain: model.model_validate(plain))
+    patched.setattr(encoding, "_validated", lambda kind, plain: encoding.adapter(kind).validate_python(plain))
 
 
 @bug()

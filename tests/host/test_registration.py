@@ -428,3 +428,57 @@ def test_containers_in_models_lose_neither_order_nor_factory() -> None:
         checked_codec(with_default("pydantic", defaultdict[str, int], defaultdict(lambda: 100)), stored=True)
     for factory in (int, lambda: 0):
         checked_codec(with_default("pydantic", defaultdict[str, int], defaultdict(factory)), stored=True)
+
+
+def _positive(number: int) -> int:
+    if number <= 0:
+        raise ValueError("not positive")
+    return number
+
+
+HOLDERS: dict[str, Callable[[Any], Any]] = {
+    "dict": lambda kind: dict.__class_getitem__((str, kind)),
+    "dataclass": lambda kind: make_dataclass("Holder", [("n", kind)]),
+    "pydantic model": lambda kind: pydantic.create_model("Holder", n=kind),
+    "pydantic dataclass": lambda kind: pydantic.dataclasses.dataclass(make_dataclass("Holder", [("n", kind)])),
+    "attrs": lambda kind: attrs.make_class("Holder", {"n": attrs.field(type=kind)}),
+    "msgspec": lambda kind: msgspec.defstruct("Holder", [("n", kind)]),
+}
+RULES = {
+    "Meta": Annotated[int, msgspec.Meta(gt=0)],
+    "PositiveInt": pydantic.PositiveInt,
+    "Field": Annotated[int, pydantic.Field(gt=0)],
+    "conint": pydantic.conint(gt=0),
+    "validator": Annotated[int, pydantic.AfterValidator(_positive)],
+}
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_no_constraint_is_ignored(holder: str, rule: str) -> None:
+    kind = HOLDERS[holder](RULES[rule])
+    if holder.startswith("pydantic" if rule == "Meta" else ("attrs", "msgspec")):
+        with pytest.raises(TypeError, match=r"Holder\.n: pydantic"):
+            checked_codec(kind)
+        return
+    codec = checked_codec(kind)
+    codec.check(codec.decode(codec.encode({"n": 5})))
+    with pytest.raises((ValueError, msgspec.ValidationError)):
+        codec.decode(codec.encode({"n": -5}))
+
+
+@pytest.mark.parametrize("mark", [pydantic.Field(description="pieces"), pydantic.PlainSerializer(str), "pieces"])
+def test_a_mark_that_checks_nothing_fits_each_class(mark: Any) -> None:
+    checked_codec(HOLDERS["attrs"](Annotated[int, mark]))
+
+
+def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
+    @pydantic.dataclasses.dataclass
+    class Newer:
+        tags: list[str] = pydantic.Field(default_factory=list)
+        since: date = pydantic.Field(default_factory=date.today)
+
+    declared = Persistent(Newer, 1, None)
+    loaded = declared.decode(stored := declared.encode({}))
+    assert loaded.tags == []
+    assert declared.unchanged(loaded, stored) != declared.encode(loaded)

@@ -47,7 +47,7 @@ _WRAPPERS: list[Callable[[Any], _Drawn]] = [
     lambda item: _Drawn(item | None, type(None)),
 ]
 _STYLES = ("dataclass", "frozen dataclass", "attrs", "msgspec")
-_STYLES_OF_PYDANTIC = ("pydantic", "pydantic with aliases")
+_STYLES_OF_PYDANTIC = ("pydantic", "pydantic with aliases", "pydantic dataclass")
 
 
 @st.composite
@@ -80,8 +80,9 @@ def _annotations(draw: st.DrawFn, depth: int, *, in_pydantic: bool) -> list[_Dra
 
 
 def _classes(draw: st.DrawFn, depth: int, *, in_pydantic: bool) -> list[_Drawn]:
-    """Draw a class in both releases. Pydantic takes no classes of attrs and msgspec into its models."""
-    style = draw(st.sampled_from(_STYLES[: 2 if in_pydantic else None] + _STYLES_OF_PYDANTIC))
+    """Draw a class in both releases. Pydantic cannot decode a value that has a class of attrs or msgspec."""
+    styles = _STYLES[: 2 if in_pydantic else None] + _STYLES_OF_PYDANTIC[: None if in_pydantic or not depth else 2]
+    style = draw(st.sampled_from(styles))
     fields: tuple[dict[str, _Drawn], ...] = ({}, {})
     for number, owners in enumerate(draw(st.lists(st.sampled_from([(0, 1), (1,), (0,)]), min_size=1, max_size=3))):
         both = _annotations(draw, depth, in_pydantic=in_pydantic or style in _STYLES_OF_PYDANTIC)
@@ -108,4 +109,8 @@ def _class(style: str, fields: dict[str, _Drawn]) -> Any:
         }
         options = shown if style.endswith("aliases") else {}
         declared[name] = each.annotation, pydantic.Field(default_factory=each.default, **options)
+    if style.endswith("dataclass"):
+        annotations = {name: each.annotation for name, each in fields.items()}
+        body = {name: default for name, (_, default) in declared.items()} | {"__annotations__": annotations}
+        return pydantic.dataclasses.dataclass(type("Drawn", (), body))
     return pydantic.create_model("Drawn", **declared)

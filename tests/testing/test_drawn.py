@@ -150,3 +150,11 @@ def test_only_these_checks_need_hypothesis() -> None:
     program = "import sys; sys.modules['hypothesis'] = None; import callboard.testing; import callboard.testing.drawn"
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr
     assert said.endswith("callboard.testing.drawn needs Hypothesis: pip install hypothesis\n")
+
+
+def test_drawn_arguments_keep_the_rules_of_pydantic() -> None:
+    class Tagged(Actor):
+        @method
+        async def tag(self, key: pydantic.UUID4, name: Annotated[str, pydantic.AfterValidator(str.lower)]) -> None: ...
+
+    check_values(Tagged)

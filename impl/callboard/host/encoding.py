@@ -81,10 +81,11 @@ def decoder_of_parts(annotation: Any) -> Callable[[Payload], Any]:
 
 
 def pydantic_decodes(shape: Shape) -> bool:
-    """Whether pydantic decodes the whole annotation, because msgspec cannot: a union of models, or `AwareDatetime`."""
+    """Whether pydantic decodes the whole annotation, because msgspec cannot, as with a union of models or
+    `AwareDatetime`, or would ignore a rule of pydantic."""
     parts = list(shape.within(models=False))
     own = [each.kind for each in parts if is_of_pydantic(each.kind)]
-    if all(map(is_model, own)):
+    if all(map(is_model, own)) and not any(map(has_pydantic_rules, parts)):
         if not own and not any(is_of_pydantic(mark) for each in parts for mark in each.metadata):
             return False
         with suppress(TypeError):
@@ -95,6 +96,23 @@ def pydantic_decodes(shape: Shape) -> bool:
     except Exception:  # noqa: BLE001  # the annotation has a class of attrs or msgspec, too
         return False
     return True
+
+
+def has_pydantic_rules(shape: Shape) -> bool:
+    """Whether an annotation that is no model has constraints, validators or defaults that only pydantic applies."""
+    is_dataclass = hasattr(shape.kind, "__pydantic_validator__") and not is_model(shape.kind)
+    return is_dataclass or ("pydantic" in sys.modules and any(map(_is_rule, shape.metadata)))
+
+
+def _is_rule(mark: Any) -> bool:
+    """Whether pydantic checks values by this argument of `Annotated`."""
+    kind = type(mark)
+    if kind.__name__ == "FieldInfo":
+        return any(map(_is_rule, mark.metadata))
+    if kind.__name__ in _ENCODED_INPUT or kind.__name__.endswith("Serializer"):
+        return False
+    is_constraint = any(base.__module__ in ("annotated_types", "pydantic._internal._fields") for base in kind.__mro__)
+    return is_constraint or is_of_pydantic(mark)
 
 
 def is_of_pydantic(kind: Any) -> bool:

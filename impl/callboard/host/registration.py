@@ -24,7 +24,16 @@ from uuid import UUID
 import attrs
 import msgspec
 
-from callboard.host.encoding import SIMPLE, TEXTS, adapter, decoder, is_of_pydantic, pydantic_decodes, text_about
+from callboard.host.encoding import (
+    SIMPLE,
+    TEXTS,
+    adapter,
+    decoder,
+    has_pydantic_rules,
+    is_of_pydantic,
+    pydantic_decodes,
+    text_about,
+)
 from callboard.host.round_trip import Codec, can_encode, encoding_problem
 from callboard.host.shapes import ANY, Shape, attributes, is_a, is_model, is_typed_dict, shape_of
 
@@ -143,6 +152,7 @@ class _Trial:
         for mark in (kind, *shape.metadata) if self.stored else ():
             if problem := PASSING.get(getattr(mark, "__name__", type(mark).__name__)):
                 raise TypeError(f"{field}the state could not be loaded {problem}")
+        _check_rules(shape, field, by_pydantic=by_pydantic)
         if is_a(kind, abc.Mapping) and any(map(_is_encoded_as_dict, shape.parts.get(0, ANY).kinds)):
             raise TypeError(f"{field}objects with fields cannot be keys of a dict: use a tuple or a NamedTuple")
         if shape in self._begun:  # a class or an alias that has itself as a part
@@ -171,6 +181,17 @@ class _Trial:
         if is_model(kind) or not by_pydantic:
             self.check(Codec(shape.annotation, stored=self.stored), found, kind.__qualname__)
         return found
+
+
+def _check_rules(shape: Shape, field: str, *, by_pydantic: bool) -> None:
+    """Raises TypeError if an annotation has rules of one library, while the other library decodes its values."""
+    if by_pydantic and any(isinstance(mark, msgspec.Meta) for mark in shape.metadata):
+        raise TypeError(f"{field}pydantic decodes this value, and would ignore msgspec.Meta: use pydantic.Field")
+    if not by_pydantic and has_pydantic_rules(shape):
+        raise TypeError(
+            f"{field}pydantic cannot check {shape.annotation!r:.80} within or beside a class that it does not know, "
+            "such as one of attrs or msgspec: use a pydantic model, or msgspec.Meta for a constraint"
+        )
 
 
 def _made_up(shape: Shape, samples: Callable[[Shape], list[Any]], field: str, *, by_pydantic: bool) -> list[Any]:

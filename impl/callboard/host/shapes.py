@@ -163,7 +163,7 @@ def computed_fields(kind: Any) -> list[str]:
     """Return the stored names of the fields whose default a function such as `date.today` computes, also within the
     default's own fields. In a class with `__post_init__` or its like, these are all fields."""
     factories: dict[str, Any] = {}
-    if is_model(kind):
+    if hasattr(kind, "__pydantic_fields__"):  # a model, or a dataclass of pydantic
         factories = {name: each.default_factory for name, each in kind.__pydantic_fields__.items()}
     elif hasattr(kind, "__struct_defaults__"):  # only the last fields of a Struct have defaults
         defaults = zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False)

@@ -25,10 +25,10 @@ from uuid import UUID
 import msgspec
 
 from callboard.host.actors import Actor, ActorType
-from callboard.host.encoding import text_about
+from callboard.host.encoding import has_pydantic_rules, text_about
 from callboard.host.registration import CONTAINERS, INPUTS, make_object, simple_samples
 from callboard.host.round_trip import Codec, difference
-from callboard.host.shapes import Shape, attributes, is_a
+from callboard.host.shapes import Shape, attributes, is_a, is_model
 from callboard.host.typed_state import Persistent
 
 try:
@@ -53,7 +53,7 @@ _SIMPLE: Strategies = {
     time: st.times(timezones=_ZONES),
     datetime: st.datetimes(datetime.min + timedelta(2), datetime.max - timedelta(2), timezones=_ZONES),  # noqa: DTZ901
     timedelta: st.timedeltas(timedelta(-10_000), timedelta(10_000)),
-    UUID: st.uuids(),
+    UUID: st.uuids(version=4),
 }
 
 
@@ -204,23 +204,29 @@ def _draw(data: st.DataObject, shape: Shape, strategies: Strategies | None) -> A
 
 
 @lru_cache(maxsize=10_000)
-def _values(shape: Shape, own: tuple[tuple[Any, st.SearchStrategy[Any]], ...], depth: int) -> st.SearchStrategy[Any]:
-    """Values of an annotation. `own`: the caller's strategies, by annotation."""
+def _values(
+    shape: Shape, own: tuple[tuple[Any, st.SearchStrategy[Any]], ...], depth: int, in_model: bool = False
+) -> st.SearchStrategy[Any]:
+    """Values of an annotation. `own`: the caller's strategies, by annotation. `in_model`: a model validates them."""
     for annotation, strategy in own:
         if annotation in (shape.annotation, shape.kind):
             return strategy
     if depth > 2 * DEPTH_MAX:
         return st.nothing()
-    values = _made_of(shape, {name: _values(part, own, depth + 1) for name, part in shape.parts.items()}, depth)
-    if any(isinstance(mark, msgspec.Meta) for mark in shape.metadata):  # which no class checks when it is made
+    validates = is_model(shape.kind) or (in_model and not shape.has_fields)
+    values = _made_of(
+        shape, {name: _values(part, own, depth + 1, validates) for name, part in shape.parts.items()}, depth
+    )
+    has_rules = any(has_pydantic_rules(shape) or isinstance(mark, msgspec.Meta) for mark in shape.metadata)
+    if has_rules and not in_model:  # else no class would check the rules when it is made
         return values.filter(partial(_fits, Codec(shape.annotation)))
     return values
 
 
 def _fits(codec: Codec, value: Any) -> bool:
-    with suppress(msgspec.ValidationError):
-        codec.decode(codec.encode(value))
-        return True
+    """Whether the rules of an annotation accept a value, and leave a text or a number as it is."""
+    with suppress(msgspec.ValidationError, ValueError):
+        return codec.decode(codec.encode(value)) == value or bool(codec.shape.parts)
     return False
 
 
