@@ -31,11 +31,13 @@ from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
 from callboard.consensus.interface import NOT_JOINED
 from callboard.core.log.commands import TakeStore
 from callboard.core.log.host_history import FLAPS
+from callboard.core.log.records import ReplicatedState
 from callboard.core.log.slot_records import StoreFloor
 from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
 from callboard.host.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.server.host_stream import LeaderContact
+from callboard.server.leader_epoch import WAITS_FOR_RESTORE, restore_awaited
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.system import ComputerClock, System
@@ -331,6 +333,27 @@ def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_can
     reports += [ReplicaReport("h:2", is_down=number < down) for number in range(size - answering)]
     said = verdict(Examination(reports, "no quorum"))
     assert said.startswith("The cluster does not serve: " if is_known else "No quorum answered: ")
+
+
+@pytest.mark.parametrize(("epoch", "applied"), [(0, 0), (1, 2), (1, 9)], ids=["lost disk", "lags", "only its flag"])
+def test_one_replica_that_awaits_a_restore_does_not_speak_for_its_group(epoch: int, applied: int) -> None:
+    follower = admin_pb2.StatusReply(replica_id="r1", epoch=epoch, applied_index=applied)
+    follower.restore_awaited = WAITS_FOR_RESTORE
+    leader = admin_pb2.StatusReply(replica_id="r2", epoch=1, applied_index=9, leading=True)
+    leader.namespaces.add(name="shop", policy="exclusive")
+    found = Examination([ReplicaReport("h:1", follower), ReplicaReport("h:2", leader)])
+    assert is_serving(found)
+    assert [each.what for each in diagnose(found)] == ["Namespace shop has no host: calls to its actors fail."]
+    leader.restore_awaited = WAITS_FOR_RESTORE
+    assert not is_serving(found)
+    assert [each.what for each in diagnose(found)] == ["This group is empty and waits for its data."]
+
+
+def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_restore() -> None:
+    reason = restore_awaited(ReplicatedState(), evolve(memory_settings(), await_restore=True))
+    assert reason
+    found = Examination([ReplicaReport("h:1", admin_pb2.StatusReply(restore_awaited=reason))], "no quorum")
+    assert "restore" not in f"{reason} {diagnose(found)}"
 
 
 def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> None:

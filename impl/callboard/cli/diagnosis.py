@@ -82,9 +82,9 @@ def diagnose(found: Examination) -> list[Finding]:
 def not_examined(found: Examination) -> list[str]:
     """Say what the findings leave open, because nobody could be asked."""
     open_ends = []
-    if found.replies and not found.unconfirmed and found.handoff is None and not any(_restore(found)):
+    if found.replies and not found.unconfirmed and found.handoff is None and not _restore_awaited(found):
         open_ends.append("slots that wait and hosts that are silent: the leader did not answer, or was not asked")
-    if found.lacks_members and not any(_restore(found)):
+    if found.lacks_members and not _restore_awaited(found):
         open_ends.append("all hosts: no replica listed them")
     if 0 < _asked(found) < _group_size(found):
         unnamed = {*_missing_ids(found), *(name for reply in found.replies.values() for name in reply.peers_connected)}
@@ -104,7 +104,14 @@ def not_examined(found: Examination) -> list[str]:
 
 
 def _newest(found: Examination) -> admin_pb2.StatusReply:
-    return max(found.replies.values(), key=lambda reply: reply.applied_index, default=admin_pb2.StatusReply())
+    replies = found.replies.values()
+    return max(replies, key=lambda reply: (reply.applied_index, reply.leading), default=admin_pb2.StatusReply())
+
+
+def _restore_awaited(found: Examination) -> str:
+    """Return why the group admits nobody, or nothing. A replica that lags or has no data cannot tell."""
+    newest = _newest(found)
+    return newest.restore_awaited if newest.epoch else ""
 
 
 def earlier(found: Examination) -> list[str]:
@@ -141,7 +148,7 @@ def _nobody_leads(found: Examination) -> bool:
     replies = found.replies.values()
     if found.unconfirmed or found.handoff is not None or len(replies) < _group_size(found):
         return False
-    return all(reply.engine_needs and not reply.leading and not reply.restore_awaited for reply in replies)
+    return not _restore_awaited(found) and all(reply.engine_needs and not reply.leading for reply in replies)
 
 
 def _leader_is_unreached(found: Examination) -> bool:
@@ -179,7 +186,7 @@ def verdict(found: Examination) -> str:
             )
         effect = "Without it hosts lose their leases, and calls to actors fail."
         return f"The cluster does not serve: {needed}. {effect}{_salvage(found)}"
-    if any(reply.restore_awaited for reply in replies.values()):
+    if _restore_awaited(found):
         return "This group of replicas runs, but serves nobody."
     if _writes_fail(found):
         return "The cluster does not serve: its leader cannot write. Hosts lose their leases, and calls to actors fail."
@@ -445,27 +452,25 @@ def _lost_directory(found: Examination, name: str, *, lost: int, replaced: bool)
 
 
 def _restore(found: Examination) -> Iterator[Finding]:
-    reasons = {reply.restore_awaited for reply in found.replies.values() if reply.restore_awaited}
-    for reason in sorted(reasons):
-        addresses = ",".join(moved_addresses(reason))
-        if addresses:
-            yield Finding(
-                f"This group of replicas has ended, for a move of the cluster to {addresses}.",
-                "If the new group still waits for its data, repeat `callboard resize` at once. Stop these replicas "
-                "only when the new group serves, and hosts, sidecars and routers were restarted with its addresses. "
-                "Ask there:",
-                f"callboard doctor --address {addresses}",
-            )
-            return
-        if reason.startswith(WAITS_FOR_RESTORE):
-            yield Finding(
-                "This group is empty and waits for its data.",
-                "To move a cluster here, or to finish an interrupted move, use `callboard resize`. After a disaster:",
-                "callboard restore FILE",
-            )
-        else:
-            what = "A restore into this group is not complete, and no host may join."
-            yield Finding(what, "If it was interrupted, repeat it:", "callboard restore FILE")
+    reason = _restore_awaited(found)
+    addresses = ",".join(moved_addresses(reason))
+    if addresses:
+        yield Finding(
+            f"This group of replicas has ended, for a move of the cluster to {addresses}.",
+            "If the new group still waits for its data, repeat `callboard resize` at once. Stop these replicas "
+            "only when the new group serves, and hosts, sidecars and routers were restarted with its addresses. "
+            "Ask there:",
+            f"callboard doctor --address {addresses}",
+        )
+    elif reason.startswith(WAITS_FOR_RESTORE):
+        yield Finding(
+            "This group is empty and waits for its data.",
+            "To move a cluster here, or to finish an interrupted move, use `callboard resize`. After a disaster:",
+            "callboard restore FILE",
+        )
+    elif reason:
+        what = "A restore into this group is not complete, and no host may join."
+        yield Finding(what, "If it was interrupted, repeat it:", "callboard restore FILE")
 
 
 def _backups(found: Examination) -> Iterator[Finding]:
@@ -540,7 +545,7 @@ def _troubles(found: Examination) -> Iterator[Finding]:
 
 def _without_hosts(found: Examination) -> Iterator[Finding]:
     """Report namespaces and actor types without hosts, but not those of sidecars: only their members call actors."""
-    if found.unconfirmed or any(reply.restore_awaited for reply in found.replies.values()):
+    if found.unconfirmed or _restore_awaited(found):
         return
     newest = _newest(found)
     joined = {each.namespace for each in found.hosts if each.is_member}  # these were read after the replicas' replies

@@ -114,7 +114,7 @@ function render() {
   $("about").textContent = `callboard ${view.callboard}, engine ${view.engine}${view.durable ? "" : " (nothing survives a restart)"}, leader epoch ${view.epoch}, seen by ${view.seen_by}`;
   replace($("replicas"), view.replicas.map(replica));
   note("doubt", view.doubt && `This may be old: ${view.doubt}`);
-  note("restore", view.restore_awaited && `No host is admitted: ${view.restore_awaited}`);
+  note("restore", view.restore_awaited && `${view.seen_by} admits no host: ${view.restore_awaited}`);
 
   options($("namespaces"), view.namespaces.map((each) => [each.name, `${each.name} (${count(each.hosts, "host")})`]), space?.name);
   $("namespaces").parentElement.hidden = view.namespaces.length < 2;
