@@ -14,7 +14,15 @@ from callboard.consensus.etcd_engine import engine as engine_module
 from callboard.consensus.etcd_engine.election import boot_clock
 from callboard.consensus.etcd_engine.layout import Head, Keys, encode
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
-from callboard.consensus.interface import Applied, EngineFailed, NotApplied, NotLeader, OutcomeUnknown, ReadFailed
+from callboard.consensus.interface import (
+    Applied,
+    EngineFailed,
+    EngineStartError,
+    NotApplied,
+    NotLeader,
+    OutcomeUnknown,
+    ReadFailed,
+)
 from harness.etcd import EtcdCluster
 from harness.processes import DEADLINE_S
 from tests.consensus.conformance import TIMEOUT_MS, Clients, assert_outcomes, eventually, outcome, settled
@@ -248,6 +256,25 @@ async def test_a_log_that_went_back_under_a_higher_revision_stops_each_engine(tw
     failures = asyncio.gather(*(engine.wait_failed() for engine in two.engines.values()))
     await asyncio.to_thread(two.etcd.put, f"{two.prefix}/head".encode(), encode(Head(1, b"old")))
     assert all("etcd's log ends at position 1," in str(each) for each in await asyncio.wait_for(failures, DEADLINE_S))
+    await two.stop("a")
+    await asyncio.to_thread(two.etcd.put, f"{two.prefix}/head".encode(), encode(Head(9, b"extended")))
+    with pytest.raises(EngineStartError, match="cannot be used since this error: etcd's log ends at position 1,"):
+        await two.start("a")
+
+
+@pytest.mark.parametrize("other_etcd", [False, True], ids=["stopped", "met another cluster id"])
+async def test_no_replica_starts_on_a_shorter_log(etcd1: EtcdCluster, tmp_path: Path, *, other_etcd: bool) -> None:
+    async with EtcdReplicas(["a"], etcd1, tmp_path) as one:
+        await one.append(b"one")
+        if other_etcd:
+            one.engines["a"]._client._etcd_cluster = 1
+            with pytest.raises(ReadFailed):
+                await one.engines["a"].confirm_read(timeout_ms=TIMEOUT_MS)
+        await one.stop("a")
+        for index in (0, 9):  # a replica that has noticed nothing extends the old log
+            await asyncio.to_thread(etcd1.put, Keys(one.prefix).head, encode(Head(index, b"old")))
+            with pytest.raises(EngineStartError, match="etcd's log ends at position 0, but 1 was applied here"):
+                await one.start("a")
 
 
 async def test_two_processes_with_one_id_do_not_go_on(etcd1: EtcdCluster, tmp_path: Path) -> None:

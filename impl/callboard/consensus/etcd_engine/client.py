@@ -17,11 +17,11 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from callboard.consensus.etcd_engine.errors import (
-    WENT_BACK,
     EtcdError,
     EtcdRefused,
     EtcdUnreachable,
     HistoryCompacted,
+    WentBack,
     WrongEtcd,
 )
 from callboard.futures import TimeLimit
@@ -396,9 +396,8 @@ class EtcdClient:
     def _check_header(self, endpoint: _Endpoint, header: rpc.ResponseHeader, floor: int) -> None:
         self._check_cluster(endpoint, header.cluster_id)
         if header.revision and header.revision < floor:
-            raise WrongEtcd(
-                f"etcd at {endpoint.address} answers with revision {header.revision} after revision {floor} was seen: "
-                f"{WENT_BACK}"
+            raise WentBack(
+                f"etcd at {endpoint.address} answers with revision {header.revision} after revision {floor} was seen"
             )
         self._revision_seen = max(self._revision_seen, header.revision)
 

@@ -1,4 +1,4 @@
-"""Stores the identity and the last lease of a replica in its own directory."""
+"""Stores the identity, the last lease and the last log position of a replica in its own directory."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from pathlib import Path
 
 import msgspec
-from attrs import frozen
+from attrs import evolve, frozen
 
 from callboard.consensus.disk import (
     IDENTITY_FILES,
@@ -32,6 +32,11 @@ class DirectoryIdentity:
     cluster_id: str
     replica_id: str
     prefix: str
+    applied_index: int = 0
+    """The highest log position at which a process of this replica has ended."""
+    went_back: str = ""
+    """The error with which this replica noticed that etcd's data went back. The position would not keep the replica
+    from starting: another replica that has noticed nothing can extend the old log beyond it."""
 
 
 class ReplicaDirectory:
@@ -80,6 +85,16 @@ class ReplicaDirectory:
             write_atomically(RealDisk(self.path), IDENTITY_FILE, content)
         except OSError as error:
             raise EngineStartError(f"{self._identity_file}: {error.strerror or error}") from None
+
+    def write_end(self, applied_index: int, went_back: str) -> None:
+        """Store what the next process needs to refuse older data of etcd. Logs an error if that fails."""
+        try:
+            known = self.read_identity()
+            if known is not None and (went_back or applied_index > known.applied_index):
+                highest = max(applied_index, known.applied_index)
+                self.write_identity(evolve(known, applied_index=highest, went_back=known.went_back or went_back))
+        except (EngineStartError, OSError) as error:
+            logger.error("the next start of this replica may not notice if etcd's data went back: %s", error)
 
     def read_lease(self) -> int:
         """The lease of this directory's previous process; 0 if none is known."""

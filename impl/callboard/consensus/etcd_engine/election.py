@@ -17,7 +17,7 @@ from contextlib import aclosing
 from attrs import frozen
 
 from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, put, read
-from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, HistoryCompacted
+from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, HistoryCompacted, WrongEtcd
 from callboard.consensus.etcd_engine.layout import Candidate, Head, Keys, decode, encode, end_of
 from callboard.consensus.etcd_engine.snapshots import Fence
 from callboard.futures import TimeLimit
@@ -137,7 +137,7 @@ class Election:
             return
         try:
             await self._client.revoke_lease(self.lease_id, timeout_ms=timeout_ms)
-        except (EtcdUnreachable, EtcdRefused) as error:
+        except (EtcdUnreachable, EtcdRefused, WrongEtcd) as error:
             logger.info("the lease could not be ended and will run out by itself: %s", error)
 
     async def stand(self) -> None:

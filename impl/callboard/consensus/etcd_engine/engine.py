@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from callboard.consensus.etcd_engine.client import EtcdClient, read
 from callboard.consensus.etcd_engine.directory import ENGINE, DirectoryIdentity, ReplicaDirectory
 from callboard.consensus.etcd_engine.election import DuplicateReplica, Election, boot_clock
-from callboard.consensus.etcd_engine.errors import EtcdError, EtcdRefused, EtcdUnreachable, WrongEtcd
+from callboard.consensus.etcd_engine.errors import EtcdError, EtcdRefused, EtcdUnreachable, WentBack, WrongEtcd
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.joining import check_directory, join_cluster
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
@@ -45,7 +45,7 @@ ASK_ETCD_EVERY_S = 10.0
 
 
 class EtcdEngine:
-    """A replica whose log is in etcd. It keeps nothing of its own but an identity; see layout.py for the keys.
+    """A replica whose log is in etcd. See layout.py for the keys, and directory.py for its own files.
 
     `clock` (seconds) judges the lease; tests pass their own.
     """
@@ -154,7 +154,7 @@ class EtcdEngine:
 
     async def start(self) -> None:
         """Join the cluster under the prefix, or found it. Raises EngineStartError if etcd refuses or cannot be reached,
-        or directory and etcd belong to different clusters."""
+        directory and etcd belong to different clusters, or etcd's data went back."""
         if self._state != "new":
             raise EngineStartError("an etcd engine starts only once: build a new one")
         self._state = "started"
@@ -169,6 +169,7 @@ class EtcdEngine:
             await self._shut_down(farewell=False)
             raise EngineNotYetError(str(error)) from None
         except (EtcdError, CorruptRecord, OSError, EngineFailed) as error:
+            self._write_end(error)
             await self._shut_down(farewell=False)
             raise EngineStartError(str(error)) from None
         except BaseException:
@@ -342,10 +343,17 @@ class EtcdEngine:
                 return
             if not isinstance(error, (CorruptRecord, WrongEtcd, DuplicateReplica, EngineFailed)):
                 logger.error("%s ended unexpectedly", task.get_name(), exc_info=error)
+            self._write_end(error)
             self._fail(f"{name}: {error}")
 
         task.add_done_callback(ended)
         return task
+
+    def _write_end(self, error: BaseException | None = None) -> None:
+        """Keep a restart from serving older data. The position counts after every error: a restore of etcd may show
+        only as another cluster id, as a wrong endpoint does."""
+        if self._follower.applied_index or isinstance(error, WentBack):
+            self._directory.write_end(self._follower.applied_index, str(error) if isinstance(error, WentBack) else "")
 
     def _fail(self, reason: str) -> None:
         """Stop at once: nothing more is confirmed. `stop` is still due."""
@@ -380,6 +388,7 @@ class EtcdEngine:
                 except TimeoutError:
                     logger.warning("a transaction has no known outcome at shutdown; its callers get OutcomeUnknown")
             self._end("stopped")
+            self._write_end()
         joined, self._state = bool(self._cluster_id), "stopped"
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if farewell and joined:

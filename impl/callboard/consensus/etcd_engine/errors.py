@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-WENT_BACK = (
-    "its data went back, perhaps to a backup. Stop all replicas: one that starts again would serve the old data. "
-    "Then restore a backup of callboard under a new --etcd-prefix"
-)
-
 
 class EtcdError(Exception):
     """Base of the client's errors.
@@ -33,3 +28,13 @@ class HistoryCompacted(EtcdError):
 
 class WrongEtcd(EtcdError):
     """An endpoint belongs to another etcd cluster than the others, or its data went back in time."""
+
+
+class WentBack(WrongEtcd):
+    """etcd has lost writes that this replica has seen. Its data would issue versions and fences a second time."""
+
+    def __init__(self, evidence: str) -> None:
+        super().__init__(
+            f"{evidence}: its data went back, perhaps to a backup. Stop all replicas, and restore a backup of "
+            "callboard with empty data directories and a new --etcd-prefix"
+        )

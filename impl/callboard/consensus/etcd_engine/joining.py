@@ -11,13 +11,15 @@ from callboard.consensus.interface import EngineStartError
 
 
 def check_directory(known: DirectoryIdentity | None, directory: ReplicaDirectory, replica_id: str, prefix: str) -> None:
-    """Refuse a directory of another replica or prefix. Raises EngineStartError, naming both."""
+    """Refuse a directory of another replica or prefix, or one whose data in etcd went back. Raises EngineStartError."""
     if known is None:
         return
     if known.replica_id != replica_id:
         raise EngineStartError(f"directory {directory.path} belongs to replica {known.replica_id}, not {replica_id}")
     if known.prefix != prefix:
         raise EngineStartError(f"directory {directory.path} belongs to etcd prefix {known.prefix}, not {prefix}")
+    if known.went_back:
+        raise EngineStartError(f"directory {directory.path} cannot be used since this error: {known.went_back}")
 
 
 async def join_cluster(
@@ -35,7 +37,7 @@ async def join_cluster(
 
     Raises:
         EngineStartError: they do not fit together.
-        EtcdError, CorruptRecord: etcd refuses or cannot be reached, or holds foreign data.
+        EtcdError, CorruptRecord: etcd refuses or cannot be reached, or holds foreign or older data.
     """
     answer = await client.range(keys.identity, timeout_ms=timeout_ms)
     if not answer.kvs:
@@ -55,6 +57,9 @@ async def join_cluster(
         )
     if known is None:
         directory.write_identity(DirectoryIdentity(ENGINE, identity.cluster_id, replica_id, keys.prefix))
+    else:
+        for head in (await client.range(keys.head, timeout_ms=timeout_ms)).kvs:
+            decode(Head, head.key, head.value).check(known.applied_index)
     name = keys.replica(replica_id)
     await client.txn([compare_create(name, 0)], [put(name, b"")], timeout_ms=timeout_ms)
     return identity.cluster_id

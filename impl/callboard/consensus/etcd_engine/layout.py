@@ -19,7 +19,7 @@ from typing import TypeVar
 import msgspec
 from attrs import frozen
 
-from callboard.consensus.etcd_engine.errors import WENT_BACK
+from callboard.consensus.etcd_engine.errors import WentBack
 
 RecordT = TypeVar("RecordT")
 
@@ -52,12 +52,10 @@ class Head:
     token: bytes
 
     def check(self, applied_before: int) -> None:
-        """Raise CorruptRecord if the log ends before what this replica had applied when it asked for this head. etcd's
+        """Raise WentBack if the log ends before what this replica had applied when it asked for this head. etcd's
         revision need not show that: other programs raise it, and so does a restore with --bump-revision."""
         if self.index < applied_before:
-            raise CorruptRecord(
-                f"etcd's log ends at position {self.index}, but {applied_before} was applied here: {WENT_BACK}"
-            )
+            raise WentBack(f"etcd's log ends at position {self.index}, but {applied_before} was applied here")
 
 
 @frozen
