@@ -264,12 +264,11 @@ async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:
     assert reason in status_shown.stdout
 
 
-async def test_replicas_that_await_a_restore_say_so_if_the_group_is_in_use(tmp_path: Path) -> None:
-    """As when a leader that was started without the flag admits hosts: then an operator has to begin anew."""
+async def test_a_replica_with_data_keeps_the_flag_without_a_warning(tmp_path: Path) -> None:
     settings = on_disk(tmp_path / "one")
     async with serving(settings) as replica:
         await fill(replica)
     with capture_logs() as logs:
         async with serving(evolve(settings, await_restore=True)) as replica:
             await until(lambda: not replica.state.is_new, "the state is there again")
-    assert [each["log_level"] for each in logs if "--await-restore has no effect" in each["event"]] == ["warning"]
+    assert not [each for each in logs if "--await-restore" in each["event"]]

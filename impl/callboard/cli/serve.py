@@ -197,7 +197,8 @@ LISTEN_FLAGS = stacked(
     boolean(
         "--await-restore",
         default=False,
-        text="Refuse hosts and changes until `callboard restore` is done. No effect on replicas that have data.",
+        text="If the group has no data, refuse hosts and changes until `callboard restore` is done. "
+        "Keep it set once the first host has joined.",
     ),
 )
 

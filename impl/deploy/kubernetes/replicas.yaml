@@ -79,6 +79,8 @@ spec:
             - --initial-cluster=callboard-a-0=callboard-a-0.callboard-a:8201,callboard-a-1=callboard-a-1.callboard-a:8201,callboard-a-2=callboard-a-2.callboard-a:8201
             - --raft-listen-address=0.0.0.0:8201
             - --data-dir=/data/replica
+            # Uncomment once the first host has joined: after the loss of all volumes, the replicas then wait for a restore.
+            # - --await-restore
             - --tls-enabled
             - --tls-ca-file=/tls/ca.crt
             - --tls-cert-file=/tls/tls.crt
