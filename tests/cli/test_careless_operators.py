@@ -371,6 +371,7 @@ async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tm
             restored = await callboard(replica, "restore", "-", "-o", "json", stdin=file.read_bytes())
             assert facts.items() <= json.loads(restored.stdout).items()
             assert "does not miss a host that never joins again" in restored.stderr
+            assert (await callboard(replica, "restore", str(file))).stdout.startswith("nothing changed")
             assert (
                 replica.metrics.registry.get_sample_value("callboard_last_backup_timestamp_seconds") == made_ms / 1000
             )

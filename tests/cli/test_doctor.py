@@ -108,14 +108,14 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         moved.rename(first.data_dir / "journal")
 
         third.kill()
-        not_running = r"replica-3 at \S+ does not run: nothing listens there\. -> Start it \(`callboard serve`\)"
+        not_running = r"replica-3 at \S+ does not run, or waits to start: .* -> Start it \(`callboard serve`\)"
         await says(cluster.addresses, 1, not_running)
         assert await firing(cluster.servers) == {"CallboardReplicaDown"}
         await says(one_known, 1, r"replica-3 was not asked, and no other replica is connected with it \(.+\)")
 
         await second.suspend()
         frozen = r"at \S+ accepts connections, but says nothing: it is frozen or overloaded, or waits to start\."
-        await says(cluster.addresses, 3, frozen, r"does not run: nothing listens there")
+        await says(cluster.addresses, 3, frozen, r"does not run, or waits to start: nothing listens there")
         for addresses, begin in ((cluster.addresses, "The cluster does not serve"), (one_known, "No quorum answered")):
             assert (await run("doctor", f"--address={','.join(addresses)}")).stdout.startswith(begin)
         without_quorum = {"CallboardNoLeader", "CallboardReplicaDown", "CallboardReplicaIsolated"}

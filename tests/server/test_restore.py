@@ -79,6 +79,18 @@ async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pyte
     assert [each["name"] for each in listed["marked"]] == ["x"]
 
 
+async def test_inspect_says_how_hosts_are_marked() -> None:
+    async with serving() as replica:
+        leader_epoch = await replica.wait_for_leader_epoch()
+        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
+        marks = (HostMark("x", cordoned=True, weight=200), HostMark("y", draining=True))
+        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", marks=marks))
+    backup = encode_state(replica.state)
+    assert "x (cordoned, weight 200), y (draining)" in CliRunner().invoke(main, ["inspect", "-"], backup).stdout
+    (carts,) = json.loads(CliRunner().invoke(main, ["inspect", "-", "-o", "json"], backup).stdout)["by_namespace"]
+    assert carts["marks"][0] == {"name": "x", "cordoned": True, "draining": False, "weight": 200}
+
+
 async def test_no_backup_is_made_of_one_of_two_clusters(tmp_path: Path) -> None:
     async with serving(on_disk(tmp_path / "one")) as one, serving(on_disk(tmp_path / "other")) as other:
         await fill(one)
@@ -119,7 +131,7 @@ async def test_the_same_restore_can_be_repeated_and_another_is_refused(tmp_path:
     async with serving(on_disk(tmp_path / "two")) as target:
         first = await restore(target, content, 0)
         again = await restore(target, content, 0)
-        assert again == first
+        assert (again.generation, first.restored_before, again.restored_before) == (first.generation, False, True)
         other = encode_state(evolve(source.state, next_session=99))
         with pytest.raises(
             RestoreRefusedError, match="only an empty cluster can be restored; this one has 2 namespaces"

@@ -196,8 +196,9 @@ async def _unanswered(address: str, error: StatusError, options: dict[str, Any])
     failure = await _connection_failure(address)
     if isinstance(failure, ConnectionRefusedError):
         command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
-        remedy = f"Start it ({command}). If it ends again, or waits to start, its log says why."
-        return ReplicaReport(address, problem="does not run: nothing listens there", remedy=remedy, is_down=True)
+        problem = "does not run, or waits to start: nothing listens there"
+        remedy = f"Start it ({command}). If it ends again, or waits for etcd or a certificate, its log says so."
+        return ReplicaReport(address, problem=problem, remedy=remedy, is_down=True)
     if failure is not None:
         reason = "no connection came about" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
         remedy = "See whether its computer runs, and whether the network lets this one through."

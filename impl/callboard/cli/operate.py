@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from attrs import evolve
+from attrs import asdict, evolve
 
 from callboard.cli.files import write_durably
 from callboard.cli.printing import console, json_names, listed, moment, print_facts, table_of, warn
@@ -30,9 +30,11 @@ from callboard.consensus.interface import EngineError
 from callboard.consensus.pysyncobj_engine import replace
 from callboard.consensus.pysyncobj_engine.salvage import salvage
 from callboard.core.log.records import ReplicatedState
+from callboard.core.log.slot_records import HostMark
 from callboard.core.log.snapshot import decode_state, encode_state
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin_service import CHUNK_BYTES
+from callboard.server.restore import TO_AN_EMPTY_CLUSTER
 from callboard.server.state_machine import ReplicatedStateMachine
 
 STANDARD_STREAM = Path("-")
@@ -147,7 +149,7 @@ def _facts(state: ReplicatedState) -> dict[str, int | str]:
         "made": moment(state.last_backup_ms),
         "namespaces": len(state.namespaces) + len(state.native),
         "members": sum(len(namespace.members) for namespace in state.namespaces.values()) + native_hosts,
-        "native members": native_hosts,
+        "native members (hosts in Python)": native_hosts,
         "marked hosts": sum(len(native.marks) for native in state.native.values()),
         "generation": state.generation,
         "epoch": state.epoch,
@@ -155,6 +157,11 @@ def _facts(state: ReplicatedState) -> dict[str, int | str]:
         "feature level": state.feature_level,
         **({} if state.successor is None else {"group ended, moved to": ", ".join(state.successor.addresses)}),
     }
+
+
+def _mark_text(mark: HostMark) -> str:
+    orders = {"cordoned": mark.cordoned, "draining": mark.draining, f"weight {mark.weight}": mark.weight is not None}
+    return f"{mark.name} ({', '.join(order for order, is_given in orders.items() if is_given)})"
 
 
 @click.command()
@@ -167,12 +174,15 @@ def inspect(file: Path, output: str) -> None:
     """
     content, state = _read_backup(file)
     facts = {"bytes": len(content), **_facts(state)}
-    marked = {name: sorted(native.marks) for name, native in state.native.items()}
-    namespaces = [
-        {"namespace": name, "policy": each.policy.value, "members": len(each.members), "marked": marked.get(name, [])}
-        | {"hosts": sorted(each.members)}
-        for name, each in sorted((state.namespaces | state.native).items())
-    ]
+    namespaces = []
+    for name, each in sorted((state.namespaces | state.native).items()):
+        marks = state.native[name].marks if name in state.native else {}
+        row = {"namespace": name, "policy": each.policy.value, "members": len(each.members)}
+        if output == "json":
+            row |= {"marked": list(marks), "marks": [asdict(mark) for mark in marks.values()]}
+        else:
+            row |= {"marked": [_mark_text(mark) for mark in marks.values()]}
+        namespaces.append(row | {"hosts": sorted(each.members)})
     if output == "json":
         click.echo(json.dumps({**json_names(facts), "by_namespace": namespaces}))
         return
@@ -196,9 +206,12 @@ def restore(file: Path, at_least_generation: int, output: str, **options: Any) -
 
     `-` stands for standard input. If hosts still run, start the new replicas with `callboard serve --await-restore`.
     """
-    state, generation = restore_from(file, options, at_least_generation)
-    print_facts(f"restored {file}", {**_facts(state), "generation": generation}, output)
-    if hosts := [f"{name}/{host}" for name, native in state.native.items() for host in native.members]:
+    state, reply = restore_from(file, options, at_least_generation)
+    title = "nothing changed" if reply.restored_before else f"restored {file}"
+    print_facts(title, {**_facts(state), "generation": reply.generation}, output)
+    if reply.restored_before:
+        warn(f"this cluster was restored from {file} before. {TO_AN_EMPTY_CLUSTER}.")
+    elif hosts := [f"{name}/{host}" for name, native in state.native.items() for host in native.members]:
         warn(
             "the cluster does not miss a host that never joins again.\n"
             f"The backup had {listed(hosts)}.\n"
@@ -208,8 +221,8 @@ def restore(file: Path, at_least_generation: int, output: str, **options: Any) -
 
 def restore_from(
     file: Path, options: dict[str, Any], at_least_generation: int = 0, successor: str = ""
-) -> tuple[ReplicatedState, int]:
-    """Restore a backup. Return its state, and the new generation of the cluster. `successor`: the only group that may
+) -> tuple[ReplicatedState, admin_pb2.RestoreReply]:
+    """Restore a backup. Return its state, and the reply of the leader. `successor`: the only group that may
     take the backup. Raises what `ask` does."""
     content, state = _read_backup(file)
     if not state.namespaces and not state.native and not successor:
@@ -221,7 +234,7 @@ def restore_from(
     chunks[0].at_least_generation, chunks[0].successor = at_least_generation, successor
     # A restore takes longer than other commands.
     replies = ask(stream("Restore", chunks, max(options["timeout_ms"], 60_000)), options)
-    return state, admin_pb2.RestoreReply.FromString(replies[0]).generation
+    return state, admin_pb2.RestoreReply.FromString(replies[0])
 
 
 @click.group()

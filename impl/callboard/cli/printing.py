@@ -101,8 +101,8 @@ def _with_numbers(printed: Any, value: Any) -> Any:
 
 
 def json_names(facts: Mapping[str, int | str]) -> dict[str, int | str]:
-    """Return the facts under names without spaces."""
-    return {name.replace(" ", "_"): value for name, value in facts.items()}
+    """Return the facts under names without spaces, and without explanations in parentheses."""
+    return {name.partition(" (")[0].replace(" ", "_"): value for name, value in facts.items()}
 
 
 def print_facts(title: str, facts: Mapping[str, int | str], output: str) -> None:

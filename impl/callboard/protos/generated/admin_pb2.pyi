@@ -814,19 +814,23 @@ class RestoreReply(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    RESTORED_BEFORE_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     namespaces: _builtins.int
     members: _builtins.int
+    restored_before: _builtins.bool
+    """an earlier restore of this backup was complete, so this one has changed nothing"""
     def __init__(
         self,
         *,
         generation: _builtins.int = ...,
         namespaces: _builtins.int = ...,
         members: _builtins.int = ...,
+        restored_before: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "members", b"members", "namespaces", b"namespaces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "members", b"members", "namespaces", b"namespaces", "restored_before", b"restored_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
