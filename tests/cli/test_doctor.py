@@ -29,6 +29,7 @@ from callboard.cli.examination import Examination, HostReport, ReplicaReport, Un
 from callboard.cli.main import main
 from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
 from callboard.consensus.interface import NOT_JOINED
+from callboard.consensus.pysyncobj_engine.identity import DISK_LOST
 from callboard.core.log.commands import TakeStore
 from callboard.core.log.host_history import FLAPS
 from callboard.core.log.records import ReplicatedState
@@ -352,8 +353,19 @@ def test_one_replica_that_awaits_a_restore_does_not_speak_for_its_group(epoch: i
 def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_restore() -> None:
     reason = restore_awaited(ReplicatedState(), evolve(memory_settings(), await_restore=True))
     assert reason
-    found = Examination([ReplicaReport("h:1", admin_pb2.StatusReply(restore_awaited=reason))], "no quorum")
+    peers = [admin_pb2.Peer(replica_id=name, trouble=DISK_LOST) for name in ("r1", "r2")]
+    health = admin_pb2.Health(peers=peers, never_met=["r1", "r2"])
+    reply = admin_pb2.StatusReply(replica_id="r3", restore_awaited=reason, health=health)
+    found = Examination([ReplicaReport("h:1", reply)], "no quorum")
     assert "restore" not in f"{reason} {diagnose(found)}"
+    assert "if the cluster is new" in verdict(found)
+
+
+def test_the_failed_writes_of_a_former_leader_are_no_outage() -> None:
+    health = admin_pb2.Health(failing_work=["ConfirmEpoch: not committed"])
+    former = admin_pb2.StatusReply(replica_id="r1", leader="r2", health=health)
+    leader = admin_pb2.StatusReply(replica_id="r2", leader="r2", leading=True)
+    assert is_serving(Examination([ReplicaReport("h:1", former), ReplicaReport("h:2", leader)]))
 
 
 def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> None:

@@ -138,7 +138,8 @@ def _unexplained(found: Examination) -> Finding:
 
 def _writes_fail(found: Examination) -> bool:
     """Whether the elected replica has failed for long to write the entries on which all leases depend."""
-    failing = (work for reply in found.replies.values() for work in reply.health.failing_work)
+    not_following = (reply for reply in found.replies.values() if reply.leader in {"", reply.replica_id})
+    failing = (work for reply in not_following for work in reply.health.failing_work)
     return any(work.startswith((StartEpoch.__name__, ConfirmEpoch.__name__)) for work in failing)
 
 
@@ -174,7 +175,8 @@ def verdict(found: Examination) -> str:
     if found.unconfirmed:
         needed = f"{size // 2 + 1} of its {size} replicas have to run and to be connected"
         if all(reply.health.never_met for reply in replies.values()):
-            needed = f"it is new, and begins when all {size} replicas run and are connected. Later a majority is enough"
+            new = "if the cluster is new, it" if _others_may_serve(found) else "it is new, and"
+            needed = f"{new} begins when all {size} replicas run and are connected. Later a majority is enough"
         else:
             needed = next(iter(replies.values())).engine_needs or needed
         if voteless := ", ".join(sorted(_without_vote(found))):
@@ -345,7 +347,7 @@ def _links(found: Examination) -> Iterator[Finding]:
         return
     troubles = " ".join(peer.trouble for reply in replies.values() for peer in reply.health.peers if not peer.connected)
     is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies.values())
-    if is_empty and (DISK_LOST in troubles or "cluster id" in troubles):
+    if is_empty and len(replies) > _group_size(found) // 2 and (DISK_LOST in troubles or "cluster id" in troubles):
         yield Finding(
             "The replicas have no data, and refuse each other: a data directory has changed since some of them met.",
             "If this is the cluster's first start, stop all replicas, move all their data directories away, and start "

@@ -267,7 +267,7 @@ async def test_no_replica_starts_on_a_shorter_log(etcd1: EtcdCluster, tmp_path: 
     async with EtcdReplicas(["a"], etcd1, tmp_path) as one:
         await one.append(b"one")
         if other_etcd:
-            one.engines["a"]._client._etcd_cluster = 1
+            one.engine("a")._client._etcd_cluster = 1
             with pytest.raises(ReadFailed):
                 await one.engines["a"].confirm_read(timeout_ms=TIMEOUT_MS)
         await one.stop("a")
