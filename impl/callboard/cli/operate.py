@@ -177,7 +177,7 @@ def inspect(file: Path, output: str) -> None:
     namespaces = []
     for name, each in sorted((state.namespaces | state.native).items()):
         marks = state.native[name].marks if name in state.native else {}
-        row = {"namespace": name, "policy": each.policy.value, "members": len(each.members)}
+        row: dict[str, object] = {"namespace": name, "policy": each.policy.value, "members": len(each.members)}
         if output == "json":
             row |= {"marked": list(marks), "marks": [asdict(mark) for mark in marks.values()]}
         else:
