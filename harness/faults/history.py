@@ -18,6 +18,9 @@ from typing import Any
 import msgspec
 from attrs import Factory, define, evolve, frozen
 
+NOBODY = "nobody"
+"""The target of a fault that found none."""
+
 
 class Outcome(StrEnum):
     """The end of an operation, as its client knows it."""

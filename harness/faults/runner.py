@@ -28,7 +28,7 @@ from harness.faults.checkers.activations import turns_of
 from harness.faults.checkers.processes import FAILURE, check_recovery
 from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ELECTION_MS, FaultCluster
-from harness.faults.history import Fault, History, Outcome, Phase, Recorder, load, save
+from harness.faults.history import NOBODY, Fault, History, Outcome, Phase, Recorder, load, save
 from harness.faults.observers import callers_logged, collect, observe
 from harness.faults.pages.run import PAGE, cluster_of, run_page
 from harness.faults.pages.view import View
@@ -323,7 +323,7 @@ class _Run:
         begun_ns, target, effect, problem = time.monotonic_ns(), "", "", ""
 
         def record(problem: str) -> None:
-            hit, now_ns = target or "nobody", time.monotonic_ns()
+            hit, now_ns = target or NOBODY, time.monotonic_ns()
             self.recorder.faults.append(Fault(spec.kind, hit, begun_ns, now_ns, spec.parameters, effect, problem))
 
         async with aclosing(KINDS[spec.kind](spec, world)) as course:
@@ -332,9 +332,10 @@ class _Run:
                     target = await anext(course)
                     begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
                     target += label if target else ""
-                    self.say(f"{spec.kind}: {target or 'nobody'}")
+                    self.say(f"{spec.kind}: {target or NOBODY}")
                     until = time.monotonic() + spec.duration_s
                     if target:
+                        world.begun.add((spec.kind, spec.lane))
                         effect = await anext(course)
                         limit.reschedule(None)
                         if spec.kind in LASTING:

@@ -35,6 +35,8 @@ class World:
     random: random.Random
     busy: set[str] = field(factory=set)
     """Processes that some fault is doing something to."""
+    begun: set[tuple[str, str]] = field(factory=set)
+    """The kinds and lanes of the faults that have hit somebody so far."""
 
     def __attrs_post_init__(self) -> None:
         for process in self.cluster.processes():
@@ -50,10 +52,9 @@ class World:
         return code
 
     def _may_hinder_leaves(self) -> bool:
-        """Whether the cluster has only one host, or the schedule has other faults than restarts in one lane.
-        The time of those faults does not matter: an election or a lease outlasts its fault."""
-        sorts = {(fault.kind, fault.lane) for fault in self.cluster.schedule.faults}
-        return len(sorts) > 1 or len(self.cluster.hosts) == 1
+        """Whether the cluster has only one host, or other faults than restarts in one lane have begun.
+        Those faults may be over: an election or a lease outlasts its fault."""
+        return len(self.begun) > 1 or len(self.cluster.hosts) == 1
 
     def _note(self, name: str, what: str) -> None:
         self.recorder.note("process", name=name, what=what)

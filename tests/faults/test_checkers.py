@@ -73,6 +73,7 @@ def failure(*, unsettled: bool) -> Note:
     return note("failure", text="not everything works again", unsettled=unsettled)
 
 
+LATER_CLOCKS = (Fault("clock_rate", "h1", 5 * S * MS, 6 * S * MS),)
 WATCHED = note("watched", processes=["r1", "h1"])
 RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_single_activation, (turn("x", 0, 5), turn("x", 6, 8), turn("y", 9, 12, fence=2))),
@@ -138,9 +139,10 @@ def test_nothing_passes_by_looking_at_nothing() -> None:
     assert {result.checker for result in judge(History()) if result.verdict is not Verdict.UNKNOWN} == {"logs"}
 
 
-def test_the_store_has_no_times_in_runs_with_wrong_clocks() -> None:
+def test_the_store_has_times_only_until_a_clock_is_wrong() -> None:
     stale = history(turn("y", 1000, 1010, fence=2), store(1, 1500))
     clocks = evolve(stale, faults=(Fault("clock_rate", "h1", 0, 1),))
+    assert check_fences(evolve(stale, faults=LATER_CLOCKS)).verdict is Verdict.INVALID
     assert check_fences(clocks).verdict is Verdict.VALID
 
 
@@ -160,6 +162,7 @@ def test_each_acknowledged_append_has_its_own_save_before_its_answer() -> None:
     assert check_saves(late).explanation == ("value 1 of k, answered at 1000.000 ms, was saved only at 1400.000 ms",)
     clocks = (Fault("clock_rate", "h1", 0, 1),)
     assert check_saves(evolve(late, faults=clocks)).verdict is Verdict.VALID
+    assert check_saves(evolve(late, faults=LATER_CLOCKS)).verdict is Verdict.INVALID
     assert check_saves(evolve(dropped, faults=clocks)).verdict is Verdict.INVALID
 
 
@@ -185,6 +188,36 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
     assert verdict(note("stall", 15 * S, late_ms=500)) is verdict(note("stall", 21 * S, late_ms=9 * S)) is Verdict.VALID
     assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the bound had run out before"
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
+
+
+@pytest.mark.parametrize("hit", ["x", "a"])
+def test_another_fault_excuses_no_failover_that_was_late_before_it(hit: str) -> None:
+    def verdict(at_s: int, target: str = "b") -> Verdict:
+        kill = Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone")
+        other = Fault("pause", target, at_s * S * MS, (at_s + 5) * S * MS)
+        notes = (
+            note("failover", within_ms=6500),
+            note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S),
+            note("process", at_s * S, name=target, what="stopped"),
+            turn("x", 9500, 9501),
+            settled(40 * S),
+        )
+        return check_recovery(
+            History((operation("write", 10 * S * MS + 1, 11 * S * MS),), (kill, other), notes)
+        ).verdict
+
+    assert verdict(29) is verdict(15, "nobody") is Verdict.INVALID
+    assert verdict(15) is Verdict.VALID
+
+
+def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
+    kill, written = (
+        Fault("kill", "x", 10 * S * MS, 30 * S * MS, effect="gone"),
+        operation("write", 11 * S * MS, 11 * S * MS),
+    )
+    started = note("process", 12 * S, name="x", what="started")
+    notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), started, settled(40 * S))
+    assert check_recovery(History((written,), (kill,), notes)).verdict is Verdict.VALID
 
 
 def test_a_majority_has_to_serve_without_the_others() -> None:

@@ -100,8 +100,7 @@ async def test_no_deadline_of_the_suite_ends_a_long_fault(tmp_path: Path, monkey
         yield "an effect"
 
     async def go(self: _Run) -> None:
-        nothing: Any = None
-        await self._lane(self.schedule.faults, nothing, time.monotonic())
+        await self._lane(self.schedule.faults, Mock(), time.monotonic())
 
     monkeypatch.setitem(KINDS, "long", long)
     monkeypatch.setattr(_Run, "go", go)
@@ -127,11 +126,10 @@ async def test_a_slow_injection_does_not_shorten_a_fault(
             lasted_s.append(clock() - since_s)
 
     clock = asyncio.get_running_loop().time
-    nothing: Any = None
     monkeypatch.setitem(KINDS, kind, slow)
     monkeypatch.setattr("harness.faults.runner.time", SimpleNamespace(monotonic=clock, monotonic_ns=time.monotonic_ns))
     fault = FaultSpec(kind, 0, 3, "hosts", "h1")
-    await _Run(tmp_path, Schedule("s", 1, 0, ()), Recorder(), print)._fault(fault, nothing)
+    await _Run(tmp_path, Schedule("s", 1, 0, ()), Recorder(), print)._fault(fault, Mock())
     assert lasted_s == [pytest.approx(3)]
 
 
@@ -150,9 +148,8 @@ async def test_a_crash_after_sigterm_counts_as_an_end_by_itself(
     *, code: int, other_kind: str, other_stays: bool, is_crash: bool
 ) -> None:
     recorder, host = Recorder(), Mock(stop=AsyncMock(return_value=code))
-    schedule = Schedule("mine", 1, 1, (FaultSpec("restart", 0, 1, "hosts"), FaultSpec(other_kind, 2, 1, "hosts")))
-    cluster = Mock(processes=list, schedule=schedule, hosts=["h1", "h2"] if other_stays else ["h1"])
-    await World(cluster, recorder, Random(1)).stop(host)
+    cluster = Mock(processes=list, hosts=["h1", "h2"] if other_stays else ["h1"])
+    await World(cluster, recorder, Random(1), begun={("restart", "hosts"), (other_kind, "hosts")}).stop(host)
     assert [each.fields["expected"] for each in recorder.history().notes_of("process")] == [False] * is_crash
 
 
@@ -348,9 +345,8 @@ async def test_a_run_that_ends_early_records_the_fault_that_lasts(
 
     monkeypatch.setitem(KINDS, "clock_rate", endless)
     injected, recorder = asyncio.Event(), Recorder()
-    nothing: Any = None
     run = _Run(tmp_path, Schedule("s", 1, 0, ()), recorder, print)
-    lane = asyncio.ensure_future(run._fault(FaultSpec("clock_rate", 0, 600, "hosts", "h1"), nothing))
+    lane = asyncio.ensure_future(run._fault(FaultSpec("clock_rate", 0, 600, "hosts", "h1"), Mock()))
     await injected.wait()
     lane.cancel()
     await asyncio.gather(lane, return_exceptions=True)

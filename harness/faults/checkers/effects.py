@@ -15,7 +15,6 @@ STORE = "store"
 """Note of one write at a store, in the order of the store: actor, fence, accepted (true or false), host."""
 STORE_TIMES_NS = 100_000_000
 """The store's own times are good to some milliseconds only."""
-CLOCKS = "clock_rate"
 
 
 def check_fences(history: History) -> CheckResult:
@@ -29,7 +28,7 @@ def check_fences(history: History) -> CheckResult:
         newest = accepted.get(actor, 0)
         figures["accesses"] += 1
         if note.fields["accepted"]:
-            since = _newest_turn(ended.get(actor, []), note.at_ns - STORE_TIMES_NS)
+            since = _newest_turn(ended.get(actor, []), _earliest_ns(history, note.at_ns) - STORE_TIMES_NS)
             if fence < max(newest, since):
                 after = f"one under {newest}" if fence < newest else f"a turn under {since} had ended"
                 text = f"actor {actor}: a write under fence {fence} was accepted after {after}"
@@ -45,12 +44,15 @@ def check_fences(history: History) -> CheckResult:
     return looked_at("fence_monotonic", "accesses", figures, "no accesses at the store")
 
 
+def _earliest_ns(history: History, at_ns: int) -> int:
+    """Return the earliest true time of an access that the store logged at `at_ns`. The store reads the clocks of hosts,
+    which are right only until the first `clock_rate` begins."""
+    return min([at_ns, *(fault.begun_ns for fault in history.faults if fault.kind == "clock_rate")])
+
+
 def _turns_by_end(history: History) -> dict[str, list[tuple[int, int]]]:
-    """By actor (end, highest fence up to then), in order. Nothing if clocks were falsified: then the store's times are
-    those of such clocks."""
+    """By actor (end, highest fence up to then), in order."""
     found: dict[str, list[tuple[int, int]]] = {}
-    if any(fault.kind == CLOCKS for fault in history.faults):
-        return found
     for actor, turns in turns_of(history).items():
         highest = 0
         for turn in sorted(turns, key=lambda turn: turn.ended_ns):
@@ -67,15 +69,14 @@ def _newest_turn(ended: Sequence[tuple[int, int]], before_ns: int) -> int:
 
 def check_saves(history: History) -> CheckResult:
     """Each acknowledged append has a save of its own in the store's log, before its answer. A later save of the whole
-    list does not count. If clocks were falsified, the store's times are not compared."""
+    list does not count."""
     saves = (note for note in history.notes_of(STORE) if note.fields.get("appended") is not None)
     saved_ns = {note.fields["appended"]: note.at_ns for note in saves}
-    timed = not any(fault.kind == CLOCKS for fault in history.faults)
     appends = [each for each in history.operations if each.function == "append" and each.outcome is Outcome.OK]
     problems = []
     for each in appends:
         at_ns, answered_ns = saved_ns.get(each.argument), each.returned_ns or 0
-        if at_ns is None or (timed and at_ns > answered_ns + STORE_TIMES_NS):
+        if at_ns is None or _earliest_ns(history, at_ns) > answered_ns + STORE_TIMES_NS:
             saved = "has no save" if at_ns is None else f"was saved only at {at_ns / 1e6:.3f} ms"
             problems.append(f"value {each.argument} of {each.key}, answered at {answered_ns / 1e6:.3f} ms, {saved}")
     figures = {"acknowledged": len(appends), "unsaved": len(problems)}

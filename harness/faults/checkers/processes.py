@@ -11,7 +11,7 @@ from typing import Any
 
 from harness.faults.checkers.activations import TURN
 from harness.faults.checkers.verdict import CheckResult, Verdict, looked_at
-from harness.faults.history import Fault, History, Operation, Outcome
+from harness.faults.history import NOBODY, Fault, History, Operation, Outcome
 
 LEAKS = re.compile(
     r"Traceback|AssertionError|was never awaited|was never retrieved|was destroyed but it is pending|"
@@ -125,29 +125,35 @@ def _stalled_ms(history: History, since_ns: int, until_ns: int) -> int:
     return sum(max(0, min(end_ns, until_ns) - max(begun_ns, since_ns)) for begun_ns, end_ns in stalls) // MS
 
 
-def _calm_ns(history: History, fault: Fault) -> int:
-    """Return the latest end of any other fault that began before this fault ended; 0 if there is none."""
-    others = (each for each in history.faults if each is not fault and each.begun_ns < fault.ended_ns)
-    return max((each.ended_ns for each in others), default=0)
+def _alone(history: History, fault: Fault) -> Iterator[tuple[int, int]]:
+    """Yield the stretches without another fault that reach into this fault. Each lasts from the end of another fault
+    (0 if there is none) until the next fault begins or this one ends. Faults that hit nobody do not count."""
+    others = ((each.begun_ns, each.ended_ns) for each in history.faults if each is not fault and each.target != NOBODY)
+    calm_ns = 0
+    for begun_ns, ended_ns in sorted([*others, (fault.ended_ns, fault.ended_ns)]):
+        if max(calm_ns, fault.begun_ns) < begun_ns <= fault.ended_ns:
+            yield calm_ns, begun_ns
+        calm_ns = max(calm_ns, ended_ns)
 
 
 def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
     """Yield each fault that alone hit a minority of the replicas, or of etcd's members, for longer than the bound, and
     what then paused for too long ("" if nothing): the writes of marks, or the answers of actors."""
     calls = [each for each in history.operations if each.key.startswith("list/") and each.outcome is Outcome.OK]
+    demanded = (("no actor answered", calls), ("no mark was written", writes))
     for group, fault in product(history.notes_of("group"), history.faults):
         hit, members = set(fault.target.partition(" ")[0].split(",")), set(group.fields["members"])
-        bound_ms = group.fields["serves_within_ms"]
-        alone_ns = max(fault.begun_ns, _calm_ns(history, fault) + group.fields["recovers_within_ms"] * MS)
-        is_long = (fault.ended_ns - alone_ns) // MS > bound_ms
+        bound_ms, recovers_ns = group.fields["serves_within_ms"], group.fields["recovers_within_ms"] * MS
+        alone = ((max(fault.begun_ns, calm_ns + recovers_ns), end_ns) for calm_ns, end_ns in _alone(history, fault))
+        long = [(alone_ns, end_ns) for alone_ns, end_ns in alone if (end_ns - alone_ns) // MS > bound_ms]
         # The resets of a leader's links can hit each of its requests without deposing it.
-        if not (fault.effect and is_long and hit <= members and 2 * len(hit) < len(members)) or fault.kind == "resets":
+        if not (fault.effect and long and hit <= members and 2 * len(hit) < len(members)) or fault.kind == "resets":
             continue
         problem = ""
-        for what, operations in (("no actor answered", calls), ("no mark was written", writes)):
+        for (what, operations), (alone_ns, end_ns) in product(demanded, long):
             answered = (each.returned_ns or 0 for each in operations)
-            times_ns = sorted(at_ns for at_ns in answered if alone_ns < at_ns < fault.ended_ns)
-            for since_ns, until_ns in pairwise([alone_ns, *times_ns, fault.ended_ns]):
+            times_ns = sorted(at_ns for at_ns in answered if alone_ns < at_ns < end_ns)
+            for since_ns, until_ns in pairwise([alone_ns, *times_ns, end_ns]):
                 waited_ms = (until_ns - since_ns) // MS
                 if waited_ms > bound_ms and waited_ms - _stalled_ms(history, since_ns, until_ns) > bound_ms:
                     problem = f"{what} for {waited_ms} ms (the bound is {bound_ms} ms) without {fault.target}"
@@ -162,7 +168,7 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
     for fault in history.faults:
         # A fault that also hits callers, such as a partition of "h1,c2", still silences only one host.
         host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))
-        calm_ns = _calm_ns(history, fault)
+        calm_ns, end_ns = next(_alone(history, fault), (fault.ended_ns, fault.ended_ns))
         keys = {
             f"list/{note.fields['actor'].partition('/')[2]}"
             for note in history.notes_of(TURN)
@@ -170,17 +176,23 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         }
         if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not keys:
             continue
-        since_ns = _silent_since_ns(history, fault)
-        led_ns = _led_since_ns(history, writes, fault, since_ns)
+        since_ns, back_ns = _silence_ns(history, fault)
+        end_ns = min(end_ns, back_ns)
+        # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
+        answered = (each.returned_ns or 0 for each in writes if each.called_ns > calm_ns)
+        written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
+        is_led = written_ns > 0 and _keeps_its_leader(history, written_ns, end_ns)
+        led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
         for stall in sorted(history.notes_of("stall"), key=lambda note: note.at_ns):
             begun_ns = stall.at_ns - stall.fields["late_ms"] * MS
             if since_ns < stall.at_ns and begun_ns <= led_ns + bound_ms * MS:  # a leader that stood still waits anew
-                since_ns, led_ns = stall.at_ns, _led_since_ns(history, writes, fault, stall.at_ns)
-        if (fault.ended_ns - led_ns) // MS <= bound_ms:
+                since_ns = stall.at_ns
+                led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
+        if (end_ns - led_ns) // MS <= bound_ms:
             continue
         grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
         calls = [each for each in history.operations if each.key in keys and each.called_ns > since_ns]
-        calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < fault.ended_ns]
+        calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < end_ns]
         late = (each for each in calls if (each.called_ns - led_ns) // MS > bound_ms)
         is_overdue = any(not _stalled_ms(history, each.called_ns, each.returned_ns or 0) for each in late)
         # A host that is cut off goes on answering until its lease ends.
@@ -195,21 +207,17 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
             yield fault, ""
 
 
-def _silent_since_ns(history: History, fault: Fault) -> int:
-    """When the fault began, or later: when a pause took effect."""
-    anew_ns = [note.at_ns for note in history.notes_of("process") if note.fields.get("what") == "stopped"]
-    return max([fault.begun_ns, *(at_ns for at_ns in anew_ns if at_ns < fault.ended_ns)])
+def _silence_ns(history: History, fault: Fault) -> tuple[int, int]:
+    """Return from when until when a fault silenced its host. A pause takes effect only when the process stops, and a
+    killed host can join as soon as it is started again."""
+    during = (note for note in history.notes_of("process") if fault.begun_ns <= note.at_ns <= fault.ended_ns)
+    at_ns = {(fault.kind, note.fields["what"]): note.at_ns for note in during if note.fields["name"] == fault.target}
+    return at_ns.get(("pause", "stopped"), fault.begun_ns), at_ns.get(("kill", "started"), fault.ended_ns)
 
 
-def _led_since_ns(history: History, writes: Sequence[Operation], fault: Fault, since_ns: int) -> int:
-    """From when, not before `since_ns`, a leader with a quorum could notice the silent host."""
-    calm_ns = _calm_ns(history, fault)
-    # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
-    answered = (each.returned_ns or 0 for each in writes if each.called_ns > calm_ns)
-    written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
-    if written_ns and _keeps_its_leader(history, written_ns, fault.ended_ns):
-        return since_ns
-    return min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=fault.ended_ns)
+def _next_write_ns(writes: Sequence[Operation], since_ns: int, default_ns: int) -> int:
+    """Return when a mark first showed, after `since_ns`, that a leader had a quorum and could notice a silent host."""
+    return min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=default_ns)
 
 
 def _keeps_its_leader(history: History, since_ns: int, until_ns: int) -> bool:

@@ -63,8 +63,9 @@ def cluster_of(schedule: dict[str, Any]) -> str:
 def remarks(figures: dict[str, Any]) -> Iterator[str]:
     """Say how far a run, or a campaign, has put failovers to the test. `figures`: see `runner.figures_of`."""
     hosts, replicas = figures["failovers of hosts judged"], figures["failovers of replicas or etcd judged"]
-    yield f"Faults long enough to judge a failover: {hosts} of hosts, {replicas} of replicas or etcd."
+    yield f"Failovers that were judged: {hosts} of hosts, {replicas} of replicas or etcd."
     if not (hosts and replicas):
+        yield "A fault has to outlast the bound on its failover with no other fault beside it."
         yield 'To judge both: make faults ONLY="leader-stays or host-crashes"'
     if stalls := figures["stalls of the computer"]:
         yield f"Stalls of the computer: {stalls}. A stall lengthens bounds on times, and can hide a slow failover."
