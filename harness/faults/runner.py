@@ -50,6 +50,8 @@ RESULTS = "results.json"
 SCHEDULE = "schedule.json"
 PATIENCE_S = 420.0
 """What a run may take besides its faults: to start, and to settle."""
+OVERHEAD_S = 15.0
+"""What a run allows each fault besides its duration: for its proof, and until its processes are ready again."""
 REQUEST_MS = 4000
 """What a client gives one request to one replica."""
 GRANTED_MS = 3500
@@ -182,7 +184,8 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     say("\n  ".join(filter(None, about)))
     recorder, bug = Recorder(), BUGS.get(schedule.bug)
     # Faults can outlast the schedule's duration. At worst they run one after the other, from the latest `at_s` on.
-    faults_s = max([0, *(each.at_s for each in schedule.faults)]) + sum(each.duration_s for each in schedule.faults)
+    faults_s = max([0, *(each.at_s for each in schedule.faults)])
+    faults_s += sum(each.duration_s + OVERHEAD_S for each in schedule.faults)
     seeded = put_in(bug) if bug and bug.part == "client" else nullcontext()  # callers live in this process
     try:
         with callers_logged(directory / "callers.log", recorder), seeded:
@@ -321,30 +324,31 @@ class _Run:
             leader = await world.leader()
             spec, label = evolve(spec, target=leader or "one"), " (leader)" if leader else " (no replica led)"
         begun_ns, target, effect, problem = time.monotonic_ns(), "", "", ""
-
-        def record(problem: str) -> None:
+        try:
+            async with (
+                aclosing(KINDS[spec.kind](spec, world)) as course,
+                asyncio.timeout(spec.duration_s + DEADLINE_S) as limit,
+            ):
+                target = await anext(course)
+                begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
+                target += label if target else ""
+                self.say(f"{spec.kind}: {target or NOBODY}")
+                until = time.monotonic() + spec.duration_s
+                if target:
+                    world.begun.add((spec.kind, spec.lane))
+                    effect = await anext(course)
+                    limit.reschedule(None)
+                    if spec.kind in LASTING:
+                        until = time.monotonic() + spec.duration_s
+                    await asyncio.sleep(max(0.0, until - time.monotonic()))
+        except (NoEffectError, TimeoutError, ProcessError) as error:
+            if effect:  # the fault could not be undone
+                raise
+            problem = str(error)[:500] or f"nothing happened for {DEADLINE_S:.0f} s"
+        except BaseException:  # the run ends early, and its checkers have to know of this fault too
+            problem = "" if effect else "the run ended first"
+            raise
+        finally:
             hit, now_ns = target or NOBODY, time.monotonic_ns()
             self.recorder.faults.append(Fault(spec.kind, hit, begun_ns, now_ns, spec.parameters, effect, problem))
-
-        async with aclosing(KINDS[spec.kind](spec, world)) as course:
-            try:
-                async with asyncio.timeout(spec.duration_s + DEADLINE_S) as limit:
-                    target = await anext(course)
-                    begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
-                    target += label if target else ""
-                    self.say(f"{spec.kind}: {target or NOBODY}")
-                    until = time.monotonic() + spec.duration_s
-                    if target:
-                        world.begun.add((spec.kind, spec.lane))
-                        effect = await anext(course)
-                        limit.reschedule(None)
-                        if spec.kind in LASTING:
-                            until = time.monotonic() + spec.duration_s
-                        await asyncio.sleep(max(0.0, until - time.monotonic()))
-            except (NoEffectError, TimeoutError, ProcessError) as error:
-                problem = str(error)[:500] or f"nothing happened for {DEADLINE_S:.0f} s"
-            except BaseException:  # the run ends early, and its checkers have to know of this fault too
-                record(problem="" if effect else "the run ended first")
-                raise
-        record(problem)
         self.say(f"{spec.kind} is over")

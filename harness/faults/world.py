@@ -3,10 +3,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -16,7 +17,7 @@ from harness.faults.cluster import FaultCluster
 from harness.faults.history import Recorder
 from harness.faults.schedules import FaultSpec
 from harness.faults.workload_host import LEAVE_TIMED_OUT
-from harness.processes import Process
+from harness.processes import Process, ProcessError, wait_until
 
 LEADER_S = 8.0
 P = TypeVar("P", bound=Process)
@@ -82,16 +83,28 @@ class World:
     @asynccontextmanager
     async def taken(self, target: str, among: Mapping[str, P]) -> AsyncIterator[list[P]]:
         """Choose processes that run and that no other fault has, for as long as the body runs. Those that do not run
-        are started again after it."""
+        are started again after it, and the fault lasts until each process that it has started is ready."""
         free = [name for name, process in among.items() if process.alive and name not in self.busy]
         chosen = [name for name in await self.pick(target, free) if name in free]
         self.busy.update(chosen)
+        started_ns = {name: among[name].started_ns for name in chosen}
         try:
             yield [among[name] for name in chosen]
         finally:
             for name in chosen:
                 await among[name].start_again()
+            await self._wait_ready(among[name] for name in chosen if among[name].started_ns != started_ns[name])
             self.busy.difference_update(chosen)
+
+    async def _wait_ready(self, processes: Iterable[Process]) -> None:
+        """Wait up to `settle_s` until processes are ready, unless the run ends early. The checkers report a process
+        that has ended, or that is still not ready after the heal."""
+        if (task := asyncio.current_task()) and task.cancelling():
+            return
+        with suppress(TimeoutError, ProcessError):
+            for process in processes:
+                ready = partial(self.cluster.ready, process)
+                await wait_until(ready, deadline_s=self.cluster.schedule.settle_s, what=f"{process.name} is ready")
 
 
 def names_of(processes: Iterable[Process]) -> str:

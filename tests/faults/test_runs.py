@@ -167,6 +167,28 @@ async def test_a_restart_ends_a_process_only_when_the_one_before_is_ready() -> N
     assert order.startswith("r1.stop r1.start ready ready r2.stop r2.start ready ready ")
 
 
+def world_of_h1(ready: AsyncMock) -> World:
+    host = Mock(started_ns=1, start_again=AsyncMock())
+    host.name, host.reap = "h1", lambda: host.configure_mock(started_ns=2)
+    cluster = Mock(processes=list, hosts={"h1": host}, ready=ready, schedule=Schedule("s", 1, 0, ()))
+    return World(cluster, Recorder(), Random(1))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("duration_s", "is_ready", "is_asked"), [(1, True, True), (1, False, True), (9, True, False)])
+async def test_a_kill_lasts_until_its_process_is_ready_or_the_run_ends(
+    *, duration_s: int, is_ready: bool, is_asked: bool
+) -> None:
+    world = world_of_h1(ready := AsyncMock(return_value=is_ready))
+    run = _Run(Path(), world.cluster.schedule, world.recorder, print)
+    lane = asyncio.ensure_future(run._fault(FaultSpec("kill", 0, duration_s, "hosts", "h1"), world))
+    await asyncio.wait([lane], timeout=2)
+    assert lane.done() == (not world.busy) == (is_ready and is_asked)
+    lane.cancel()
+    await asyncio.wait([lane])
+    assert (ready.called, len(world.recorder.faults), world.begun) == (is_asked, 1, {("kill", "hosts")})
+
+
 def test_seeds_are_given_as_ranges() -> None:
     found = {text: seeds_of(text, 2.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
     assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 10)}
