@@ -115,6 +115,7 @@ class Callers:
     _numbers: itertools.count[int] = Factory(lambda: itertools.count(1))
     _tasks: list[asyncio.Future[None]] = Factory(list)
     _stopping: bool = False
+    _longest_wait_ns: int = 0
 
     async def start(self) -> None:
         """Wait until the router's table has all hosts, so that `_key` spreads actors evenly. Then begin to call."""
@@ -132,10 +133,15 @@ class Callers:
     async def _work(
         self, kind: str, place: int, source: str, call: Callable[[Caller, str, str], Coroutine[Any, Any, Outcome]]
     ) -> None:
-        caller = Caller(self.recorder)
+        caller, outcome = Caller(self.recorder), Outcome.OK
         while not self._stopping:
             key = self._key(kind, place)
+            if outcome is Outcome.OK:
+                since_ns = self.recorder.now_ns()
             outcome = await call(caller, source, key.name)
+            if kind == "list" and (waited_ns := self.recorder.now_ns() - since_ns) > self._longest_wait_ns:
+                self._longest_wait_ns = waited_ns
+                self.recorder.note("waited", since_ns=since_ns)
             key.operations += 1
             key.unknown += outcome is Outcome.INFO
             await asyncio.sleep(self.random.uniform(0.1, 0.35))

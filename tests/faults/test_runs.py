@@ -21,14 +21,15 @@ from attrs import evolve, fields_dict
 
 from callboard.host import Client
 from harness.faults.__main__ import main
+from harness.faults.callers import Callers
 from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
 from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ETCD, RAFT, FaultCluster
 from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
 from harness.faults.link_faults import links_of
 from harness.faults.pages.owners import EXCERPT_ROWS_MAX, excerpt
-from harness.faults.pages.run import PAGE
-from harness.faults.pages.terminal import picture, told, waited_s
+from harness.faults.pages.run import PAGE, waited_s
+from harness.faults.pages.terminal import picture, told
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
 from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, _Run, gates_of, run
@@ -83,12 +84,20 @@ async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, m
     assert (used[0] is correct, Client._attempt is correct) == (False, True)
 
 
-def test_the_longest_wait_counts_also_if_callers_gave_up_on_the_actor() -> None:
-    answered = [operation("read", at * MS, (at + 10) * MS, key="list/k1") for at in (1, 500_000)]
-    failed = [operation("read", at * MS, (at + 2_000) * MS, outcome=Outcome.FAIL, key="list/k1") for at in (99, 90_099)]
-    assert waited_s(history(operations=(answered[0], *failed, answered[1]))) == 92
-    moved_on = [evolve(each, key="list/k2") for each in (failed[1], answered[1])]
-    assert waited_s(history(operations=(answered[0], failed[0], answered[1], *moved_on))) == 92
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("last", Outcome)
+async def test_the_longest_wait_spans_all_unanswered_calls_of_one_caller(last: Outcome) -> None:
+    outcomes = [Outcome.FAIL, Outcome.OK, *[Outcome.INFO] * 5, last]  # so many that the caller takes a fresh actor
+    recorder = Recorder(now_ns=lambda: (100 - len(outcomes)) * 1000 * MS)  # each call takes a second
+    callers = Callers(Mock(hosts=["h1"], clients=["c1"]), recorder, Random(1))
+    callers._routers["c1"] = Mock(client=Mock(owner=lambda *_: None))
+
+    async def call(*_: object) -> Outcome:
+        callers._stopping = len(outcomes) == 1
+        return outcomes.pop(0)
+
+    await callers._work("list", 0, "c1", call)
+    assert waited_s(recorder.history()) == 6
 
 
 @pytest.mark.virtual_time
@@ -472,6 +481,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert set(page.ids) >= {"timeline", "latency", "owners", "verdicts", "faults", "files"}
     assert "pause on h1 <b>&; effect: stopped by SIGSTOP" in page.words, "what comes from histories is escaped"
     assert "right of h1/1, fence 1; ended: lease" in page.words
+    assert "longest wait of a caller" in page.words
     assert "Stalls of the computer: 1." in page.words
     page = Structure((tmp_path / "bad" / PAGE).read_text())
     assert page.ids[0] == "findings"

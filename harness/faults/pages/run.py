@@ -71,6 +71,11 @@ def remarks(figures: dict[str, Any]) -> Iterator[str]:
         yield f"Stalls of the computer: {stalls}. A stall lengthens bounds on times, and can hide a slow failover."
 
 
+def waited_s(history: History) -> float:
+    """Return the longest time for which one caller called actors without getting an answer."""
+    return max((note.at_ns - int(note.fields["since_ns"]) for note in history.notes_of("waited")), default=0) / 1e9
+
+
 def _head(results: dict[str, Any], history: History) -> str:
     schedule, figures = results["schedule"], results["figures"]
     verdict = badge("passed" if results["passed"] else "failed")
@@ -82,6 +87,7 @@ def _head(results: dict[str, Any], history: History) -> str:
     entries = [
         (f"{figures['live_s']:.0f} s", "live cluster"),
         (f"{len(history.operations):,}", "operations"),
+        (f"{waited_s(history):.1f} s", "longest wait of a caller"),
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
         *((str(figures[name]), name) for name in ("moves of actors", "new leader epochs", "stale accesses refused")),
     ]

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import chain
 from pathlib import Path
 from textwrap import wrap
 
 from harness.faults.checkers.activations import TURN
-from harness.faults.history import History, Outcome, load
+from harness.faults.history import Outcome, load
 from harness.faults.pages.charts import step_of
-from harness.faults.pages.run import PAGE, remarks
+from harness.faults.pages.run import PAGE, remarks, waited_s
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
 from harness.faults.verdicts import MEANING
@@ -35,7 +34,7 @@ def told(run: Path) -> Iterator[str]:
     ended = Counter(operation.outcome for operation in history.operations if operation.key.startswith("list/"))
     yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {ended.total():,} calls of actors were answered.")
     yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
-    yield f"  The longest wait for any answer, from one actor or from all: {waited_s(history):.1f} s."
+    yield f"  The longest wait of a caller for an answer, failed calls included: {waited_s(history):.1f} s."
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
     yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
     yield from ("", "Verdicts:", *(f"  {each['verdict']:8} {MEANING[each['checker']]}" for each in results["results"]))
@@ -44,23 +43,6 @@ def told(run: Path) -> Iterator[str]:
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"The page about all this: {run / PAGE}")
-
-
-def waited_s(history: History) -> float:
-    """The longest time from a call to its end, or to the end of the last call in a row of unanswered ones: at one
-    actor, or at all actors together, since callers leave an actor that does not answer for a fresh one. A slow call
-    counts in full, even if later calls were answered meanwhile. The last read of each actor, at the end of the run,
-    does not count: its callers may have left it long before."""
-    by_actor = [operations[:-1] for operations in history.by_key(["append", "read"], "list/").values()]
-    longest_ns = 0
-    for operations in (*by_actor, sorted(chain(*by_actor), key=lambda one: one.called_ns)):
-        since_ns = 0
-        for one in operations:
-            since_ns = since_ns or one.called_ns
-            longest_ns = max(longest_ns, (one.returned_ns or one.called_ns) - since_ns)
-            if one.outcome is Outcome.OK:
-                since_ns = 0
-    return longest_ns / 1e9
 
 
 def picture(view: View) -> Iterator[str]:
