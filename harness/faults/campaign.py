@@ -18,7 +18,7 @@ from attrs import evolve
 from callboard.core.durations import parse_duration_ms
 from harness.faults.pages.run import PAGE
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
-from harness.faults.scenarios import SCENARIOS
+from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, Schedule, again, check, draw, load
 from harness.faults.verdicts import MEANING
 from harness.faults.world import KINDS
@@ -43,7 +43,10 @@ def schedules_of(options: argparse.Namespace) -> list[Schedule]:
             raise ValueError(f"two schedules have the name {schedule.name!r}, and would share one folder")
         check(schedule, KINDS)
         if schedule.bug and schedule.bug not in BUGS:
-            raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is none of harness/seeded_bugs")
+            shown = f"live runs show these: {', '.join(sorted(each.bug for each in CONTROLS if each.bug))}"
+            raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is none of harness/seeded_bugs; {shown}")
+        if schedule.finding and not schedule.expect:
+            raise ValueError(f"{schedule.name}: finding {schedule.finding!r} needs a checker in expect")
         if unknown := set(schedule.expect) - MEANING.keys():
             raise ValueError(f"{schedule.name}: expect {min(unknown)!r} is none of: {', '.join(MEANING)}")
     if stored:

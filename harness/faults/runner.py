@@ -32,7 +32,7 @@ from harness.faults.history import NOBODY, Fault, History, Outcome, Phase, Recor
 from harness.faults.observers import callers_logged, collect, observe
 from harness.faults.pages.run import PAGE, cluster_of, run_page
 from harness.faults.pages.view import View
-from harness.faults.schedules import LASTING, FaultSpec, Schedule, again
+from harness.faults.schedules import LASTING, OF_LINKS, FaultSpec, Schedule, again
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
 from harness.faults.verdicts import judge
@@ -318,8 +318,9 @@ class _Run:
             await self._fault(spec, world)
 
     async def _fault(self, spec: FaultSpec, world: World) -> None:
-        """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads."""
-        label = ""
+        """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads. A fault
+        has to hit each process that its target names."""
+        label, named = "", {name for name in spec.target.split(",") if name[-1].isdigit()}
         if spec.target == "leader":
             leader = await world.leader()
             spec, label = evolve(spec, target=leader or "one"), " (leader)" if leader else " (no replica led)"
@@ -333,6 +334,9 @@ class _Run:
                 begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
                 target += label if target else ""
                 self.say(f"{spec.kind}: {target or NOBODY}")
+                if missed := named - set(target.split(",")):
+                    why = "has no link to cut" if spec.kind in OF_LINKS else "was down, or in another fault"
+                    raise NoEffectError(f"target {min(missed)!r} {why}")
                 until = time.monotonic() + spec.duration_s
                 if target:
                     world.begun.add((spec.kind, spec.lane))

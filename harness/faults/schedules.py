@@ -11,9 +11,10 @@ from random import Random
 from typing import Annotated
 
 import msgspec
-from attrs import Factory, fields_dict, frozen
+from attrs import Factory, asdict, fields_dict, frozen
 
 from callboard.core.log.slot_records import HandoffSettings
+from harness.processes import DEADLINE_S
 
 Value = int | str
 Seconds = Annotated[float, msgspec.Meta(ge=0)]
@@ -61,7 +62,7 @@ class Schedule:
     """The share of calls whose turn takes long."""
     blocking_turns: Share = 0.0
     """The share of calls whose turn computes for long, and lets nobody else in its process run."""
-    settle_s: Seconds = 300.0
+    settle_s: float = DEADLINE_S
     """How long after the heal everything may take to work again."""
 
 
@@ -196,7 +197,14 @@ def _check_cluster(schedule: Schedule) -> None:
 
 
 def _check_times(schedule: Schedule) -> None:
-    """Raise ValueError if replicas would refuse the times, or if the drift of a clock could not be proved."""
+    """Raise ValueError if replicas would refuse the times, if the suite could not keep to a time, or if the drift of a
+    clock could not be proved."""
+    if not 0 < schedule.settle_s <= DEADLINE_S:
+        raise ValueError(f"{schedule.name}: settle_s {schedule.settle_s:g} must be above 0 and at most {DEADLINE_S:g}")
+    pauses = (("pause_ms", int(fault.parameters["pause_ms"])) for fault in schedule.faults if fault.kind == "resets")
+    for name, value in (*asdict(schedule.times).items(), *pauses):
+        if value < 0:
+            raise ValueError(f"{schedule.name}: {name} {value} must not be negative")
     if problem := schedule.times.problem():
         raise ValueError(f"{schedule.name}: times: {problem}")
     for ppm in (int(fault.parameters["ppm"]) for fault in schedule.faults if fault.kind == "clock_rate"):

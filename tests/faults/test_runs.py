@@ -198,6 +198,15 @@ async def test_a_kill_lasts_until_its_process_is_ready_or_the_run_ends(
     assert (ready.called, len(world.recorder.faults), world.begun) == (is_asked, 1, {("kill", "hosts")})
 
 
+@pytest.mark.parametrize(("target", "fails"), [("h2", True), ("h1,h2", True), ("h1", False), ("all", False)])
+async def test_a_fault_has_to_hit_each_process_that_it_names(*, target: str, fails: bool) -> None:
+    world = world_of_h1(AsyncMock(return_value=True))
+    world.cluster.hosts["h2"] = Mock(alive=False)
+    run = _Run(Path(), world.cluster.schedule, world.recorder, print)
+    await run._fault(FaultSpec("kill", 0, 0, "hosts", target), world)
+    assert ("target 'h2' was down" in "".join(gates_of(world.recorder.history()))) == fails
+
+
 def test_seeds_are_given_as_ranges() -> None:
     found = {text: seeds_of(text, 2.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
     assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 10)}
@@ -256,9 +265,13 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"kind": "host_removed", "target": "h1,h2"}, "target 'h1,h2' is none of: h1, h2, h3, one$"),
         ({"kind": "hung"}, "this fault needs a web_server"),
         ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
-        ({"bug": "gaet"}, "bug 'gaet' is none of"),
+        ({"bug": "gaet"}, "bug 'gaet' is none of .* gate_ignores_the_lease, "),
         ({"replicas": 0}, ">= 1 - at `..replicas`"),
-        ({"settle_s": -1}, ">= 0.0 - at `..settle_s`"),
+        ({"settle_s": -1}, "settle_s -1 must be above 0"),
+        ({"settle_s": 301}, "settle_s 301 must be above 0 and at most 300"),
+        ({"kind": "resets", "lane": "network", "parameters": {"pause_ms": -1}}, "pause_ms -1 must "),
+        ({"times": {"margin_ms": -1}}, "margin.*-1"),
+        ({"finding": "late"}, "finding 'late' needs a checker in expect"),
         ({"long_turns": 4}, "<= 1.0 - at `..long_turns`"),
         ({"expect": ["save"]}, "expect 'save' is none of: turn_based, "),
         ({"engine": "etdc"}, "engine 'etdc' is none of"),
