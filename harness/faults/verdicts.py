@@ -10,7 +10,7 @@ SEARCH_LIMIT_S = 120.0
 MEANING = {
     "turn_based": "an actor runs one method at a time",
     "linearizability_mark": "operators read what was written last",
-    "linearizability_list": "all answers of an actor fit one order of the calls",
+    "linearizability_list": "an actor's answers fit one order of the calls",
     "acknowledged_once": "what was acknowledged happened once, what surely failed did not",
     "one_turn": "the method of a call runs at most once",
     "exactly_one": "after the faults every actor runs, in one host",
@@ -23,7 +23,7 @@ MEANING = {
     "replicas": "replicas agree, and forget nothing that they have promised",
     "logs": "no replica, host or caller wrote of a bug in itself",
     "processes": "no process ended by itself",
-    "recovery": "replicas and actors answer again after the faults",
+    "recovery": "failovers end in time, and everything answers after the heal",
 }
 """What holds if a checker says valid."""
 

@@ -27,7 +27,7 @@ S = 1000
 
 
 def store(fence: int, at_ms: int = 0, *, accepted: bool = True) -> Note:
-    return note("store", at_ms, actor="Journal/k1", fence=fence, accepted=accepted)
+    return note("store", at_ms, actor="Journal/k1", fence=fence, accepted=accepted, host="x", incarnation=3)
 
 
 def granted(host: str, fence: int, first: int = 0, at_ms: int = 0, without: tuple[str, ...] = ()) -> Note:
@@ -101,7 +101,7 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_one_turn, (note("turn", token="1"), note("turn", token="1")), "operation 1 had 2 turns"),
     (check_exactly_one, (settled(0), turn("x", 10, 11), turn("y", 12, 13)), "in 2 places"),
     (check_exactly_one, (settled(20), turn("x", 10, 11)), "runs nowhere"),
-    (check_fences, (store(2), store(1)), "accepted after one under 2"),
+    (check_fences, (store(2), store(1, 7)), "by x/3 under fence 1 at 7.000 ms was accepted after one under 2"),
     (check_fences, (store(1), store(1, accepted=False)), "was refused although"),
     (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1500)), "a turn under 2 had ended"),
     (check_grants, (granted("x", 5), granted("y", 5, first=3)), "slot 3 under fence 5 is granted to x/1 and to y/1"),

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from harness.faults.checkers.activations import turns_of
 from harness.faults.checkers.verdict import CheckResult, Verdict, looked_at
-from harness.faults.history import History, Operation, Outcome
+from harness.faults.history import History, Note, Operation, Outcome
 
 STORE = "store"
 """Note of one write at a store, in the order of the store: actor, fence, accepted (true or false), host."""
@@ -31,17 +31,22 @@ def check_fences(history: History) -> CheckResult:
             since = _newest_turn(ended.get(actor, []), _earliest_ns(history, note.at_ns) - STORE_TIMES_NS)
             if fence < max(newest, since):
                 after = f"one under {newest}" if fence < newest else f"a turn under {since} had ended"
-                text = f"actor {actor}: a write under fence {fence} was accepted after {after}"
+                text = f"{_access(note)} was accepted after {after}"
                 return CheckResult("fence_monotonic", Verdict.INVALID, (text,), figures)
             accepted[actor] = fence
         else:
             figures["refused"] += 1
             if fence >= newest:
-                text = (
-                    f"actor {actor}: a write under fence {fence} was refused although none above {newest} was accepted"
-                )
+                text = f"{_access(note)} was refused although none above {newest} was accepted"
                 return CheckResult("fence_monotonic", Verdict.INVALID, (text,), figures)
     return looked_at("fence_monotonic", "accesses", figures, "no accesses at the store")
+
+
+def _access(note: Note) -> str:
+    """Describe an access to the store. The store's log does not name the host of a load."""
+    fields = note.fields
+    by = f" by {fields['host']}/{fields['incarnation']}" if fields.get("host") else ""
+    return f"actor {fields['actor']}: a write{by} under fence {fields['fence']} at {note.at_ns / 1e6:.3f} ms"
 
 
 def _earliest_ns(history: History, at_ns: int) -> int:

@@ -37,7 +37,10 @@ def told(run: Path) -> Iterator[str]:
     yield f"  The longest wait of a caller for an answer, failed calls included: {waited_s(history):.1f} s."
     moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
     yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
-    yield from ("", "Verdicts:", *(f"  {each['verdict']:8} {MEANING[each['checker']]}" for each in results["results"]))
+    yield from ("", "Verdicts:")
+    for each in results["results"]:
+        text = f"  {each['verdict']:7} {each['checker']}: {MEANING[each['checker']]}"
+        yield from wrap(text, WIDTH, subsequent_indent=" " * 12)
     for remark in remarks(results["figures"]):
         yield from wrap(remark, WIDTH)
     if results["problems"]:
