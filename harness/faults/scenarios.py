@@ -135,14 +135,16 @@ SCENARIOS = (
     Schedule(
         "starrocks-12136-new-leader-and-zombie",
         20,
-        34,
+        49,
         (
-            on("hosts", "pause", "h1", 1, 9),
-            on("replicas", "kill", "leader", 2, 3),
-            on("network", "partition", "leader", 10, 6, style="black_hole"),
-            on("hosts", "kill", "h2", 14, 3),
-            on("replicas", "pause", "leader", 20, 5),
-            on("network", "partition", "h3", 26, 7, style="refuse"),
+            # Plain `make faults` runs this scenario. The first and the last fault are long and alone, so that
+            # `recovery` judges a failover of each sort.
+            on("replicas", "pause", "leader", 0.5, 15),
+            on("hosts", "pause", "h1", 17, 9),
+            on("replicas", "kill", "leader", 18, 3),
+            on("network", "partition", "leader", 26, 6, style="black_hole"),
+            on("hosts", "kill", "h2", 30, 3),
+            on("network", "partition", "h3", 40, 9, style="refuse"),
         ),
         "StarRocks #12136: fences failed on a new leader",
     ),
