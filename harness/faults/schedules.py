@@ -11,7 +11,7 @@ from random import Random
 from typing import Annotated
 
 import msgspec
-from attrs import Factory, asdict, fields_dict, frozen
+from attrs import Factory, fields_dict, frozen
 
 from callboard.core.log.slot_records import HandoffSettings
 from harness.processes import DEADLINE_S
@@ -201,10 +201,9 @@ def _check_times(schedule: Schedule) -> None:
     clock could not be proved."""
     if not 0 < schedule.settle_s <= DEADLINE_S:
         raise ValueError(f"{schedule.name}: settle_s {schedule.settle_s:g} must be above 0 and at most {DEADLINE_S:g}")
-    pauses = (("pause_ms", int(fault.parameters["pause_ms"])) for fault in schedule.faults if fault.kind == "resets")
-    for name, value in (*asdict(schedule.times).items(), *pauses):
-        if value < 0:
-            raise ValueError(f"{schedule.name}: {name} {value} must not be negative")
+    for pause_ms in (int(fault.parameters["pause_ms"]) for fault in schedule.faults if fault.kind == "resets"):
+        if pause_ms < 0:
+            raise ValueError(f"{schedule.name}: pause_ms {pause_ms} must not be negative")
     if problem := schedule.times.problem():
         raise ValueError(f"{schedule.name}: times: {problem}")
     for ppm in (int(fault.parameters["ppm"]) for fault in schedule.faults if fault.kind == "clock_rate"):
