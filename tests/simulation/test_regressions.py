@@ -37,8 +37,8 @@ def test_a_namespace_begins_anew_with_a_host_that_may_own_nothing() -> None:
 
 def test_a_write_is_late_and_the_new_owner_has_not_read_the_state() -> None:
     """The new owner's `on_activate` failed before it asked the store, which knows nothing of the newer fence."""
-    of_actor = {"actor": "Notebook/4", "host": "h", "fence": 4}
-    turn = Note("turn", 0, {**of_actor, "incarnation": 2, "begun_ns": 0, "ended_ns": 0})
+    of_actor = {"actor": "Notebook/4", "host": "h", "incarnation": 2, "fence": 4}
+    turn = Note("turn", 0, {**of_actor, "begun_ns": 0, "ended_ns": 0})
     read = Note("store", 0, {**of_actor, "accepted": True})
     late = Note("store", 10**9, {**of_actor, "fence": 2, "accepted": True})
     for notes, verdict in (((turn, late), Verdict.VALID), ((turn, read, late), Verdict.INVALID)):
