@@ -23,7 +23,7 @@ START = 20_000
 
 def _planned() -> tuple[Suite, dict[str, list[Task]]]:
     suite, groups = load_suite(REPOSITORY / "tla"), defaultdict(list)
-    for task in sorted(plan(suite, tiers=frozenset(TIERS), only=None), key=lambda task: task.job.label):
+    for task in sorted(plan(suite, tiers=frozenset(TIERS)), key=lambda task: task.job.label):
         groups[task.job.label if task.cost >= LARGE else task.module].append(task)
     return suite, groups
 

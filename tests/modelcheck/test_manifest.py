@@ -100,7 +100,7 @@ def test_a_property_counts_only_where_something_can_break_it() -> None:
 
 def test_the_projects_own_manifests_and_mutants_apply() -> None:
     suite = load_suite(Path(__file__).parents[2] / "tla")
-    tasks = plan(suite, tiers=frozenset({"quick", "full", "simulation"}), only=None)
+    tasks = plan(suite, tiers=frozenset({"quick", "full", "simulation"}))
     assert len(tasks) >= len(suite.configs) + len(suite.mutants)
 
 

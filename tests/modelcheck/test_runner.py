@@ -49,7 +49,7 @@ def runs_of(result: Result) -> dict[str, dict[str, Any]]:
 
 def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
     def modules(*tiers: str) -> set[Path]:
-        tasks = plan(load_suite(REPOSITORY / "tla"), tiers=frozenset(tiers), only=None)
+        tasks = plan(load_suite(REPOSITORY / "tla"), tiers=frozenset(tiers))
         return {task.job.folder / f"{task.job.module}.tla" for task in tasks if task.category == "config"}
 
     for module in sorted(modules(*TIERS) - modules("quick")):
@@ -169,7 +169,8 @@ def test_counts_are_written_on_request_only(run: Run, specs: Path) -> None:
     assert result.exit_code == 1
     assert "the manifest has no count of distinct states (found 8" in result.stdout
     assert manifest.read_text(encoding="utf-8") == before
-    run("--only", "MCCounter", "--update-counts")
+    result = run("--only", "MCCounter", "--update-counts", "-o", "json")
+    assert (result.exit_code, json.loads(result.stdout)["ok"]) == (0, True)
     assert "distinct = 8\ngenerated = 9\n" in manifest.read_text(encoding="utf-8")
     assert run("--only", "MCCounter").exit_code == 0
 
@@ -191,15 +192,14 @@ def test_a_mutant_that_does_not_apply_is_an_error(run: Run, specs: Path, old: st
     assert "no_limit" in result.stderr
 
 
-def test_nothing_to_run_is_an_error(run: Run) -> None:
-    result = run("--only", "Nothing*")
+def test_a_glob_that_matches_nothing_is_an_error(run: Run) -> None:
+    result = run("--only", "Nothing*", "--only", "MCCounter")
     assert result.exit_code == 2
     assert "matches 'Nothing*'" in result.stderr
 
 
 def test_a_change_of_the_text_that_a_mutant_quotes_stops_no_config(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count < Limit", "Limit > count")
-    change(specs, "counter/Counter.toml", "no_limit", "AnyCounter")
-    result = run("--only", "[AM]*Counter", "-o", "json")
+    result = run("--only", "MCCounter", "--only", "no_limit", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)["ok"], runs_of(result)["MCCounter"]["ok"]) == (1, False, True)
     assert "NOT RUN" in result.stderr

@@ -25,7 +25,9 @@ REPOSITORY = Path(__file__).resolve().parents[3]
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--tier", type=click.Choice([*TIERS, "all"]), default="quick", show_default=True)
-@click.option("--only", metavar="GLOB", help="Only configs or mutants whose name, module or Module/name matches.")
+@click.option(
+    "--only", metavar="GLOB", multiple=True, help="Only runs of this name, module or Module/name; repeatable."
+)
 @click.option("--module", "modules", multiple=True, help="Read only this protocol module's manifest; repeatable.")
 @click.option("--jobs", type=click.IntRange(min=1), help="Cores to use.  [default: all that this process may use]")
 @click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True)
@@ -37,7 +39,7 @@ REPOSITORY = Path(__file__).resolve().parents[3]
 def main(
     *,
     tier: str,
-    only: str | None,
+    only: tuple[str, ...],
     modules: tuple[str, ...],
     jobs: int | None,
     output: str,
@@ -79,6 +81,12 @@ def main(
                     console.print(f"{line} [{outcome.run.seconds:.1f} s]", highlight=False, markup=False)
 
             outcomes = execute(tasks, tools, folder, jobs or available_cores(), ended)
+        if update:
+            for line in update_counts(suite, outcomes):
+                console.print(f"updated {line}", markup=False)
+            tasks = plan(load_suite(suite.folder, modules), tiers=tiers, only=only, stale=[])
+            runs = {outcome.task.job.label: outcome.run for outcome in outcomes}
+            outcomes = [Outcome(task, run := runs[task.job.label], task.judge(run)) for task in tasks]
     except TlaError as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(2)
@@ -91,9 +99,6 @@ def main(
         click.echo(document)
     else:
         print_table(outcomes, console)
-    if update:
-        for line in update_counts(suite, outcomes):
-            console.print(f"updated {line}", markup=False)
     for line in stale:
         console.print(f"NOT RUN {line}", highlight=False, markup=False)
     sys.exit(0 if not stale and all(o.verdict.ok for o in outcomes) else 1)
@@ -112,7 +117,7 @@ def explain_one(suite: Suite, tools: Tools, build: Path, name: str, console: Con
     Raises:
         TlaError: when the name fits nothing or several, or when there is no counterexample.
     """
-    tasks = plan(suite, tiers=frozenset(TIERS), only=name, stale=[])
+    tasks = plan(suite, tiers=frozenset(TIERS), only=[name], stale=[])
     tasks = [task for task in tasks if task.name == name] or tasks  # a config may have the name of its module
     if len(tasks) > 1:
         raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")

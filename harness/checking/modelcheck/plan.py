@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 
 import attrs
@@ -31,17 +31,26 @@ class Task:
     cost: int = 0
 
 
-def plan(suite: Suite, *, tiers: frozenset[str], only: str | None, stale: list[str] | None = None) -> list[Task]:
-    """All tasks of these tiers whose name, `Module/name` or module matches `only` (a glob).
+def plan(
+    suite: Suite, *, tiers: frozenset[str], only: Sequence[str] = (), stale: list[str] | None = None
+) -> list[Task]:
+    """All tasks of these tiers whose name, `Module/name` or module matches one of the globs `only`, if there are any.
 
     The dearest come first. If `stale` is given, it gets the error of each mutant that does not fit the specification
     any more, and the other tasks are planned: whoever changes a rule often changes the text that a mutant quotes.
 
     Raises:
         TlaError: when a mutant does not apply exactly once, names a property that its config does not
-            check, or nothing matches.
+            check, or a glob matches nothing.
     """
-    pattern = only or "*"
+    patterns = only or ["*"]
+    matched: set[str] = set()
+
+    def chosen(module: str, name: str) -> bool:
+        found = {each for each in patterns for text in (name, module, f"{module}/{name}") if fnmatchcase(text, each)}
+        matched.update(found)
+        return bool(found)
+
     covered = tiers != {"quick"}  # counting how often actions take place doubles the time of a run
     tasks: list[Task] = []
     for config in suite.configs:
@@ -50,25 +59,21 @@ def plan(suite: Suite, *, tiers: frozenset[str], only: str | None, stale: list[s
         candidates = [config_task(attrs.evolve(config, coverage=config.coverage and covered))]
         if config.kind == "liveness" and not config.violates:
             candidates += _unfair_tasks(config)
-        tasks += [task for task in candidates if _matches(task.module, task.name, pattern)]
+        tasks += [task for task in candidates if chosen(task.module, task.name)]
     for mutant in suite.mutants:
-        if mutant.tier in tiers and _matches(mutant.module, mutant.name, pattern):
+        if mutant.tier in tiers and chosen(mutant.module, mutant.name):
             try:
                 tasks.append(mutant_task(suite, mutant))
             except TlaError as error:
                 if stale is None:
                     raise
                 stale.append(str(error))
-    if not tasks:
+    if unmatched := [each for each in patterns if each not in matched]:
         advice = "" if tiers == set(TIERS) else "; --tier all has more"
-        text = f"no config or mutant of tier {' or '.join(sorted(tiers))} matches {pattern!r}{advice}"
-        raise TlaError("\n".join(stale or [text]))
+        raise TlaError(f"no config or mutant of tier {' or '.join(sorted(tiers))} matches {unmatched[0]!r}{advice}")
+    if stale and not tasks:
+        raise TlaError("\n".join(stale))
     return sorted(tasks, key=lambda task: -task.cost)
-
-
-def _matches(module: str, name: str, pattern: str) -> bool:
-    """Whether a glob names this task, by its name, its module, or both with a slash between."""
-    return any(fnmatchcase(text, pattern) for text in (name, module, f"{module}/{name}"))
 
 
 def config_task(config: Config) -> Task:
