@@ -3,7 +3,8 @@
 (* changes of what a host reports.                                            *)
 EXTENDS UpstreamBarrier, TLC
 
-CONSTANTS MaxStreams, MaxTotal, MaxVersion, MaxEpoch
+CONSTANTS MaxStreams, MaxTotal, MaxVersion, MaxEpoch,
+          JoinsWait     \* as in Dapr: until the round has ended, or has lost all its streams
 
 ASSUME Hosts \subseteq Nat
 
@@ -18,9 +19,10 @@ Total(S) == IF S = {} THEN 0
             ELSE LET h == CHOOSE g \in S : TRUE IN Len(net[h]) + Total(S \ {h})
 
 Again(h) == \E i \in 1..Len(net[h][session[h]].up) : net[h][session[h]].up[i] = ReportMsg
+MayJoin  == JoinsWait => (phase = "idle" \/ \A h \in Hosts : stream[h] = 0)
 
 MCConnect(h)    == Len(net[h]) < MaxStreams /\ Total(Hosts) < MaxTotal /\ U!Connect(h)
-MCJoin(h)       == version < MaxVersion /\ U!Join(h)
+MCJoin(h)       == version < MaxVersion /\ MayJoin /\ U!Join(h)
 MCStreamEnds(h) == version < MaxVersion /\ U!StreamEnds(h)
 MCRecvChange(h) == version < MaxVersion /\ U!RecvChange(h)
 MCRoundTimeout  == version < MaxVersion /\ U!RoundTimeout
@@ -30,6 +32,5 @@ MCNoBreak(h)    == FALSE
 MCNoChange(h)   == FALSE
 MCNoTimeout     == FALSE
 
-\* Liveness where nothing fails: hosts that set a flag come into step; hosts that count locks may stay locked for ever.
 LiveSpec == Spec /\ Fairness
 =============================================================================

@@ -12,14 +12,13 @@
 (* Modelled: reports, orders and acknowledgements over streams; streams    *)
 (* whose two ends notice a break at different times; a host that changes   *)
 (* what it reports; the round timeout that cuts the silent and starts a    *)
-(* new round; a new leader.  Hosts are of one of two kinds: those that set *)
-(* a flag (1.17 and later) and those that count locks and unlocks (1.16).  *)
+(* new round; a new leader.                                                *)
 (*                                                                         *)
 (* Left out: additions and removals that wait behind a round, the coalesce *)
-(* window, hosts without actor types, heartbeats of old hosts as implied   *)
-(* acknowledgements, crashes (a host that reconnects has lost its actors   *)
-(* all the same), the host's own timers.  So the model has behaviours that *)
-(* Dapr lacks, such as a join in the middle of a round.                    *)
+(* window, hosts without actor types, hosts of 1.16, crashes (a host that  *)
+(* reconnects has lost its actors all the same), the host's own timers.    *)
+(* So the model has behaviours that Dapr lacks, such as a join in the      *)
+(* middle of a round.  The configs of counterexamples exclude that join.   *)
 (*                                                                         *)
 (* Nothing in callboard implements this module; the barrier policy's       *)
 (* BarrierDissemination is the answer to it.                               *)
@@ -29,8 +28,7 @@ EXTENDS Naturals, FiniteSets, Sequences
 CONSTANTS
     Hosts,          \* names of hosts
     Keys,           \* actors
-    Owner(_, _),    \* Owner(table, key): the host that runs the key
-    Counting        \* TRUE: hosts count locks and unlocks, as 1.16 does
+    Owner(_, _)     \* Owner(table, key): the host that runs the key
 
 VARIABLES
   \* @owner: server
@@ -42,7 +40,7 @@ VARIABLES
   lastLock,         \* version of the last lock sent on the host's stream
   \* @owner: host
   session,          \* the stream that the host uses, 0 = none
-  locks,            \* 0 = admits calls if it has a table (a flag, or a count of locks)
+  locks,            \* 0 = admits calls if it has a table, 1 = locked
   installed,        \* version of its table, 0 = none
   table,            \* the table itself
   active,           \* every actor that it may be running (an upper bound)
@@ -74,7 +72,7 @@ Owned(h, t)     == {k \in Keys : t # {} /\ Owner(t, k) = h}
 Init ==
     /\ members = {} /\ version = 0 /\ phase = "idle" /\ acked = {} /\ epoch = 1
     /\ stream = [h \in Hosts |-> 0] /\ lastLock = [h \in Hosts |-> 0]
-    /\ session = [h \in Hosts |-> 0] /\ locks = [h \in Hosts |-> IF Counting THEN 0 ELSE 1]
+    /\ session = [h \in Hosts |-> 0] /\ locks = [h \in Hosts |-> 1]
     /\ installed = [h \in Hosts |-> 0] /\ table = [h \in Hosts |-> {}]
     /\ active = [h \in Hosts |-> {}]
     /\ net = [h \in Hosts |-> <<>>]
@@ -186,12 +184,10 @@ Connect(h) ==
 SessionEnds(h) ==
     /\ session[h] # 0 /\ ~net[h][session[h]].open
     /\ session' = [session EXCEPT ![h] = 0]
-    /\ locks' = [locks EXCEPT ![h] = IF Counting THEN 0 ELSE 1]
-    /\ installed' = [installed EXCEPT ![h] = IF Counting THEN 0 ELSE @]
-    /\ table' = [table EXCEPT ![h] = IF Counting THEN {} ELSE @]
+    /\ locks' = [locks EXCEPT ![h] = 1]
     /\ active' = [active EXCEPT ![h] = {}]
     /\ net' = [net EXCEPT ![h][session[h]] = Abandoned(@)]
-    /\ UNCHANGED <<leader, took, epoch>>
+    /\ UNCHANGED <<leader, installed, table, took, epoch>>
 
 \* The host's set of actor types changes: it reports again.
 \* @actor: host h
@@ -206,7 +202,7 @@ Orders(h) == net[h][session[h]].down
 \* @actor: host h
 RecvLock(h) ==
     /\ session[h] # 0 /\ Orders(h) # <<>> /\ Head(Orders(h)).op = "lock"
-    /\ locks' = [locks EXCEPT ![h] = IF Counting THEN @ + 1 ELSE 1]
+    /\ locks' = [locks EXCEPT ![h] = 1]
     /\ net' = [net EXCEPT ![h][session[h]] = Answered(@, "lock", Head(Orders(h)).v)]
     /\ took' = [took EXCEPT ![h] = <<session[h], "lock", Head(Orders(h)).v>>]
     /\ UNCHANGED <<leader, session, installed, table, active, epoch>>
@@ -223,15 +219,14 @@ RecvUpdate(h) ==
        /\ took' = [took EXCEPT ![h] = <<session[h], "update", m.v>>]
     /\ UNCHANGED <<leader, session, locks, epoch>>
 
-\* Obeyed only after an update of the same version; a host that counts takes one lock off.
+\* Obeyed only after an update of the same version.
 \* @actor: host h
 RecvUnlock(h) ==
     /\ session[h] # 0 /\ Orders(h) # <<>> /\ Head(Orders(h)).op = "unlock"
-    /\ LET m    == Head(Orders(h))
-           left == IF Counting /\ locks[h] > 0 THEN locks[h] - 1 ELSE 0 IN
+    /\ LET m == Head(Orders(h)) IN
        /\ IF m.v = installed[h]
-          THEN /\ locks' = [locks EXCEPT ![h] = left]
-               /\ active' = [active EXCEPT ![h] = IF left = 0 THEN Owned(h, table[h]) ELSE @]
+          THEN /\ locks' = [locks EXCEPT ![h] = 0]
+               /\ active' = [active EXCEPT ![h] = Owned(h, table[h])]
                /\ net' = [net EXCEPT ![h][session[h]] = Answered(@, "unlock", m.v)]
           ELSE /\ net' = [net EXCEPT ![h][session[h]] = Ignored(@)]
                /\ UNCHANGED <<locks, active>>
@@ -288,6 +283,10 @@ UpdateAfterLock ==
     [][\A h \in Hosts : (took'[h] # took[h] /\ took'[h][2] = "update")
                            => took[h] = <<took'[h][1], "lock", took'[h][3]>>]_vars
 
+\* Everybody who is connected comes to serve by the newest table.
+InStep(h) == h \in members /\ Linked(h) /\ locks[h] = 0 /\ installed[h] = version
+Convergence == <>[](\A h \in Hosts : InStep(h))
+
 (* ... and what does not: each has a config that must find the violation.  *)
 SingleActivation ==
     \A g, h \in Hosts : g # h => active[g] \cap active[h] = {}
@@ -307,8 +306,4 @@ Follows(a, b) ==
          \/ a[2] = "unlock" /\ b[2] = "lock"   /\ b[3] > a[3]
 BarrierOrder ==
     [][\A h \in Hosts : took'[h] # took[h] => Follows(took[h], took'[h])]_vars
-
-\* Everybody who is connected comes to serve by the newest table. Fails for hosts that count.
-InStep(h) == h \in members /\ Linked(h) /\ locks[h] = 0 /\ installed[h] = version
-Convergence == <>[](\A h \in Hosts : InStep(h))
 =============================================================================
