@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -58,7 +59,9 @@ def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str
     write_model(
         tmp_path / "Own", "Init == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0", f"INIT Init NEXT Next\n{line}"
     )
-    assert said in check(tmp_path, "Own.tla").stdout
+    output = check(tmp_path, "Own.tla").stdout
+    assert said in output
+    assert output.endswith(f"--explain {tmp_path}/Own.tla\n")
 
 
 @pytest.mark.sampled
@@ -85,15 +88,12 @@ def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> N
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("constants", "status"),
-    [("Wait = 0", 12), ("wait\n= 0", 2), ("Delay=0", 2), ('h1 = h1 Wait = 1 Text = "a = b"', 0)],
-)
-def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path, constants: str, status: int) -> None:
-    definitions = "Wait == 1 \\* Delay\nText == 0\nInit == x = Wait\nNext == x' = x\nWaits == x # 0"
-    write_model(tmp_path / "Own", definitions, f"INIT Init NEXT Next INVARIANT Waits CONSTANT {constants}")
+def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path) -> None:
+    write_model(
+        tmp_path / "Own", "Wait == 1\nInit == x = Wait\nNext == x' = x", "INIT Init NEXT Next CONSTANT wait = 0"
+    )
     done = check(tmp_path, "Own.tla")
-    assert (done.returncode, "TLC has ignored" in done.stderr) == (status, status == 2)
+    assert (done.returncode, "TLC ignores wait" in done.stderr) == (1, True)
 
 
 @pytest.mark.sampled
@@ -123,3 +123,12 @@ def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Pa
         done = subprocess.run(command.split(), cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode
         assert "action Idle is not in" in done.stderr
+
+
+@pytest.mark.sampled
+def test_the_readmes_model_of_three_hosts_passes(tmp_path: Path) -> None:
+    readme = CHECK.with_name("README.md").read_text()
+    for name, text in re.findall(r"`(Three\.\w+)`:\n\n```\n(.*?)```", readme, re.DOTALL):
+        (tmp_path / name).write_text(text)
+    done = check(tmp_path, "Three.tla")
+    assert (done.returncode, done.stderr) == (0, "")

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from harness.checking.modelcheck.lint import lint_next, lint_text, lint_view
+from harness.checking.modelcheck.cfgfile import parse_cfg
+from harness.checking.modelcheck.lint import lint_model, lint_next, lint_text, lint_view
 from harness.checking.modelcheck.modules import read_module, replace_once, whole_text
 from harness.processes import REPOSITORY
 
@@ -180,3 +183,26 @@ def test_a_step_beside_next_is_named() -> None:
 
 def test_a_view_that_is_not_defined_is_named() -> None:
     assert list(lint_view(GOOD, "MyView")) == ["a config names the VIEW MyView, which is not defined"]
+
+
+def faults_of_own(folder: Path, text: str, cfg: str = "") -> list[str]:
+    (folder / "Own.tla").write_text(f"---- MODULE Own ----\n{text}\n====\n")
+    return list(lint_model(folder / "Own.tla", parse_cfg(cfg), REPOSITORY / "tla"))
+
+
+@pytest.mark.parametrize("text", [" EXTENDS TLC, \\* and\n  MCLeases", "L == INSTANCE MCLeases"])
+def test_the_modules_that_a_model_outside_the_checkout_uses_are_checked(tmp_path: Path, text: str) -> None:
+    leases = read_module(REPOSITORY / "tla" / "leases" / "Leases.tla")
+    added = "\n\\* @actor: environment\nIdle == UNCHANGED vars\n\nNext ==\n    \\/ Idle"
+    (tmp_path / "Leases.tla").write_text(replace_once(leases, "\nNext ==", added))
+    assert "MCLeases.tla: action Idle is not in MCNext, so TLC never takes it" in faults_of_own(tmp_path, text)
+
+
+def test_an_unrelated_model_need_not_follow_the_conventions(tmp_path: Path) -> None:
+    assert not faults_of_own(tmp_path, "VARIABLE x\nSpec == x = 0 /\\ [][x' = 1]_x\nView == 0", "VIEW View")
+
+
+def test_only_constants_and_definitions_take_values(tmp_path: Path) -> None:
+    text = "CONSTANTS F(_, _), \\* Delay\n  Text\nVARIABLE wait\nWait == 1"
+    faults = faults_of_own(tmp_path, text, 'CONSTANT h1 = h1 Wait = 1 Text = "a = b" Nat = {0} wait\n= 0 Delay=0')
+    assert [fault.split()[2] for fault in faults] == ["wait", "Delay"]

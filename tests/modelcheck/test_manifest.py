@@ -52,7 +52,6 @@ def test_the_tests_own_manifest_is_good() -> None:
         ('kind = "safety"', 'kind = "safety"\ncfg = "VIEW"', "cfg is for variants"),
         ('cfg = "INVARIANT Bounded"', 'cfg = "Bounded"', "begins with 'Bounded' instead of a keyword"),
         ('cfg = "INVARIANT Bounded"', 'cfg = "CONSTANT Limit 3"', "'Limit 3' has no value"),
-        ('cfg = "INVARIANT Bounded"', 'cfg = "CONSTANT Limits = 3"', "there is no constant Limits to change"),
         ("[[config]]", "[[configs]]", "unknown table 'configs'"),
         ("[[config]]", "[[config]", "line 1"),
     ],

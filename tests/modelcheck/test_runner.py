@@ -203,3 +203,25 @@ def test_a_change_of_the_text_that_a_mutant_quotes_stops_no_config(run: Run, spe
     result = run("--only", "MCCounter", "--only", "no_limit", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)["ok"], runs_of(result)["MCCounter"]["ok"]) == (1, False, True)
     assert "NOT RUN" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("file", "old"), [("MCCounter.cfg", "CHECK_DEADLOCK FALSE"), ("Counter.toml", "INVARIANT Bounded")]
+)
+def test_a_misspelt_constant_stops_everything(run: Run, specs: Path, file: str, old: str) -> None:
+    change(specs, f"counter/{file}", old, f"{old} CONSTANT Limits = 4")
+    result = run()
+    assert (result.exit_code, "TLC ignores Limits" in result.stderr) == (2, True)
+
+
+@pytest.mark.sampled
+def test_a_file_that_is_in_no_manifest_is_explained_with_tlcs_numbers_of_states(run: Run, specs: Path) -> None:
+    own = specs / "own" / "My_Own.tla"
+    own.parent.mkdir()
+    own.write_text("---- MODULE My_Own ----\nEXTENDS MCCounter\nStays == <>[](count = 3)\n====\n")
+    assert "My_Own.cfg" in run("--explain", str(own)).stderr
+    own.with_suffix(".cfg").write_text("SPECIFICATION FairSpec CONSTANT Limit = 3 PROPERTY Stays")
+    result = run("--explain", str(own))
+    assert result.exit_code == 0, result.output
+    assert re.search(r"│ 1 +│ Initial predicate", result.stdout)
+    assert "back to state 1\nviolated: Stays" in result.stdout

@@ -63,15 +63,12 @@ class Cfg:
         altogether. A section without text is taken away.
 
         Raises:
-            TlaError: a constant has no value, or is none of this configuration.
+            TlaError: a constant has no value.
         """
         new = parse_cfg(changes)
         replaced = {"CONSTANT"} | {kind for kind, _ in new.sections}
         if replaced & _CHECKS:
             replaced |= _CHECKS
-        for name, (sign, _) in new.constants.items():
-            if sign == "=" and name not in self.constants:  # TLC ignores a name that no module declares
-                raise TlaError(f"there is no constant {name} to change")
         constants = self.constants | new.constants
         text = "\n".join(f"{name} {sign} {value}" for name, (sign, value) in constants.items())
         kept = (section for section in self.sections if section[0] not in replaced)

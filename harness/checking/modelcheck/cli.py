@@ -10,12 +10,13 @@ import click
 from rich.console import Console
 from rich.progress import Progress
 
+from harness.checking.modelcheck.cfgfile import parse_cfg
 from harness.checking.modelcheck.counts import update_counts
 from harness.checking.modelcheck.execute import Outcome, available_cores, execute
 from harness.checking.modelcheck.explain import print_steps
-from harness.checking.modelcheck.lint import require_clean
-from harness.checking.modelcheck.manifest import TIERS, Suite, load_suite
-from harness.checking.modelcheck.plan import plan
+from harness.checking.modelcheck.lint import lint_model, lint_suite, refuse, require_clean
+from harness.checking.modelcheck.manifest import TIERS, load_suite
+from harness.checking.modelcheck.plan import file_task, plan
 from harness.checking.modelcheck.report import as_json, print_table, result_text
 from harness.checking.modelcheck.tools import TlaError, Tools, find_tools
 
@@ -33,7 +34,7 @@ REPOSITORY = Path(__file__).resolve().parents[3]
 @click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True)
 @click.option("--update-counts", "update", is_flag=True, help="Write the found state counts into the manifest.")
 @click.option("--spec", type=click.Path(path_type=Path, file_okay=False), default=REPOSITORY / "tla", help="Folder.")
-@click.option("--explain", metavar="NAME", help="Run one config or mutant and print its counterexample.")
+@click.option("--explain", metavar="NAME", help="Run one config, mutant or FILE.tla and print its counterexample.")
 @click.option("--cfg", "printed", metavar="NAME", help="Print the configuration that TLC gets for one config.")
 @click.option("--build", type=click.Path(path_type=Path), help="Folder for TLC's outputs.  [.build/modelcheck]")
 def main(
@@ -55,19 +56,19 @@ def main(
     """
     console = make_console(stderr=output != "table")
     try:
-        suite = load_suite(spec.resolve(), modules)
         if printed is not None:
-            cfg = suite.config(printed).read()
+            cfg = load_suite(spec.resolve(), modules).config(printed).read()
             click.echo(f"{cfg.render()}CHECK_DEADLOCK {str(cfg.deadlock).upper()}")
             return
         tools = find_tools()
         for note in tools.notes:
             console.print(f"note: {note}", markup=False)
-        require_clean(suite)
         folder = build or REPOSITORY / ".build" / "modelcheck"
         if explain is not None:
-            explain_one(suite, tools, folder, explain, console)
-            sys.exit(0)
+            explain_one(explain, spec.resolve(), modules, tools=tools, build=folder, console=console)
+            return
+        suite = load_suite(spec.resolve(), modules)
+        require_clean(suite)
         tiers = frozenset(TIERS) if tier == "all" else frozenset([tier])
         stale: list[str] = []
         tasks = plan(suite, tiers=tiers, only=only, stale=stale)
@@ -111,17 +112,30 @@ def make_console(*, stderr: bool) -> Console:
     return console if has_width else Console(stderr=stderr, width=_FILE_WIDTH)
 
 
-def explain_one(suite: Suite, tools: Tools, build: Path, name: str, console: Console) -> None:
+def explain_one(
+    name: str, spec: Path, modules: tuple[str, ...], *, tools: Tools, build: Path, console: Console
+) -> None:
     """Run what is named and print its counterexample.
 
     Raises:
         TlaError: when the name fits nothing or several, or when there is no counterexample.
     """
-    tasks = plan(suite, tiers=frozenset(TIERS), only=[name], stale=[])
-    tasks = [task for task in tasks if task.name == name] or tasks  # a config may have the name of its module
+    if name.endswith((".tla", ".cfg")):
+        module, config = (Path(name).resolve().with_suffix(suffix) for suffix in (".tla", ".cfg"))
+        for path in (module, config):
+            if not path.is_file():
+                raise TlaError(f"--explain {name}: there is no file {path}")
+        cfg = parse_cfg(config.read_text(encoding="utf-8"))
+        tasks, faults = [file_task(module, cfg, spec)], lint_model(module, cfg, spec)
+    else:
+        suite = load_suite(spec, modules)
+        tasks, faults = plan(suite, tiers=frozenset(TIERS), only=[name], stale=[]), lint_suite(suite)
+        tasks = [task for task in tasks if task.name == name] or tasks  # a config may have the name of its module
     if len(tasks) > 1:
         raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")
     (outcome,) = execute(tasks, tools, build, available_cores())
+    if outcome.verdict.result == "pass":
+        refuse(faults)  # a fault can hide a counterexample, but makes none wrong
     if not outcome.run.output.trace or not outcome.verdict.violated:  # TLC prints a trace of evaluation errors too
         reason = "; ".join(outcome.verdict.surprises) or (
             "no property is violated" if outcome.verdict.finished else "it did not finish in time"

@@ -55,7 +55,7 @@ def differences(path: str, before: Value, after: Value) -> Iterator[Change]:
 
 @attrs.frozen
 class Step:
-    """One step of a behaviour. Step 0 is its beginning, and has all variables as changes."""
+    """One step of a behaviour. `number` is TLC's for the state after it. State 1 has all variables as changes."""
 
     number: int
     action: str
@@ -73,15 +73,15 @@ def steps_of(trace: Sequence[TraceState]) -> list[Step]:
             changes = tuple(Change(name, None, value) for name, value in values.items())
         else:
             changes = tuple(c for name, value in values.items() for c in differences(name, before[name], value))
-        steps.append(Step(state.number - 1, state.action, values, changes))
+        steps.append(Step(state.number, state.action, values, changes))
     return steps
 
 
 def print_steps(title: str, violated: str, output: Output, console: Console) -> None:
     """Print a counterexample; of the first state only what is not empty."""
-    table = Table("step", "action", "what changed", title=title, title_justify="left", show_lines=True)
+    table = Table("state", "action", "what changed", title=title, title_justify="left", show_lines=True)
     for step in steps_of(output.trace):
-        if step.number == 0:
+        if step.number == 1:
             lines = [str(c).replace(" gains ", " = ", 1) for c in step.changes if not _is_empty(c.after)]
         else:
             lines = [str(change) for change in step.changes]

@@ -27,14 +27,22 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import attrs
 
-from harness.checking.modelcheck.manifest import Suite, load_suite
-from harness.checking.modelcheck.modules import extended_text, read_module, whole_text
-from harness.checking.modelcheck.tlamodule import Definition, TlaModule, parse_module
+from harness.checking.modelcheck.cfgfile import Cfg, parse_cfg
+from harness.checking.modelcheck.manifest import Suite
+from harness.checking.modelcheck.modules import (
+    extended_text,
+    names_after,
+    read_module,
+    search_path,
+    used_modules,
+    whole_text,
+)
+from harness.checking.modelcheck.tlamodule import Definition, TlaModule, blank, parse_module
 from harness.checking.modelcheck.tools import TlaError
 
 NETWORK = "network"
@@ -58,7 +66,12 @@ class Use:
 
 def require_clean(suite: Suite) -> None:
     """Raise TlaError if the lint finds a fault. A model with such a fault may lack an action, and pass wrongly."""
-    if faults := list(lint_suite(suite)):
+    refuse(lint_suite(suite))
+
+
+def refuse(found: Iterable[str]) -> None:
+    """Raise TlaError if there are faults."""
+    if faults := list(found):
         raise TlaError("lint: " + "\n       ".join(faults))
 
 
@@ -71,8 +84,44 @@ def lint_suite(suite: Suite) -> Iterator[str]:
             text = path.read_text(encoding="utf-8")
             yield from lint_text(text, path.name, extended_text(text, path.parent))
     yield from _lint_views(suite)
+    settable = {file: _settable(file.with_suffix(".tla"), file.parent) for file in {c.file for c in suite.configs}}
+    for config in suite.configs:
+        yield from (f"{config.name}: {fault}" for fault in _lint_constants(config.read(), settable[config.file]))
     for path in sorted(suite.folder.rglob("*.tla")):
         yield from (f"{path.name}: {fault}" for fault in lint_next(read_module(path), whole_text(path)))
+
+
+def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
+    """Name the faults of one model, and of the modules that it uses. The model needs no manifest.
+
+    A module outside `library` that neither has nor inherits an `@actor` need not follow the conventions.
+    """
+    folders = search_path(module, library)
+    yield from _lint_constants(cfg, _settable(module, *folders))
+    for path, text in used_modules(module, *folders).items():
+        extended = extended_text(text, *folders)
+        if "@actor:" in text:
+            yield from lint_text(text, path.name, extended)
+        if "@actor:" in text + extended or path.is_relative_to(library):
+            yield from (f"{path.name}: {fault}" for fault in lint_next(text, text + extended))
+            if path == module and cfg.has("VIEW"):
+                yield from (f"{path.name}: {fault}" for fault in lint_view(text + extended, cfg.names("VIEW")[0]))
+
+
+def _settable(module: Path, *folders: Path) -> set[str]:
+    """Return the names to which a configuration can give a value: constants and definitions."""
+    texts = used_modules(module, *folders)
+    constants = names_after("CONSTANTS?", texts[module] + extended_text(texts[module], *folders))
+    definitions = re.findall(r"\b(\w+)\s*(?:\([\w\s,]*\)|\[[^\]=]*\])?\s*==", blank("".join(texts.values())))
+    return {*constants, *definitions, "Nat", "Int", "Real"}
+
+
+def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
+    """TLC silently ignores the value of a misspelt name. `a = a` is harmless: it only declares a model value."""
+    text = re.sub(r'"[^"]*"', '""', " ".join(cfg.names("CONSTANT")))
+    for name, value in re.findall(r"(\w+) ?= ?(\w*)", text):
+        if name not in settable and name != value:
+            yield f"TLC ignores {name} in the configuration: the model has no such constant or definition"
 
 
 def lint_next(own: str, whole: str) -> Iterator[str]:
@@ -293,7 +342,8 @@ def _end_of_conjunct(body: str, start: int) -> int:
 
 
 if __name__ == "__main__":  # for tla/check
+    checked, configuration, modules = (Path(argument).resolve() for argument in sys.argv[1:])
     try:
-        require_clean(load_suite(Path(sys.argv[1])))
+        refuse(lint_model(checked, parse_cfg(configuration.read_text(encoding="utf-8")), modules))
     except TlaError as error:
         sys.exit(f"\nTLC found no error, but this run does not count:\nerror: {error}")

@@ -202,7 +202,9 @@ def _check_suite(suite: Suite) -> None:
         _check_files(config)
     for path in sorted(suite.folder.glob("*/*.cfg")):
         if path.stem not in names or "_" in path.stem:
-            raise TlaError(f"{path} is in no manifest: add it or delete it. Variants need no file")
+            raise TlaError(
+                f"{path} is in no manifest: add it, or move it out of {suite.folder.name}/. Variants need no file"
+            )
     seen: set[tuple[str, str]] = set()
     for mutant in suite.mutants:
         where = f"{mutant.source}: mutant {mutant.name!r}"

@@ -72,7 +72,7 @@ class Output:
     depth: int | None = None
     coverage: dict[str, int] = attrs.field(factory=dict)
     trace: list[TraceState] = attrs.field(factory=list)
-    loop: str | None = None  # how a temporal counterexample goes on: "stuttering" or "back to the state after step N"
+    loop: str | None = None  # how a temporal counterexample goes on: "stuttering" or "back to state N"
     errors: list[str] = attrs.field(factory=list)
     version: str = ""
     printed: list[str] = attrs.field(factory=list)  # tuples that the module printed by PrintT
@@ -155,7 +155,7 @@ def _take_state(out: Output, message: Message) -> None:
         return
     if message.code == BACK_TO_STATE:
         number = _numbers(message.text)
-        out.loop = f"back to the state after step {number[0] - 1}" if number else "back to an earlier state"
+        out.loop = f"back to state {number[0]}" if number else "back to an earlier state"
         return
     head, _, body = message.text.partition("\n")
     match = _STATE_HEAD.match(head)

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
+from pathlib import Path
 
 import attrs
 
 from harness.checking.modelcheck.cfgfile import Cfg
 from harness.checking.modelcheck.manifest import TIERS, Config, Mutant, Suite
-from harness.checking.modelcheck.modules import replace_once
+from harness.checking.modelcheck.modules import replace_once, search_path, used_modules
 from harness.checking.modelcheck.tlc import Job, Run
 from harness.checking.modelcheck.tools import TlaError
-from harness.checking.modelcheck.verdict import Verdict, judge, judge_violation
+from harness.checking.modelcheck.verdict import Verdict, finding, judge, judge_violation
 
 _HEAP_MB = {"quick": 1536, "full": 3072, "simulation": 1536}
 _TIMEOUT_S = {"quick": 1200.0, "full": 2400.0, "simulation": 1200.0}
@@ -89,6 +90,21 @@ def config_task(config: Config) -> Task:
         judge=lambda run: judge(config, cfg, run),
         cost=config.generated or 0,
     )
+
+
+def file_task(module: Path, cfg: Cfg, library: Path) -> Task:
+    """The task of a model that is in no manifest. Modules that are not beside it come from `library`."""
+    job = Job(
+        label=module.name,
+        folder=module.parent,
+        module=module.stem,
+        cfg_text=cfg.render(),
+        deadlock=cfg.deadlock,
+        overlay={path.name: text for path, text in used_modules(module, *search_path(module, library)).items()},
+        timeout_s=_TIMEOUT_S["full"],
+    )
+    checks = ", ".join((*cfg.invariants, *cfg.properties))
+    return Task("config", module.stem, module.name, checks, job, lambda run: finding(run, cfg, simulated=False))
 
 
 def _job(config: Config, cfg: Cfg) -> Job:

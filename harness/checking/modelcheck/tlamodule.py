@@ -100,7 +100,7 @@ class TlaModule:
 
 def parse_module(text: str) -> TlaModule:
     """Read a module's text."""
-    clean = _blank(text)
+    clean = blank(text)
     variables, owners = _read_variables(text, clean)
     names = [*_DEFINITION.finditer(clean), *_FUNCTION.finditer(clean)]
     definitions: dict[str, Definition] = {}
@@ -118,7 +118,7 @@ def parse_module(text: str) -> TlaModule:
     return TlaModule(tuple(text.splitlines()), variables, owners, definitions)
 
 
-def _blank(text: str) -> str:
+def blank(text: str) -> str:
     """Comments and strings replaced by spaces of the same shape."""
 
     def spaces(match: re.Match[str]) -> str:
