@@ -179,11 +179,10 @@ main() {
             promtool) ensure_promtool ;;
             test) # all that can be had
                 ensure_venv
-                ensure_toxiproxy & # beside pip
+                ensure_toxiproxy & # these two run beside pip
+                { ensure_programs || true; ensure_promtool; } &
                 packages_for_tlc callboard lint pytest docs package proofs
-                wait $! || true
-                ensure_programs || true
-                ensure_promtool
+                wait
                 ;;
             *) fail "no such need: $need" ;;
         esac

@@ -12,6 +12,7 @@ from harness.guide import GUIDE
 
 @pytest.mark.process
 @pytest.mark.parametrize(("application", "kept"), [("lock", "book"), ("actors", "pen")])
+@pytest.mark.sampled
 async def test_a_frozen_worker_overwrites_a_cart_under_a_lock_and_not_an_actor(
     application: str, kept: str, tmp_path: Path
 ) -> None:

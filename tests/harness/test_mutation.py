@@ -145,6 +145,7 @@ LOOKING = "tests/sidecars/core/test_ring.py::test_golden_values"
 BLIND = "tests/core/test_lease_times.py::test_how_often_hosts_renew"
 
 
+@pytest.mark.sampled
 def test_a_test_that_looks_kills_and_one_that_does_not_look_lets_everything_pass() -> None:
     """The mutants of the ring's hashes, each judged by both tests and by the blind one alone."""
     environment = {**os.environ, "PYTHONHASHSEED": "0", "HYPOTHESIS_PROFILE": HYPOTHESIS_PROFILE}

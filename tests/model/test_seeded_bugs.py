@@ -39,6 +39,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("finder", "name"), WRONG)
+@pytest.mark.sampled
 def test_a_failure_about_another_property_does_not_count(finder: str, name: str) -> None:
     """The same bugs, said to break what they do not break."""
     limits = Limits(examples=20)

@@ -55,6 +55,7 @@ def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
         ("CHECK_DEADLOCK TRUE \\* not CHECK_DEADLOCK FALSE\n(* nor\nCHECK_DEADLOCK FALSE\n*)", "Deadlock reached"),
     ],
 )
+@pytest.mark.sampled
 def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str, said: str) -> None:
     write_model(
         tmp_path / "Own", "Init == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0", f"INIT Init NEXT Next\n{line}"

@@ -56,6 +56,7 @@ def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
         tlc.check_syntax(module)
 
 
+@pytest.mark.sampled
 def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count' = count + 1", "count' = <<1>>[count + 1]")
     explained = run("--explain", "MCCounter")
@@ -101,6 +102,7 @@ def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, s
     assert set(surprises) == {"MCCounter", "MCCounter_ReachFull", "MCCounter_Live", "no_limit"}
 
 
+@pytest.mark.sampled
 def test_a_property_that_needs_no_fairness_is_a_surprise(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Returns == []<>(count = 0)", "Returns == []<>(count <= 3)")
     result = run("--only", "MCCounter_Live*", "-o", "json")
@@ -109,6 +111,7 @@ def test_a_property_that_needs_no_fairness_is_a_surprise(run: Run, specs: Path) 
     assert surprising == ["MCCounter_Live without fairness"]
 
 
+@pytest.mark.sampled
 def test_a_deadlock_is_found_where_it_is_asked_for(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Restart == /\\ count = Limit", "Restart == /\\ FALSE")
     change(specs, "counter/Counter.toml", "coverage = true", "coverage = false")
@@ -161,6 +164,7 @@ def test_a_lint_fault_stops_everything(run: Run, specs: Path, tmp_path: Path) ->
     assert not (tmp_path / "build").exists()
 
 
+@pytest.mark.sampled
 def test_counts_are_written_on_request_only(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.toml", "distinct = 8\ngenerated = 9\ndepth = 8\n", "")
     manifest = specs / "counter" / "Counter.toml"
@@ -198,6 +202,7 @@ def test_a_glob_that_matches_nothing_is_an_error(run: Run) -> None:
     assert "matches 'Nothing*'" in result.stderr
 
 
+@pytest.mark.sampled
 def test_a_change_of_the_text_that_a_mutant_quotes_stops_no_config(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count < Limit", "Limit > count")
     result = run("--only", "MCCounter", "--only", "no_limit", "-o", "json")

@@ -36,6 +36,7 @@ def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
         ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendAnswer"),
     ],
 )
+@pytest.mark.sampled
 def test_a_dropped_rule_leaves_a_gap(module: str, mutant: str, gap: str) -> None:
     theory = THEORIES[module]()
     (dropped,) = (each for each in mutants_of(module, theory) if each.name == mutant)

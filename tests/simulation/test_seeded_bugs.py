@@ -275,6 +275,8 @@ SAMPLED = {
     "activations_begin_with_an_empty_state",
     "loads_do_not_wait_for_saves",
     "calls_end_in_their_own_task",
+    "stores_compare_only_versions",
+    "the_store_reads_from_a_lagging_copy",
 }
 """Bugs that take seconds to find. Another bug shows the same property at each commit."""
 

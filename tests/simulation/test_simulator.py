@@ -66,6 +66,7 @@ def test_quiet_runs_notice_each_kind_of_waste() -> None:
     pytest.fail(f"not noticed: {unseen}")
 
 
+@pytest.mark.sampled
 def test_each_kind_of_perturbation_has_an_effect() -> None:
     plan, unseen = (
         evolve(SMALL, duration_ms=2000, think_ms=(5, 100), delay_ms=10, cancel_percent=30),
@@ -79,6 +80,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
     pytest.fail(f"without effect: {unseen}")
 
 
+@pytest.mark.sampled
 def test_the_effort_shows_that_pauses_do_not_grow() -> None:
     """This bug breaks no property."""
 
@@ -95,6 +97,7 @@ def test_the_effort_shows_that_pauses_do_not_grow() -> None:
 
 
 @pytest.mark.parametrize("first", range(RUNS))
+@pytest.mark.sampled
 def test_each_kind_of_fault_has_an_effect(first: int) -> None:
     kinds = ALL_KINDS[first::RUNS]
     faults = tuple(
