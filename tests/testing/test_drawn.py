@@ -146,6 +146,19 @@ def test_releases_that_cannot_read_each_other_are_found() -> None:
         check_releases(release(Counts), release(Names, version=2, upgrade=lambda *_: None))
 
 
+@pytest.mark.parametrize(("before", "after"), [(None, 10), (200, 20), (100, 200)])
+@pytest.mark.parametrize("is_model", [True, False])
+def test_a_changed_limit_of_a_length_is_found(before: int | None, after: int, is_model: bool) -> None:
+    def limited(length: int | None) -> type[Actor]:
+        body = {"__annotations__": {"name": str}, "name": pydantic.Field("", max_length=length)}
+        kind = type("Item", (pydantic.BaseModel,) * is_model, body)
+        items: Any = list.__class_getitem__(kind if is_model else pydantic.dataclasses.dataclass(kind))
+        return release(items)
+
+    with pytest.raises(AssertionError, match=f"Cart.state.name: max_length was {before} and is {after}"):
+        check_releases(limited(before), limited(after))
+
+
 def test_only_these_checks_need_hypothesis() -> None:
     program = "import sys; sys.modules['hypothesis'] = None; import callboard.testing; import callboard.testing.drawn"
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr

@@ -140,6 +140,9 @@ def _field_annotations(annotation: Any) -> dict[str, Any] | None:
         return None
     hints = {each.name: each.type or Any for each in attrs.fields(kind)} if attrs.has(kind) else {}
     hints |= get_type_hints(kind, localns=type_parameters(kind) or None, include_extras=True)
+    for name, each in getattr(kind, "__pydantic_fields__", {}).items():  # `= Field(...)` in a dataclass of pydantic
+        if each.metadata:
+            hints[name] = Annotated[hints[name], *each.metadata]
     arguments = type_arguments(annotation)
     owners = {name: base for base in reversed(kind.__mro__) for name in getattr(base, "__annotations__", ())}
     return {name: substituted(hints.get(name, Any), arguments.get(owners.get(name), {})) for name in names}

@@ -106,6 +106,8 @@ def check_releases(
     old, new = (ActorType.of(each).persistent for each in (older, newer))
     if old is None or new is None:
         raise TypeError(f"{(older if old is None else newer).__qualname__} has no persistent attribute")
+    if old.version == new.version:
+        _compare_lengths(old.codec.shape, new.codec.shape, new.name, [*(strategies or ())])
 
     def check(data: st.DataObject) -> None:
         if old.version != new.version:
@@ -120,6 +122,21 @@ def check_releases(
                 _take_turns(own, other, value, changes)
 
     _run(check, data)
+
+
+def _compare_lengths(old: Shape, new: Shape, path: str, left_out: list[Any]) -> None:
+    """Raises AssertionError if two releases allow different lengths, which the short drawn values would not show.
+
+    `left_out`: annotations for which the caller has strategies, and pairs of shapes that have been compared.
+    """
+    if any(each in left_out for each in ((old, new), old.annotation, old.kind, new.annotation, new.kind)):
+        return
+    left_out.append((old, new))
+    before, after = (_limits(each).get("max_length") for each in (old, new))
+    if before != after:
+        raise AssertionError(f"{path}: max_length was {before} and is {after}: one release refuses states of the other")
+    for key in filter(new.parts.__contains__, old.parts):
+        _compare_lengths(old.parts[key], new.parts[key], f"{path}.{key}" if old.has_fields else path, left_out)
 
 
 def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[str]) -> None:
