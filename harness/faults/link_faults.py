@@ -60,9 +60,12 @@ async def wait_answering(links: list[Link]) -> list[Link]:
 @kind
 async def partition(spec: FaultSpec, world: World) -> Course:
     """Some processes and callers are cut off, from all others or from the replicas. Nothing comes through (style
-    "black_hole"), or connections are refused."""
+    "black_hole"), or connections are refused. The target "all" also cuts the replicas off from each other."""
     hit = await picked(spec, world)
-    links = links_of(hit, world, from_replicas=spec.parameters.get("from") == "replicas")
+    sides = [[name] for name in hit] if spec.target == "all" else [hit]
+    from_replicas = spec.parameters.get("from") == "replicas"
+    cut = [link for side in sides for link in links_of(side, world, from_replicas=from_replicas)]
+    links = [link for link in world.cluster.links.values() if link in cut]
     asked = await wait_answering(links)
     yield ",".join(hit) if links else ""
     try:

@@ -102,7 +102,8 @@ async def _suspend_host(host: HostProcess, world: World) -> int:
 async def host_removed(spec: FaultSpec, world: World) -> Course:
     """`callboard remove` of a host that runs: its slots wait for its lease; it comes back by itself as another
     incarnation."""
-    (name,) = await world.pick(spec.target, world.cluster.hosts)
+    running = [name for name, host in world.cluster.hosts.items() if host.alive]
+    name = next((each for each in await world.pick(spec.target, running) if each in running), "")
     yield name
     request = admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host=name).SerializeToString()
     removed = set[int]()

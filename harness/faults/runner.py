@@ -32,7 +32,7 @@ from harness.faults.history import NOBODY, Fault, History, Outcome, Phase, Recor
 from harness.faults.observers import callers_logged, collect, observe
 from harness.faults.pages.run import PAGE, cluster_of, run_page
 from harness.faults.pages.view import View
-from harness.faults.schedules import LASTING, OF_LINKS, FaultSpec, Schedule, again
+from harness.faults.schedules import LASTING, OF_LINKS, FaultSpec, Schedule, again, draw
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
 from harness.faults.verdicts import judge
@@ -304,7 +304,7 @@ class _Run:
     async def _faults(self, world: World, callers: Callers) -> None:
         begun = time.monotonic()
         lanes: dict[str, list[FaultSpec]] = {}
-        for spec in self.schedule.faults:
+        for spec in sorted(self.schedule.faults, key=lambda spec: spec.at_s):
             lanes.setdefault(spec.lane, []).append(spec)
         async with asyncio.TaskGroup() as running:
             for specs in lanes.values():
@@ -319,7 +319,7 @@ class _Run:
 
     async def _fault(self, spec: FaultSpec, world: World) -> None:
         """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads. A fault
-        has to hit each process that its target names."""
+        has to hit each process that its target names. Only in a drawn schedule may a fault hit nobody."""
         label, named = "", {name for name in spec.target.split(",") if name[-1].isdigit()}
         if spec.target == "leader":
             leader = await world.leader()
@@ -334,6 +334,8 @@ class _Run:
                 begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
                 target += label if target else ""
                 self.say(f"{spec.kind}: {target or NOBODY}")
+                if not target and self.schedule.faults != draw(self.schedule.seed).faults:
+                    named = named or {spec.target}
                 if missed := named - set(target.split(",")):
                     why = "has no link to cut" if spec.kind in OF_LINKS else "was down, or in another fault"
                     raise NoEffectError(f"target {min(missed)!r} {why}")

@@ -207,6 +207,16 @@ async def test_a_fault_has_to_hit_each_process_that_it_names(*, target: str, fai
     assert ("target 'h2' was down" in "".join(gates_of(world.recorder.history()))) == fails
 
 
+@pytest.mark.parametrize("kind", ["kill", "host_removed"])
+@pytest.mark.parametrize("is_drawn", [True, False])
+async def test_only_a_drawn_fault_may_hit_nobody(*, kind: str, is_drawn: bool) -> None:
+    world, spec = world_of_h1(AsyncMock(return_value=True)), FaultSpec(kind, 0, 0, "hosts")
+    world.cluster.hosts["h1"] = Mock(alive=False)
+    schedule = draw(1) if is_drawn else evolve(draw(1), faults=(spec,))
+    await _Run(Path(), schedule, world.recorder, print)._fault(spec, world)
+    assert ("target 'one' was down" in "".join(gates_of(world.recorder.history()))) != is_drawn
+
+
 def test_seeds_are_given_as_ranges() -> None:
     found = {text: seeds_of(text, 2.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
     assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 10)}
