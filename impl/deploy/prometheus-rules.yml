@@ -25,7 +25,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} does not answer. The cluster serves as long as a majority does.
+          summary: Replica {{ $labels.instance }} does not answer. The cluster serves as long as a majority does (on etcd, one).
       - alert: CallboardReplicaIsolated
         expr: >-
           (
@@ -36,7 +36,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} has no link to any other replica, or lacks a link although all replicas run.
+          summary: Replica {{ $labels.instance }} has no link to any other replica, or lacks a link although all replicas run. On etcd, this replica or the other one may have lost etcd. `callboard doctor` names the cause.
       - alert: CallboardReplicaRestarts # an upgrade and its way back need fewer
         expr: changes(process_start_time_seconds{job="callboard"}[15m]) > 10
         labels: {severity: warning}

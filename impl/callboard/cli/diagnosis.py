@@ -58,7 +58,9 @@ class NoReceiver:
 
 def diagnose(found: Examination) -> list[Finding]:
     """All problems, the worst first."""
-    may_cost_the_quorum = (_separate_clusters, _silent_replicas, _links, _etcd, _restore, _certificates)
+    if separate := list(_separate_clusters(found)):  # the other rules would mix what several clusters say
+        return [*separate, *_silent_replicas(found)]
+    may_cost_the_quorum = (_silent_replicas, _links, _etcd, _restore, _certificates)
     others = (
         _disks,
         _files,
@@ -328,6 +330,9 @@ def _separate_clusters(found: Examination) -> Iterator[Finding]:
     groups = {frozenset([one.replica_id, *(peer.replica_id for peer in one.health.peers)]) for one in replies.values()}
     if len(set(ids.values())) <= 1 or (not on_etcd and len(groups) == 1 and any(_links(found))):
         return
+    for name in ids if on_etcd else ():
+        if prefix := replies[name].engine_details.get("prefix"):
+            ids[name] += f" (prefix {prefix})"
     flags = "--etcd-prefix, and --etcd-endpoints of one etcd" if on_etcd else "--initial-cluster, which names them all"
     yield Finding(
         f"The replicas belong to different clusters: {', '.join(f'{name} to {ids[name]}' for name in ids)}.",

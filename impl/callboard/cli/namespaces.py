@@ -23,6 +23,7 @@ from callboard.cli.query import (
     namespace_facts,
     print_confirmed,
     query_options,
+    require_one_cluster,
     unary,
     watchable,
 )
@@ -43,6 +44,7 @@ def _id(given: str | None) -> str:
 
 
 def _change(method: str, request: Any, options: dict[str, Any]) -> admin_pb2.ChangeReply:
+    require_one_cluster(options)
     try:
         reply: admin_pb2.ChangeReply = ask(unary(method, request, admin_pb2.ChangeReply, options), options)
     except UnknownError as error:
@@ -404,6 +406,7 @@ def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **option
     know how much of the turn was done.
     """
     request = admin_pb2.CancelTurnRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
+    require_one_cluster(options)
     reply: admin_pb2.CancelTurnReply = ask(unary("CancelTurn", request, admin_pb2.CancelTurnReply, options), options)
     text = f"{reply.host} is asked to cancel {actor_type}/{actor_id}{_method(reply.turn)}"
     text += "; it gets the request when it next renews its lease"

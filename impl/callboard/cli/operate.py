@@ -18,9 +18,9 @@ from callboard.cli.query import (
     RefusedError,
     UnknownError,
     ask,
-    clusters_at,
     output_option,
     query_options,
+    require_one_cluster,
     stream,
     unary,
 )
@@ -57,9 +57,8 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
 
     `-` stands for standard output.
     """
-    if data_dir is None and len(clusters := clusters_at(options)) > 1:
-        found = "; ".join(f"{', '.join(addresses)} to {name}" for name, addresses in clusters.items())
-        raise RefusedError(f"{file} was not written: the replicas belong to different clusters: {found}")
+    if data_dir is None:
+        require_one_cluster(options, f"{file} was not written")
     content, state = fetch_backup(options) if data_dir is None else _salvaged(data_dir)
     if not state.namespaces and not state.native:
         source = data_dir or "the cluster"
@@ -206,6 +205,7 @@ def restore(file: Path, at_least_generation: int, output: str, **options: Any) -
 
     `-` stands for standard input. If hosts still run, start the new replicas with `callboard serve --await-restore`.
     """
+    require_one_cluster(options)
     state, reply = restore_from(file, options, at_least_generation)
     title = "nothing changed" if reply.restored_before else f"restored {file}"
     print_facts(title, {**_facts(state), "generation": reply.generation}, output)

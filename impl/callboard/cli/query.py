@@ -248,8 +248,8 @@ def _their_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator
                 yield named.leader_address
 
 
-def clusters_at(options: dict[str, Any]) -> dict[str, list[str]]:
-    """Return the addresses by cluster id, for the replicas that answer within a second and know a leader.
+def require_one_cluster(options: dict[str, Any], outcome: str = "nothing was changed") -> None:
+    """Raise RefusedError if the replicas that answer within a second, and know a leader, belong to several clusters.
 
     Asks nobody if there is only one address. Raises click.UsageError if files of TLS cannot be read.
     """
@@ -260,7 +260,9 @@ def clusters_at(options: dict[str, Any]) -> dict[str, list[str]]:
             reply = _runner().run(_ask_at(address, status, options))
             if reply.leader:
                 clusters.setdefault(reply.engine_details.get("cluster_id", ""), []).append(address)
-    return clusters
+    if len(clusters) > 1:
+        found = "; ".join(f"{', '.join(addresses)} to {name}" for name, addresses in clusters.items())
+        raise RefusedError(f"{outcome}: the replicas belong to different clusters: {found}")
 
 
 def _runner() -> asyncio.Runner:

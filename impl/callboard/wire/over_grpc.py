@@ -75,9 +75,9 @@ _REASONS = {
     r"Cannot check peer: missing selected ALPN.*": (
         "another service with TLS answers there; if it is callboard's console, use the replica's --port"
     ),
-    r"Failed parsing HTTP/2 .*": "another program than callboard answers there",
+    r"Failed parsing HTTP/2 .*": "another program answers there",
     rf"{NEVER_CONNECTED[0]}; .*Socket closed": (
-        "the server wants a certificate, is down behind a proxy, or is another program than callboard"
+        "the server wants a certificate, is down behind a proxy, or is another program"
     ),
     r"Tls handshake failed .*CERTIFICATE_VERIFY_FAILED.*": "another server answers there since a moment ago",
     r"Unwrap failed \(TSI_DATA_CORRUPTED\)": "the server refuses our certificate, and its log says why",
