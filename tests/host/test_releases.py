@@ -256,3 +256,18 @@ def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> No
     assert unknown is not None
     items.append(item("second", reply_to=items[0].id))
     assert [each.note for each in new.decode(old.with_fields([unknown], items, old.encode(items))[0])] == ["a", ""]
+
+
+@pytest.mark.parametrize("title", ["", "a title that only one item has"])
+@pytest.mark.parametrize(("before", "after", "note"), [("p", "q", ""), ("p", "p", "a"), ("", "p", "a")])
+def test_an_object_with_another_id_gets_no_fields_of_the_one_it_replaces(
+    title: str, before: str, after: str, note: str
+) -> None:
+    item = make_dataclass("Item", [("id", str), ("title", str)])
+    newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
+    old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
+    items = old.decode(stored := new.encode([newer_item(before, title, "a")]))
+    unknown = old.unknown_fields(items, stored)
+    assert unknown is not None
+    items.append(item(after, items.pop().title))
+    assert new.decode(old.with_fields([unknown], items, old.encode(items))[0])[0].note == note

@@ -8,7 +8,8 @@ a list, or moves the object, and go when it removes the object.
 An application may also replace an object instead of changing it. So a new object takes over the unknown fields of a
 former one if one attribute has the same value in both and in no other object, as after
 `dataclasses.replace`. It also takes them over if the former one is gone, and it has that one's place: the same
-attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal field.
+attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal field. Neither
+applies if the two objects differ in a field `id`.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class UnknownFields:
             if former is None or type(former.plain) is not type(node.plain):
                 continue
             for part, replaced in _replacements(node, former, formers, present):
-                if part not in formers and replaced not in present:
+                if part not in formers and replaced not in present and not _has_another_id(part, replaced):
                     formers[part] = replaced
             if type(former.value) is type(node.value):
                 for name, field in self._fields.get(former, {}).items():
@@ -92,7 +93,8 @@ class UnknownFields:
             return self._nodes[id(node.value)]
         keys = ((name, id(own)) for name, own in _own_values(node))
         origins = (self._origins[key][1] for key in keys if key in self._origins)
-        return next((each for each in origins if type(each.value) is type(node.value)), None)
+        alike = (each for each in origins if type(each.value) is type(node.value))
+        return next((each for each in alike if not _has_another_id(node, each)), None)
 
 
 def unknown_fields(value: Any, payload: bytes, *, is_state: bool) -> UnknownFields | None:
@@ -108,6 +110,12 @@ def passed_on(value: Any, payload: bytes, found: Iterable[UnknownFields]) -> byt
     for unknown in found:
         unknown.put_back(value, plain, is_state=False)
     return encode(plain)
+
+
+def _has_another_id(node: _Node, former: _Node) -> bool:
+    """Whether a former object had a value in a field `id`, and a new object has another one."""
+    now, before = (each.plain.get("id") if isinstance(each.plain, dict) else None for each in (node, former))
+    return isinstance(before, str | int | bytes) and before not in ("", now)
 
 
 def _replacements(
