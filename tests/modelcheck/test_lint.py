@@ -206,3 +206,17 @@ def test_only_constants_and_definitions_take_values(tmp_path: Path) -> None:
     text = "CONSTANTS F(_, _), \\* Delay\n  Text\nVARIABLE wait\nWait == 1"
     faults = faults_of_own(tmp_path, text, 'CONSTANT h1 = h1 Wait = 1 Text = "a = b" Nat = {0} wait\n= 0 Delay=0')
     assert [fault.split()[2] for fault in faults] == ["wait", "Delay"]
+
+
+@pytest.mark.parametrize("text", [r"MySpec == Init /\ [][MCNext /\ members' = members]_vars", "CalmNext == MCLose"])
+def test_a_model_of_a_user_may_leave_out_steps(tmp_path: Path, text: str) -> None:
+    assert faults_of_own(tmp_path, f"EXTENDS MCExclusiveHandoff\n{text}") == []
+
+
+def test_a_later_list_does_not_hide_what_the_list_of_the_spec_lacks() -> None:
+    path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
+    later = "MCStartEpoch\nMCLaterNext == MCNext \\/ MCLose"
+    own, whole = (
+        replace_once(text, r"MCStartEpoch \/ MCLose", later) for text in (read_module(path), whole_text(path))
+    )
+    assert "action Lose is not in MCNext, so TLC never takes it" in lint_next(own, whole)

@@ -94,7 +94,8 @@ def lint_suite(suite: Suite) -> Iterator[str]:
 def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
     """Name the faults of one model, and of the modules that it uses. The model needs no manifest.
 
-    A module outside `library` that neither has nor inherits an `@actor` need not follow the conventions.
+    A module outside `library` that neither has nor inherits an `@actor` need not follow the conventions. Only modules
+    of `library`, and copies of them, have to take every action: a user's own model may leave out steps on purpose.
     """
     folders = search_path(module, library)
     yield from _lint_constants(cfg, _settable(module, *folders))
@@ -102,10 +103,10 @@ def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
         extended = extended_text(text, *folders)
         if "@actor:" in text:
             yield from lint_text(text, path.name, extended)
-        if "@actor:" in text + extended or path.is_relative_to(library):
+        if is_of_library := any(library.rglob(path.name)):
             yield from (f"{path.name}: {fault}" for fault in lint_next(text, text + extended))
-            if path == module and cfg.has("VIEW"):
-                yield from (f"{path.name}: {fault}" for fault in lint_view(text + extended, cfg.names("VIEW")[0]))
+        if path == module and cfg.has("VIEW") and (is_of_library or "@actor:" in text + extended):
+            yield from (f"{path.name}: {fault}" for fault in lint_view(text + extended, cfg.names("VIEW")[0]))
 
 
 def _settable(module: Path, *folders: Path) -> set[str]:
@@ -125,18 +126,22 @@ def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
 
 
 def lint_next(own: str, whole: str) -> Iterator[str]:
-    """Check that a module's last `...Next` takes every action, and ignores no condition of a specification's `Next`.
+    """Check that a module's last `...Next`, and each one that a `...Spec` of it runs, takes every action and ignores no
+    condition of a specification's `Next`.
 
     A model that lists the actions again, as in `MCNext`, never evaluates the list that it copies. Nor does a model
     evaluate `Spec`, so the step of a `...Spec` has to be a `...Next` and nothing else.
     `own`: the text of the module. `whole`: with the modules that it extends.
     """
-    module = parse_module(whole)
-    for name, definition in parse_module(own).definitions.items():
+    module, defined = parse_module(whole), parse_module(own).definitions
+    roots = [name for name in defined if name.endswith("Next")][-1:]
+    for name, definition in defined.items():
         for step in re.findall(r"\[\]\[(.*?)\]_", definition.body, re.DOTALL) if name.endswith("Spec") else ():
             if not re.fullmatch(r"\w*Next", step.strip()):
                 yield f"{name} has the step `{' '.join(step.split())}`, which no model reads: put its actions into Next"
-    for root in [name for name in parse_module(own).definitions if name.endswith("Next")][-1:]:
+            elif step.strip() in defined.keys() - roots:
+                roots.append(step.strip())
+    for root in roots:
         reached = _reached(module, root)
         lists = (name for name in sorted(reached) if name == root or _lists_actions(module, name))
         copy = "\n".join(module.definitions[name].body for name in lists)
