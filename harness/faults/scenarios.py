@@ -196,7 +196,7 @@ CONTROLS = (
     control("gone_is_not_heard", ("recovery",), 9, on("hosts", "pause", "h1", 0.5, 8)),
     control("hosts_end_when_removed", ("processes",), 5, on("hosts", "host_removed", "h1", 0.5, 3)),
     control("journal_not_synced", ("linearizability_mark", "replicas"), 8, on("replicas", "tail_loss", "all", 2, 5)),
-    control("leases_have_no_end", ("grants",), 12, on("network", "partition", "h1,c1", 0.5, 11)),
+    control("leases_have_no_end", ("grants",), 12, on("network", "partition", "h1", 0.5, 11)),
     evolve(
         control("new_leader_does_not_wait", ("single_activation",), REMOVED.duration_s, *REMOVED.faults),
         times=REMOVED.times,

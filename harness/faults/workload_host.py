@@ -23,7 +23,7 @@ from typing import Any, ClassVar
 from attrs import Factory, asdict, define
 
 from callboard.core.native.connection import ConnectionEffect
-from callboard.core.native.host_events import Ended, EndReason, Granted, Retained, TableInstalled
+from callboard.core.native.host_events import Ended, EndReason, Granted, Retained, Right, TableInstalled
 from callboard.host import (
     Actor,
     ActorKey,
@@ -44,6 +44,8 @@ LEAVE_TIMED_OUT = 3
 """The exit code of a host that no leader let go in time, as during another fault."""
 LOCK_S = 10.0
 CLOCK_PERIOD_S = 0.3
+RIGHTS_PERIOD_S = 0.5
+RIGHTS_MAX = 8
 LEAK_CHECKS = 20
 LEAK_PAUSE_S = 0.1
 ASKED_NS: ContextVar[int] = ContextVar("asked_ns", default=0)
@@ -172,6 +174,8 @@ class TracedHost(Host):
 
     def carry_out(self, effect: ConnectionEffect) -> None:
         if isinstance(effect, Granted) and not effect.again:
+            if not self._holder:
+                asyncio.get_running_loop().call_soon(self.trace_rights)
             self._holder = self.runner.protocol.incarnation
             for held in effect.spans:
                 self._write("granted", first=held.first, count=held.count, fence=held.fence, without=held.without)
@@ -184,6 +188,15 @@ class TracedHost(Host):
                     self._write("ended", reason=reason.value, first=span.first, count=span.count)
             case Retained(right):  # no `Ended` follows for this slot
                 self._write("ended", reason=EndReason.RELEASED.value, first=right.slot, count=1)
+
+    def trace_rights(self) -> None:
+        """Write down, again and again, under which fences this host would begin turns, even if no call reaches it."""
+        asked_ns, protocol = real_ns(), self.runner.protocol
+        slots = (run.first for run in protocol.live_runs()[:RIGHTS_MAX])
+        answers = (protocol.admit(Journal.__name__, slot, ComputerClock().now_ms()) for slot in slots)
+        if rights := [(each.slot, each.fence) for each in answers if isinstance(each, Right)]:
+            self._write("admits", asked_ns=asked_ns, rights=rights)
+        asyncio.get_running_loop().call_later(RIGHTS_PERIOD_S, self.trace_rights)
 
     def _write(self, kind: str, **fields: Any) -> None:
         incarnation = self._holder if kind == "ended" else self.runner.protocol.incarnation

@@ -34,6 +34,10 @@ def granted(host: str, fence: int, first: int = 0, at_ms: int = 0, without: tupl
     return note("granted", at_ms, host=host, incarnation=1, first=first, count=4, fence=fence, without=without)
 
 
+def admits(fence: int, asked_ms: int) -> Note:
+    return note("admits", 99, host="x", incarnation=1, asked_ns=asked_ms * MS, rights=[[0, fence]])
+
+
 def passed(fence: int, asked_ms: int) -> Note:
     return note("passed", actor="Journal/k1", host="h1", incarnation=1, fence=fence, asked_ns=asked_ms * MS)
 
@@ -85,6 +89,7 @@ RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_grants, (granted("x", 5), granted("y", 6), granted("x", 7), granted("x", 5, first=4))),
     (check_grants, (granted("x", 1), turn("x", 1, 2), granted("y", 2, first=4), granted("y", 2, at_ms=3))),
     (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k1",)))),
+    (check_grants, (granted("y", 2, at_ms=3), admits(1, asked_ms=2), admits(2, asked_ms=4))),
     (check_gate, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 10), passed(2, 20))),
     (check_tables, (table("x", 1), table("x", 3), table("y", 3))),
     (check_replicas, (replica("r1", 5, "a", leads=True), replica("r2", 5, "a"), replica("r2", 6, "b", epoch=2))),
@@ -105,6 +110,7 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_fences, (store(1), store(1, accepted=False)), "was refused although"),
     (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1500)), "a turn under 2 had ended"),
     (check_grants, (granted("x", 5), granted("y", 5, first=3)), "slot 3 under fence 5 is granted to x/1 and to y/1"),
+    (check_grants, (granted("y", 2, at_ms=3), admits(1, asked_ms=4)), "slot 0 under fence 2 is granted"),
     (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k2",))), "slot 0 under fence 2 is granted"),
     (check_gate, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 11)), "the gate of h1/1 was asked"),
     (check_tables, (table("x", 2), table("x", 1)), "x/1 installs version 1 after 2"),

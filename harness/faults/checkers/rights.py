@@ -16,7 +16,8 @@ from harness.faults.history import History, Note
 def check_grants(history: History) -> CheckResult:
     """A fence of a slot is one right: it is granted once, to one incarnation, and only when earlier rights have ended.
 
-    A noted turn shows that its right was still in force, also if no call has reached the successor yet.
+    A noted turn shows that its right was still in force, also if no call has reached the successor yet. A note
+    `admits` shows the same for a host that no call reaches.
     """
     by_slot: dict[int, dict[int, Note]] = {}
     figures = {"grants": 0}
@@ -32,12 +33,20 @@ def check_grants(history: History) -> CheckResult:
         for fence, note in by_slot.get(turn.slot, {}).items():
             is_retained = turn.actor.partition("/")[2] in note.fields["without"]
             if fence > turn.fence and note.at_ns < turn.ended_ns and not is_retained:
-                text = (
-                    f"slot {turn.slot} under fence {fence} is granted to {_holder(note)} at {note.at_ns / 1e6:.3f} ms, "
-                    "but this turn ended later, with an earlier right still in force:"
-                )
+                text = f"{_grant(turn.slot, note)}, but this turn ended later, with an earlier right still in force:"
                 return CheckResult("grants", Verdict.INVALID, (text, f"  {turn}"), figures)
+    for admits in history.notes_of("admits"):
+        asked_ns = admits.fields["asked_ns"]
+        for slot, held in admits.fields["rights"]:
+            for fence, note in by_slot.get(slot, {}).items():
+                if fence > held and note.at_ns < asked_ns:
+                    late = f"{_holder(admits)} admits turns under fence {held} after {asked_ns / 1e6:.3f} ms"
+                    return CheckResult("grants", Verdict.INVALID, (f"{_grant(slot, note)}, but {late}",), figures)
     return looked_at("grants", "grants", figures, "nothing was granted")
+
+
+def _grant(slot: int, note: Note) -> str:
+    return f"slot {slot} under fence {note.fields['fence']} is granted to {_holder(note)} at {note.at_ns / 1e6:.3f} ms"
 
 
 def _holder(note: Note) -> str:
