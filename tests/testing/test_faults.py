@@ -266,3 +266,14 @@ async def test_without_a_quorum_lookups_are_refused_and_routers_go_on_to_the_nex
             await cluster.start_replica(name)
         await cluster.until(lambda: router.watched is not None and router.watched.leader_known, "it watches again")
         assert await look_up(cluster, last, linearizable=True) == "host-1"
+
+
+async def test_a_host_says_once_that_it_ignores_a_leader_of_an_older_epoch(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
+        cluster.hosts["host-1"].runner.protocol.epoch = 9  # as if the data of the replicas had gone back
+        for _ in range(2):
+            await cluster.kill("replica-1")
+            await cluster.start_replica("replica-1")
+            await cluster.advance(HANDOFF.lease_ms)
+        assert caplog.text.count("ignores a leader of an older epoch") == 1
+        await cluster.kill("host-1")

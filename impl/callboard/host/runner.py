@@ -133,6 +133,7 @@ class HostRunner:
         """Why this host last ended a stream itself."""
         self._has_joined = self._is_hurried = self._is_stopped = False
         self._unheard = LastingTrouble(after_s=0)
+        self._older_leader = LastingTrouble(after_s=0)
         self._store_trouble = LastingTrouble(after_s=0)
         self._watching_store: asyncio.Task[None] | None = None
 
@@ -306,6 +307,7 @@ class HostRunner:
                     return Disconnected(dial.connection, f"the replica sent what no replica sends: {error}")
                 if isinstance(event, WelcomeReceived):
                     self.for_development = message.welcome.for_development
+                    self._warn_of_older_leader(event.welcome.epoch)
                     event = await self._take_floor(event)
                 if event is not None:
                     self.handle(event)
@@ -318,6 +320,17 @@ class HostRunner:
             call.close()
             await asyncio.gather(writing, return_exceptions=True)
             await channel.close()
+
+    def _warn_of_older_leader(self, epoch: int) -> None:
+        """The protocol ignores a leader of an older epoch. Without this warning, the lease would end in silence."""
+        if epoch < self.protocol.epoch and self._older_leader.failed(self._system.clock.now_ms() / 1000):
+            log.warning(
+                "this host ignores a leader of an older epoch",
+                host=self.connection.record.name,
+                replica=self.connection.address,
+                reason=f"epoch {epoch} after {self.protocol.epoch}. If this lasts, the replicas' data went back: "
+                "restore a backup with `callboard restore` before you restart this host",
+            )
 
     async def _write(self, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
         while True:
