@@ -174,8 +174,6 @@ class TracedHost(Host):
 
     def carry_out(self, effect: ConnectionEffect) -> None:
         if isinstance(effect, Granted) and not effect.again:
-            if not self._holder:
-                asyncio.get_running_loop().call_soon(self.trace_rights)
             self._holder = self.runner.protocol.incarnation
             for held in effect.spans:
                 self._write("granted", first=held.first, count=held.count, fence=held.fence, without=held.without)
@@ -342,6 +340,7 @@ async def run(options: argparse.Namespace) -> int:
     except (HostRefusedError, StoreError, OSError) as error:
         print(f"host {options.name}: {error}", file=sys.stderr)
         return 1
+    host.trace_rights()
     await host.serve_until_signal()
     if clock is not None:
         clock.cancel()
