@@ -15,6 +15,7 @@ import pytest
 from callboard.host import (
     ActivationFailedError,
     Actor,
+    ActorFailedError,
     BadCallError,
     DeactivationReason,
     OutcomeUnknownError,
@@ -176,3 +177,44 @@ async def test_all_hosts_of_a_program_hear_a_signal_once_though_a_launcher_passe
         for now[0] in (5.0, 5.0 + REPEATED_S / 2, 6.0 + REPEATED_S):
             handlers[signal.SIGINT]()
     assert heard == [5.0, -5.0, 6.0 + REPEATED_S, -6.0 - REPEATED_S]
+
+
+@dataclass
+class Offer:
+    """A state whose validator refuses later what it has accepted, as one that reads the clock does."""
+
+    price: int = 0
+    refused: ClassVar[int | None] = None
+
+    def __post_init__(self) -> None:
+        if self.price == self.refused:
+            raise ValueError("the offer has expired")
+
+
+class Seller(Actor):
+    offer = persistent(Offer)
+
+    @method
+    async def add(self, amount: int, fails: bool = False) -> int:
+        self.offer.price += amount
+        if fails:
+            raise KeyError(amount)
+        return self.offer.price
+
+
+async def test_changes_that_cannot_be_undone_end_with_the_activation(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ActorTestCluster([Seller], hosts=1) as cluster:
+        seller = cluster.client.actor(Seller, "a")
+        await seller.add(5)
+        monkeypatch.setattr(Offer, "refused", 5)
+        with pytest.raises(ActorFailedError, match="the offer has expired"):
+            await seller.add(1, fails=True)
+        monkeypatch.setattr(Offer, "refused", None)
+        assert await seller.add(0) == 5
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+async def test_each_move_takes_an_actor_to_another_host(hosts: int) -> None:
+    async with ActorTestCluster([Lock], hosts=hosts) as cluster:
+        for name in "fffaaabc":
+            assert cluster.owner(Lock, name) != await cluster.move(Lock, name)

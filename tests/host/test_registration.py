@@ -482,3 +482,31 @@ def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
     loaded = declared.decode(stored := declared.encode({}))
     assert loaded.tags == []
     assert declared.unchanged(loaded, stored) != declared.encode(loaded)
+
+
+@pytest.mark.parametrize(
+    "default", [pydantic.Field(1, gt=0), field(default=1), attrs.field(), attrs.Factory(int), msgspec.field(default=1)]
+)
+def test_the_declaration_of_a_field_is_no_default_of_a_parameter(default: Any) -> None:
+    class Account(Actor):
+        @method
+        async def withdraw(self, n: int = default) -> None: ...
+
+    with pytest.raises(TypeError, match="withdraw: the default of `n` declares a field"):
+        ActorTestCluster([Account])
+
+
+def test_pydantic_applies_the_field_of_a_method_that_it_validates() -> None:
+    class Account(Actor):
+        @method
+        @pydantic.validate_call
+        async def withdraw(self, n: int = pydantic.Field(1, gt=0)) -> None: ...
+
+    ActorTestCluster([Account])
+
+
+@pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct])
+def test_a_field_of_pydantic_is_refused_where_nothing_applies_it(make: Any) -> None:
+    kind = make("Holder", [("n", int, pydantic.Field(1, gt=0))])
+    with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded - at `Holder\.n`"):
+        checked_codec(kind)

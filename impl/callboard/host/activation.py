@@ -96,8 +96,8 @@ class Activation:
     deleted: bool = False
     """The actor has deleted its state: this activation must store nothing more."""
     outdated: bool = False
-    """The persistent attribute may have changes of a transaction that failed, or lack those of one that succeeded: this
-    activation must store nothing more."""
+    """The persistent attribute may have changes of a turn or transaction that failed, or lack those of one that
+    succeeded: this activation must store nothing more."""
     delivery: Delivery | None = None
 
     @property
@@ -449,6 +449,11 @@ class ActorContext:
     def _in_doubt(self) -> bool:
         # Whether the outcome of a write is unknown, while the fence prevents that anybody else has written since.
         return self._writes_in_doubt > 0 and self.fence > 0
+
+    def _end_outdated(self) -> None:
+        # The persistent attribute has changes that cannot be undone, and must never be saved.
+        self._activation.outdated = True
+        self._runtime.end(self._activation, DeactivationReason.STORE)
 
     async def delete(self) -> None:
         """Delete the stored state and all reminders of this actor. Raises StoreError, OutcomeUnknownError.

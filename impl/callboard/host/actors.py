@@ -31,7 +31,7 @@ from callboard.host import notebooks
 from callboard.host.checks import name_problem, number_problem
 from callboard.host.encoding import encode_message, text_about
 from callboard.host.errors import BadCallError, ResultError
-from callboard.host.registration import checked_codec
+from callboard.host.registration import check_plain_defaults, checked_codec
 from callboard.host.round_trip import Codec, can_encode, encoding_problem
 from callboard.host.shapes import bare_type, is_a, substituted, type_arguments, type_parameters
 from callboard.host.stores import ActorKey
@@ -67,7 +67,7 @@ class DeactivationReason(StrEnum):
     LEAVING = "leaving"
     """The host leaves the cluster."""
     STORE = "store"
-    """An access to the store failed, so that the actor's memory may differ from the store."""
+    """An access to the store or the undoing of a turn failed, so that the actor's memory may differ from the store."""
     REQUESTED = "requested"
     """The actor asked for it, or deleted its state."""
 
@@ -356,6 +356,8 @@ def _method(actor_class: type[Actor], name: str, function: Callable[..., Any], m
     for parameter in parameters:
         if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
             raise TypeError(f"{title}: `{parameter}` has no name by which a call could pass it{advice}")
+    if not hasattr(function, "raw_function"):  # pydantic's `validate_call` applies a `Field` itself
+        check_plain_defaults(title, signature)
     missing = [each.name for each in parameters if each.name not in hints]
     if missing or "return" not in hints:
         advice = _about_decorator(function) if missing else advice

@@ -7,6 +7,8 @@ change a value each time, it would change with each save and each move.
 from __future__ import annotations
 
 import copy
+import dataclasses
+import inspect
 import re
 import sys
 from collections import OrderedDict, abc, deque
@@ -181,6 +183,18 @@ class _Trial:
         if is_model(kind) or not by_pydantic:
             self.check(Codec(shape.annotation, stored=self.stored), found, kind.__qualname__)
         return found
+
+
+def check_plain_defaults(title: str, signature: inspect.Signature) -> None:
+    """Raises TypeError if a default is `Field(...)` or its like, which would itself become the value."""
+    of_pydantic = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
+    kinds = (of_pydantic, dataclasses.Field, type(attrs.field()), type(attrs.Factory(list)), type(msgspec.field()))
+    for name, parameter in signature.parameters.items():
+        if isinstance(parameter.default, kinds):
+            raise TypeError(
+                f"{title}: the default of `{name}` declares a field, which has no effect here: "
+                "give a plain default, and write a constraint as in `Annotated[int, Field(gt=0)]`"
+            )
 
 
 def _check_rules(shape: Shape, field: str, *, by_pydantic: bool) -> None:

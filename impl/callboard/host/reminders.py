@@ -572,8 +572,7 @@ class Reminders:
         finally:
             offered.set()
             if attribute is not None and not known and not activation.deleted:
-                activation.outdated = True
-                self.turns.end(activation, DeactivationReason.STORE)
+                attribute.context._end_outdated()  # noqa: SLF001
 
     async def _shut_out(self, activation: Activation, delivery: Delivery) -> None:
         """Note whether the SQL of the last `finish` was rolled back, and refuse it from now on. Idempotent.

@@ -586,7 +586,7 @@ class Runtime:
         if activation.closed.is_set():
             raise StoreError(f"{activation.key}: this activation has ended, so that its tasks cannot use the store")
         if activation.outdated:
-            text = "the transaction of a reminder may have failed, and the changes of its turn cannot be undone"
+            text = "a turn or the transaction of its reminder may have failed, and its changes cannot be undone"
             raise StoreError(f"{activation.key}: {text}: only its next activation can store anything")
         if activation.deleted:
             raise StoreError(f"{activation.key} has deleted its state: only its next activation can store anything")

@@ -300,11 +300,18 @@ class PersistentAttribute:
         return stored == offered[0]
 
     def undo(self) -> bool:
-        """Undo what has changed since the last save, unless other turns run too. Returns whether it did."""
+        """Undo what has changed since the last save, unless other turns run too. Returns whether it did.
+
+        Raises StateError, and ends the activation, if the class no longer accepts the saved value.
+        """
         if self.shared():
             return False
         self.undone += 1
-        self._set()
+        try:
+            self._set()
+        except BaseException:
+            self.context._end_outdated()
+            raise
         return True
 
     def changed(self) -> bool:

@@ -328,11 +328,11 @@ class ActorTestCluster:
 
         The drained host stays, without actors, until the next `move`. Raises ValueError if there is no other host.
         """
+        owner = self.owner(actor_class, actor_id)  # first: the end of the last drain may move the actor too
         if self._drained is not None:
             await self._drain(self._drained, draining=False)
             self._drained = None
             await self.until(self.settled, "every actor is served")
-        owner = self.owner(actor_class, actor_id)
         if len(self.hosts) < 2:
             raise ValueError(f"{type_name(actor_class)}/{actor_id} cannot move: {owner} is the only host")
         await self._drain(owner, draining=True)
