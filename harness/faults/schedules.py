@@ -142,6 +142,8 @@ def draw(seed: int) -> Schedule:
             duration_s = LONG_S if kind == "full_disk" else random.choice(DURATIONS_S)
             parameters = {name: random.choice(values) for name, values in choices.items()}
             target = random.choice(targets)
+            if target == "follower" and replicas == 1:
+                target = "leader"
             faults.append(FaultSpec(kind, round(at_s, 1), duration_s, lane, target, parameters))
             at_s += duration_s + random.uniform(2.5, 7.0)
     name = f"seed-{seed}-{engine}"
@@ -237,11 +239,12 @@ def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str
     hosts = [f"h{number}" for number in range(1, schedule.hosts + 1)]
     replicas = [f"replica-{number}" for number in range(1, schedule.replicas + 1)]
     some = ("one",) if fault.kind in ON_ONE else ("one", "majority", "all")
+    roles = ("leader", "follower") if schedule.replicas > 1 else ("leader",)
     if fault.kind in OF_LINKS:
-        return [*replicas, *hosts, "c1", "c2"], (*some, "leader", "follower", "host", "half")
+        return [*replicas, *hosts, "c1", "c2"], (*some, *roles, "host", "half")
     by_lane = fault.kind in BY_LANE
     if fault.kind in ON_OWN_DISK or (by_lane and fault.lane == "replicas"):
-        return replicas, (*some, "leader", "follower")
+        return replicas, (*some, *roles)
     if by_lane and fault.lane == "etcd":
         return ([name.replace("replica", "etcd") for name in replicas], some) if schedule.engine == "etcd" else ([], ())
     return hosts, () if fault.kind in OF_WORKERS else some

@@ -70,7 +70,7 @@ class World:
                 return self.random.sample(among, min(len(among), 1 if target == "one" else len(among) // 2 + 1))
             case "follower":
                 leader = await self.leader()
-                return [self.random.choice([name for name in among if name != leader] or [leader])]
+                return await self.pick("one", (name for name in among if name != leader))
         return target.split(",")
 
     async def leader(self) -> str:

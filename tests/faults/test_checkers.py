@@ -226,6 +226,13 @@ def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
     assert check_recovery(History((written,), (kill,), notes)).verdict is Verdict.VALID
 
 
+@pytest.mark.parametrize(("kind", "count"), [("kill", 1), ("restart", 0), ("tail_loss", 0)])
+def test_a_replica_that_returns_at_once_shows_no_failover(kind: str, count: int) -> None:
+    group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
+    run = History((), (Fault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
+    assert check_recovery(run).figures["lost_minorities"] == count
+
+
 def test_a_majority_has_to_serve_without_the_others() -> None:
     def found(*notes: Note, write_s: int = 20, call_s: int = 20, hit: str = "a (leader)", calm_s: int = 1) -> str:
         faults = (Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"), Fault("kill", "x", 0, calm_s * S * MS))

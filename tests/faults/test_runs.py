@@ -276,6 +276,13 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"kind": "hung"}, "this fault needs a web_server"),
         ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
         ({"bug": "gaet"}, "bug 'gaet' is none of .* gate_ignores_the_lease, "),
+        (
+            {
+                "replicas": 1,
+                "faults": [{"kind": "tail_loss", "lane": "a", "target": "follower", "at_s": 0, "duration_s": 1}],
+            },
+            "target 'follower' is none of",
+        ),
         ({"replicas": 0}, ">= 1 - at `..replicas`"),
         ({"settle_s": -1}, "settle_s -1 must be above 0"),
         ({"settle_s": 301}, "settle_s 301 must be above 0 and at most 300"),

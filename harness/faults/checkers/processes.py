@@ -108,7 +108,9 @@ def check_recovery(history: History) -> CheckResult:
         if waited_ms > bound_ms + _stalled_ms(history, whole.at_ns, end_ns):
             problems.append(f"no mark was written for {waited_ms} ms by a whole cluster; the bound is {bound_ms} ms")
     failovers, minorities = list(_failovers(history, writes)), list(_lost_minorities(history, writes))
-    figures |= {"failovers": len(failovers), "lost_minorities": len(minorities)}
+    # These kinds start their replicas again at once, so their success shows no failover.
+    stayed_away = sum(fault.kind not in {"restart", "tail_loss"} for fault, _ in minorities)
+    figures |= {"failovers": len(failovers), "lost_minorities": stayed_away}
     problems += [
         f"{problem} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms"
         for fault, problem in failovers + minorities

@@ -188,7 +188,7 @@ class _Trial:
 def check_plain_defaults(title: str, signature: inspect.Signature) -> None:
     """Raises TypeError if a default is `Field(...)` or its like, which would itself become the value."""
     of_pydantic = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
-    kinds = (of_pydantic, dataclasses.Field, type(attrs.field()), type(attrs.Factory(list)), type(msgspec.field()))
+    kinds: Any = (of_pydantic, dataclasses.Field, type(attrs.field()), type(attrs.Factory(list)), type(msgspec.field()))
     for name, parameter in signature.parameters.items():
         if isinstance(parameter.default, kinds):
             raise TypeError(
