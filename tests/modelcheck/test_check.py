@@ -27,7 +27,9 @@ def write_model(path: Path, definitions: str, config: str) -> None:
     [
         ("copy/Placement", "there is no file"),
         ("Placement.cfg", "/Placement.tla"),
-        ("Placement -coverage 1", "got also: -coverage 1"),
+        ("Placement -coverage 1", "no options, but got: Placement -coverage 1"),
+        ("-workers 2 Placement", "no options"),
+        ("-deadlock", "no options"),
         ("Placement_small", "Placement_Small"),
     ],
 )

@@ -1,7 +1,7 @@
 ---------------------- MODULE MCBarrierDissemination ----------------------
-(* Bounds for BarrierDissemination: how often streams are opened and broken, *)
-(* processes crash, leaders change and timeouts strike.  Versions are bound  *)
-(* by the number of streams.                                                 *)
+(* Bounds for BarrierDissemination.  MaxStreams bounds the streams of each   *)
+(* host, MaxTotal those of all hosts, MaxVersion the versions, and MaxEpoch  *)
+(* the leaders.  A config can switch off crashes and timeouts.               *)
 EXTENDS BarrierDissemination, TLC
 
 CONSTANTS MaxStreams, MaxTotal, MaxVersion, MaxEpoch,

@@ -1,6 +1,6 @@
 ------------------------- MODULE MCUpstreamBarrier -------------------------
-(* Bounds for UpstreamBarrier: streams, versions per leader, leaders and      *)
-(* changes of what a host reports.                                            *)
+(* Bounds for UpstreamBarrier: streams of each host (MaxStreams) and of all   *)
+(* (MaxTotal), versions per leader, leaders, changes of what a host reports.  *)
 EXTENDS UpstreamBarrier, TLC
 
 CONSTANTS MaxStreams, MaxTotal, MaxVersion, MaxEpoch,

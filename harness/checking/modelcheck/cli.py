@@ -88,7 +88,7 @@ def main(
             tasks = plan(load_suite(suite.folder, modules), tiers=tiers, only=only, stale=[])
             runs = {outcome.task.job.label: outcome.run for outcome in outcomes}
             outcomes = [Outcome(task, run := runs[task.job.label], task.judge(run)) for task in tasks]
-    except TlaError as error:
+    except (TlaError, OSError) as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(2)
     except KeyboardInterrupt:

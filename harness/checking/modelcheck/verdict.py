@@ -52,6 +52,8 @@ def judge(config: Config, cfg: Cfg, run: Run) -> Verdict:
         return _judge_violation(found, config.violates)
     if found.result == "violated":
         return attrs.evolve(found, surprises=(f"{found.violated} is violated, but the config was to pass",))
+    if run.output.distinct == 0:
+        return Verdict("error", surprises=("nothing was checked: the model has no initial state",))
     surprises = [*_uncovered(config, run)]
     if config.simulate is None:
         surprises += _count_changes(config, run)
