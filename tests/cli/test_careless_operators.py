@@ -330,7 +330,9 @@ async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -
     for file in (link, pipe):
         result = await callboard(replica, "backup", str(file))
         assert result.exit_code == 0, result.output
+    command = [sys.executable, "-m", "callboard", "backup", "/dev/stdout", f"--address=127.0.0.1:{replica.grpc_port}"]
     for content in (
+        await asyncio.to_thread(subprocess.check_output, command),
         os.read(reader, 1 << 16),
         kept.read_bytes(),
         (await callboard(replica, "backup", "-")).stdout_bytes,

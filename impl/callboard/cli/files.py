@@ -19,6 +19,14 @@ def keeps_content(file: Path) -> bool:
         return True  # writing fails, and says why
 
 
+def is_standard_output(file: Path) -> bool:
+    """Whether `file` also gets what this process prints, as /dev/stdout does."""
+    try:
+        return os.path.samestat(file.stat(), os.fstat(1))
+    except OSError:
+        return False
+
+
 def write_durably(file: Path, content: bytes) -> None:
     """Replace `file`, so that after a crash it has its old or its new content, complete.
 

@@ -12,7 +12,7 @@ from typing import Any
 import click
 from attrs import asdict, evolve
 
-from callboard.cli.files import write_durably
+from callboard.cli.files import is_standard_output, write_durably
 from callboard.cli.printing import console, json_names, listed, moment, print_facts, table_of, warn
 from callboard.cli.query import (
     RefusedError,
@@ -71,7 +71,8 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
         sys.stdout.flush()
     else:
         write_durably(file, content)
-        print_facts(f"backup in {file}", {"bytes": len(content), **_facts(state)}, output)
+        if not is_standard_output(file):  # the facts would become a part of the backup
+            print_facts(f"backup in {file}", {"bytes": len(content), **_facts(state)}, output)
     if data_dir is not None:
         warn(
             "the newest changes may be lost: this replica may have missed them.\n"
