@@ -126,15 +126,15 @@ def _unfair_tasks(config: Config) -> list[Task]:
     """A liveness property that holds without fairness says nothing about progress: each must fail without it."""
     cfg = config.read()
     bare = cfg.without_fairness(config.unfair_init, config.unfair_next)
-    tasks = []
-    for name in config.properties or cfg.properties:
+    tasks, names = [], config.properties or cfg.properties
+    for name in names:
         narrowed = bare.checking_only(name)
         job = attrs.evolve(_job(config, narrowed), label=f"{config.name}.unfair.{name}", coverage=False)
         tasks.append(
             Task(
                 category="unfair",
                 module=config.source.stem,
-                name=f"{config.name} without fairness",
+                name=f"{config.name} without fairness" + (f": {name}" if len(names) > 1 else ""),
                 checks=name,
                 job=job,
                 judge=_violation_judge(name, narrowed),
