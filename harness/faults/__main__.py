@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from harness.faults.campaign import explained
-from harness.faults.runner import HISTORY, RunReport
+from harness.faults.runner import HISTORY, SCHEDULE, RunReport
 
 
 def main(arguments: list[str]) -> int:
@@ -24,9 +24,13 @@ def main(arguments: list[str]) -> int:
         if not (found := sorted(Path(name).rglob(HISTORY))):
             print(f"nothing was checked: {name} has no {HISTORY}", file=sys.stderr)
             return 2
-        runs += (path.parent for path in found)
+        runs += sorted({path.parent for path in (*found, *Path(name).rglob(SCHEDULE))})
     failed = 0
     for directory in runs:
+        if not (directory / HISTORY).exists():
+            failed += 1
+            print(f"{directory}: failed: the run did not finish, and left no {HISTORY}")
+            continue
         try:
             results = RunReport.of(directory).write()
         except ValueError as error:

@@ -64,36 +64,35 @@ async def pause(spec: FaultSpec, world: World) -> Course:
     """Processes are stopped by SIGSTOP, and go on at the end."""
     async with world.taken(spec.target, processes_of(spec, world)) as processes:
         yield names_of(processes)
-        at_store = 0
         try:
-            for process in processes:
-                if isinstance(process, HostProcess):
-                    at_store += await _suspend_host(process, world)
-                else:
-                    await process.suspend()
-            of_hosts = any(isinstance(process, HostProcess) for process in processes)
-            waiting = f"; accesses to the state store on their way: {at_store}" if of_hosts else ""
-            yield f"stopped by SIGSTOP{waiting}"
+            if hosts := [process for process in processes if isinstance(process, HostProcess)]:
+                at_store = await _suspend_hosts(hosts, world)
+                yield f"stopped by SIGSTOP; accesses to the state store on their way: {at_store}"
+            else:
+                await asyncio.gather(*(process.suspend() for process in processes))
+                yield "stopped by SIGSTOP"
         finally:
             for process in processes:
                 process.resume()
 
 
-async def _suspend_host(host: HostProcess, world: World) -> int:
-    """Stop a host while it does not hold the store's lock. Returns how many of its accesses wait for that lock, past
-    the gate: they will act late, under an old fence."""
+async def _suspend_hosts(hosts: list[HostProcess], world: World) -> int:
+    """Stop hosts together while none holds the store's lock. Returns how many of their accesses wait for that lock,
+    past the gate: they will act late, under an old fence."""
     lock, since_ns = store_locked(world.cluster.directory / "state.db"), time.monotonic_ns()
 
-    def waiting() -> int:
+    def waiting(host: HostProcess) -> int:
         return sum(line["kind"] == "passed" for line in host.trace(since_ns))
 
     await asyncio.to_thread(lock.__enter__)  # which may take long
     try:
         with suppress(TimeoutError):  # a host without busy actors is stopped all the same
-            await wait_until(lambda: waiting() > 0, deadline_s=GATHER_DEADLINE_S, what="an access to the store")
+            await wait_until(
+                lambda: all(map(waiting, hosts)), deadline_s=GATHER_DEADLINE_S, what="an access to the store"
+            )
         await asyncio.sleep(GATHER_S)
-        await host.suspend()
-        return waiting()
+        await asyncio.gather(*(host.suspend() for host in hosts))
+        return sum(map(waiting, hosts))
     finally:
         await asyncio.to_thread(lock.__exit__, None, None, None)
 

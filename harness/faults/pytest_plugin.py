@@ -32,10 +32,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Choose the folder of this session's live runs, the same for all workers of pytest-xdist."""
+    """Choose the folder of this session's live runs, the same for all workers of pytest-xdist. Raises UsageError
+    for a folder with earlier runs, which would count for the summary and the time of this campaign."""
     worker: dict[str, Any] | None = getattr(config, "workerinput", None)
     chosen = worker["fault_dir"] if worker else config.option.fault_dir or FOLDER / time.strftime("%Y%m%d-%H%M%S")
     config.option.fault_dir = str(config.rootpath / chosen)
+    if not worker and any(Path(config.option.fault_dir).glob("*/schedule.json")):
+        raise pytest.UsageError(f"--fault-dir {chosen} has earlier runs: remove them, or choose another folder")
 
 
 @pytest.hookimpl(optionalhook=True)

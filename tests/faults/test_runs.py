@@ -20,6 +20,7 @@ import pytest
 from attrs import evolve, fields_dict
 
 from callboard.host import Client
+from harness.faults import pytest_plugin
 from harness.faults.__main__ import main
 from harness.faults.callers import Callers
 from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
@@ -523,6 +524,22 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     (tmp_path / "bad" / HISTORY).write_text("[1]\n")
     assert main([str(tmp_path)]) == 2
     assert "history.json: Expected `object`" in capsys.readouterr().err
+
+
+def test_an_unfinished_run_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("finished", "killed"):
+        leave_run(tmp_path / name, stale=False)
+    (tmp_path / "killed" / HISTORY).unlink()
+    assert main([str(tmp_path)]) == 1
+    assert "killed: failed: the run did not finish" in capsys.readouterr().out
+
+
+def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path) -> None:
+    config: Any = SimpleNamespace(rootpath=tmp_path, option=SimpleNamespace(fault_dir="."))
+    pytest_plugin.pytest_configure(config)
+    leave_run(tmp_path / "earlier", stale=False)
+    with pytest.raises(pytest.UsageError, match="has earlier runs"):
+        pytest_plugin.pytest_configure(config)
 
 
 def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
