@@ -46,6 +46,10 @@ def test_units_that_keep_running_keep_their_sockets_where_systemd_deletes_no_old
         assert re.search(r"^RuntimeDirectory=%N$.*^Environment=TMPDIR=%t/%N$", text, re.MULTILINE | re.DOTALL), text
 
 
+def test_the_driver_of_postgresql_may_look_into_the_home_of_a_host() -> None:
+    assert "\nProtectHome=tmpfs\n" in (DEPLOY / "systemd" / "callboard-host@.service").read_text()
+
+
 def manifests() -> dict[tuple[str, str], Any]:
     """By kind and name."""
     found = (each for path in KUBERNETES.glob("*.yaml") for each in yaml.safe_load_all(path.read_text()))
