@@ -180,6 +180,11 @@ def test_a_whole_cluster_has_to_write_within_its_bound() -> None:
     assert check_recovery(stood_still).verdict is Verdict.VALID
 
 
+def taken_over(at_ms: int, slot: int = 0) -> tuple[Note, Note]:
+    """Host x has slot 0 from the start, and host y is granted `slot` at this time."""
+    return note("granted", 0, host="x", first=0, count=1), note("granted", at_ms, host="y", first=slot, count=1)
+
+
 def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> None:
     def verdict(*notes: Note, faults: tuple[Fault, ...] = (), until_s: int = 20, hit: str = "x") -> Verdict:
         pause = Fault("pause", hit, 10 * S * MS, until_s * S * MS, effect="stopped")
@@ -187,9 +192,10 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
         written = operation("write", 10 * S * MS + 1, 11 * S * MS, 7)
         return check_recovery(evolve(history(*notes, operations=(written,)), faults=(pause, *faults))).verdict
 
-    assert verdict() is verdict(note("granted", 21 * S, host="y")) is Verdict.INVALID
-    assert verdict(note("granted", 15 * S, host="y")) is verdict(until_s=17) is Verdict.VALID
-    assert verdict(note("granted", 19 * S, host="y")) is Verdict.INVALID, "during the fault, but after the bound"
+    assert verdict() is verdict(*taken_over(21 * S)) is Verdict.INVALID
+    assert verdict(*taken_over(15 * S)) is verdict(until_s=17) is Verdict.VALID
+    assert verdict(*taken_over(19 * S)) is Verdict.INVALID, "during the fault, but after the bound"
+    assert verdict(*taken_over(15 * S, slot=1)) is Verdict.INVALID, "no slot of the silent host"
     assert verdict(hit="x,c1,c2") is Verdict.INVALID
     assert verdict(note("stall", 15 * S, late_ms=500)) is verdict(note("stall", 21 * S, late_ms=9 * S)) is Verdict.VALID
     assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the bound had run out before"
@@ -214,6 +220,24 @@ def test_another_fault_excuses_no_failover_that_was_late_before_it(hit: str) -> 
 
     assert verdict(29) is verdict(15, "nobody") is Verdict.INVALID
     assert verdict(15) is Verdict.VALID
+
+
+def test_the_loss_of_a_zone_is_judged_once_a_replica_outside_leads() -> None:
+    def found(hit: str, leader: str = "b", write_s: int = 20) -> str:
+        notes = (
+            note("failover", within_ms=6500),
+            note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S),
+            turn("h1", 9500, 9501),
+            note("replica", 12 * S, replica=leader, leads=True, epoch=2),
+            settled(40 * S),
+        )
+        cut = Fault("partition", hit, 10 * S * MS, 30 * S * MS, effect="cut")
+        written = operation("write", write_s * S * MS, write_s * S * MS)
+        return "".join(check_recovery(History((written,), (cut,), notes)).explanation)
+
+    assert found("a,h1,c1").startswith("no other host took over")
+    assert found("a,h1", write_s=31).startswith("no mark was written")
+    assert found("a,h1", leader="a") == found("a,c,h1") == ""
 
 
 def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
@@ -257,7 +281,7 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
 def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:
     def found(*calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y") -> tuple[str, ...]:
         cut = Fault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")
-        notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), note("granted", 14 * S, host="y"))
+        notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), *taken_over(14 * S))
         operations = [operation("write", 10 * S * MS + 1, 11 * S * MS, 7)]
         for called_s, returned_s, outcome in calls:
             operations.append(

@@ -71,6 +71,8 @@ def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str
 def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
     write_model(tmp_path / "SIMOwn", "Init == x = TRUE\nNext == x' = ~x", "INIT Init NEXT Next")
     assert "at most 100 steps, not in all states" in check(tmp_path, "SIMOwn.tla").stdout
+    write_model(tmp_path / "SIMNone", "Init == x = FALSE\nNext == x' = ~x\nC == x", "INIT Init NEXT Next CONSTRAINT C")
+    assert "Nothing was checked" in check(tmp_path, "SIMNone.tla").stderr
     assert "on purpose" in check(tmp_path, "MCExclusiveTurns_ReachTurnOutlivesRight").stdout
 
 

@@ -142,17 +142,20 @@ def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[
     """Yield each fault that alone hit a minority of the replicas, or of etcd's members, for longer than the bound, and
     what then paused for too long ("" if nothing): the writes of marks, or the answers of actors."""
     calls = [each for each in history.operations if each.key.startswith("list/") and each.outcome is Outcome.OK]
-    demanded = (("no actor answered", calls), ("no mark was written", writes))
     for group, fault in product(history.notes_of("group"), history.faults):
         hit, members = set(fault.target.partition(" ")[0].split(",")), set(group.fields["members"])
+        demanded = {"no actor answered": calls, "no mark was written": writes}
+        if hosts := {name for name in hit if re.fullmatch(r"h\d+", name)}:  # their actors have to wait for a failover
+            hit -= hosts
+            del demanded["no actor answered"]
         bound_ms, recovers_ns = group.fields["serves_within_ms"], group.fields["recovers_within_ms"] * MS
         alone = ((max(fault.begun_ns, calm_ns + recovers_ns), end_ns) for calm_ns, end_ns in _alone(history, fault))
         long = [(alone_ns, end_ns) for alone_ns, end_ns in alone if (end_ns - alone_ns) // MS > bound_ms]
         # The resets of a leader's links can hit each of its requests without deposing it.
-        if not (fault.effect and long and hit <= members and 2 * len(hit) < len(members)) or fault.kind == "resets":
+        if not (fault.effect and long and hit <= members and 0 < 2 * len(hit) < len(members)) or fault.kind == "resets":
             continue
         problem = ""
-        for (what, operations), (alone_ns, end_ns) in product(demanded, long):
+        for (what, operations), (alone_ns, end_ns) in product(demanded.items(), long):
             answered = (each.returned_ns or 0 for each in operations)
             times_ns = sorted(at_ns for at_ns in answered if alone_ns < at_ns < end_ns)
             for since_ns, until_ns in pairwise([alone_ns, *times_ns, end_ns]):
@@ -164,12 +167,16 @@ def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[
 
 def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
     """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
-    what the failover lacked ("" if nothing). Another host has to be granted slots within the bound. A successor also
+    what the failover lacked ("" if nothing). Another host has to get its slots within the bound. A successor also
     has to answer a call, but only if a call began after the bound: callers give up on some actors."""
     bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
+    replicas = next((set(note.fields["members"]) for note in history.notes_of("group")), set())
+    leading = [note for note in history.notes_of("replica") if note.fields.get("leads")]
     for fault in history.faults:
-        # A fault that also hits callers, such as a partition of "h1,c2", still silences only one host.
-        host = ",".join(name for name in fault.target.split(",") if not re.fullmatch(r"c\d+", name))
+        # A fault that also hits callers or a minority of the replicas, as "replica-1,h1,c2", silences only one host.
+        hit = set(fault.target.split(","))
+        lost = hit & replicas if 2 * len(hit & replicas) < len(replicas) else set()
+        host = ",".join(name for name in hit - lost if not re.fullmatch(r"c\d+", name))
         calm_ns, end_ns = next(_alone(history, fault), (fault.ended_ns, fault.ended_ns))
         keys = {
             f"list/{note.fields['actor'].partition('/')[2]}"
@@ -180,6 +187,9 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
             continue
         since_ns, back_ns = _silence_ns(history, fault)
         end_ns = min(end_ns, back_ns)
+        if lost:  # only a leader on the other side can miss the host
+            others = (note.at_ns for note in leading if note.at_ns > since_ns and note.fields["replica"] not in lost)
+            since_ns = min(others, default=end_ns)
         # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
         answered = (each.returned_ns or 0 for each in writes if each.called_ns > calm_ns)
         written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
@@ -192,7 +202,6 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
                 led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
         if (end_ns - led_ns) // MS <= bound_ms:
             continue
-        grants = (note for note in history.notes_of("granted") if note.fields["host"] != host)
         calls = [each for each in history.operations if each.key in keys and each.called_ns > since_ns]
         calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < end_ns]
         late = (each for each in calls if (each.called_ns - led_ns) // MS > bound_ms)
@@ -200,13 +209,26 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         # A host that is cut off goes on answering until its lease ends.
         its_own = {note.fields.get("token") for note in history.notes_of(TURN) if note.fields["host"] == host}
         is_answered = any(each.outcome is Outcome.OK and str(each.number) not in its_own for each in calls)
-        if not any(fault.begun_ns < note.at_ns <= led_ns + bound_ms * MS for note in grants):
+        if not any(fault.begun_ns < at_ns <= led_ns + bound_ms * MS for at_ns in _takeovers_ns(history, host)):
             yield fault, f"no other host took over from {fault.target} within {bound_ms} ms"
         # A caller that the fault cuts off reaches no successor, and an operation does not name its caller.
         elif is_overdue and host == fault.target and not is_answered:
             yield fault, f"no successor of {host} answered a call"
         else:
             yield fault, ""
+
+
+def _takeovers_ns(history: History, host: str) -> Iterator[int]:
+    """Yield when another host was granted slots that `host` had last. A host whose lease has run out is also granted
+    its own slots again, which is no failover."""
+    held = set[int]()
+    for note in sorted(history.notes_of("granted"), key=lambda note: note.at_ns):
+        slots = set(range(note.fields["first"], note.fields["first"] + note.fields["count"]))
+        if note.fields["host"] == host:
+            held |= slots
+        elif held & slots:
+            held -= slots
+            yield note.at_ns
 
 
 def _silence_ns(history: History, fault: Fault) -> tuple[int, int]:

@@ -66,6 +66,7 @@ def remarks(figures: dict[str, Any]) -> Iterator[str]:
     yield f"Failovers that were judged: {hosts} of hosts, {replicas} of replicas or etcd."
     if not (hosts and replicas):
         yield "A fault has to outlast the bound on its failover with no other fault beside it."
+        yield "It has to hit one host, or a minority of the replicas and no caller."
         yield 'To judge both: make faults ONLY="leader-stays or host-crashes"'
     if stalls := figures["stalls of the computer"]:
         yield f"Stalls of the computer: {stalls}. A stall lengthens bounds on times, and can hide a slow failover."
