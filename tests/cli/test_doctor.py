@@ -453,6 +453,16 @@ def test_a_quorum_does_not_show_that_hosts_reach_the_leader(leader: str, begin: 
     assert is_serving(found) is (leader == "r1")
 
 
+def test_slots_that_wait_for_several_former_leases_count_once() -> None:
+    handoff = admin_pb2.HandoffReply()
+    waiting = handoff.waiting.add(namespace="shop", count=16, waited_ms=60_000)
+    for remaining_ms in (9000, 0):
+        waiting.givers.add(host="h1", remaining_ms=remaining_ms)
+    reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
+    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply)], handoff=handoff))
+    assert "16 slots wait" in finding.what
+
+
 def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
     replies = [
         admin_pb2.StatusReply(replica_id=name, engine_needs="etcd", leading=name == "r1") for name in ("r1", "r2")

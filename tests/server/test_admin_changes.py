@@ -109,8 +109,10 @@ async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
     nobody = await callboard(replica, "drain", "--label=zone=c", "--namespace=carts")
     assert nobody.exit_code == 1
     assert "no host with zone=c is a member of namespace carts: its members are h1, h2, h3, h4" in nobody.output
-    await done(replica, "uncordon", "--label=zone=a", "--namespace=carts")
-    assert not replica.state.native["carts"].marks
+    await done(replica, "cordon", "h5", "--before-start", "--namespace=carts")
+    freed = await callboard(replica, "uncordon", "--label=zone=a", "--namespace=carts")
+    assert (freed.exit_code, freed.stderr.split()[-1]) == (0, "h5")
+    assert list(replica.state.native["carts"].marks) == ["h5"]
 
 
 async def test_handoff_says_who_is_waited_for(replica: Replica) -> None:

@@ -102,7 +102,12 @@ async def test_no_backup_is_made_of_one_of_two_clusters(tmp_path: Path) -> None:
             assert (made.exit_code, "different clusters" in made.stderr) == (code, code == 1), made.output
             assert (tmp_path / "file").exists() is (code == 0)
         both = f"--address=127.0.0.1:{one.grpc_port},127.0.0.1:{other.grpc_port}"
-        for command in (["namespace", "create", "new"], ["restore", str(tmp_path / "file")], ["cancel", "Cart", "a"]):
+        for command in (
+            ["namespace", "create", "new"],
+            ["restore", str(tmp_path / "file")],
+            ["cancel", "Cart", "a"],
+            ["resize", str(tmp_path / "last"), "--to=127.0.0.1:1"],
+        ):
             refused = await asyncio.to_thread(CliRunner().invoke, main, [*command, both])
             assert "nothing was changed: the replicas belong to different clusters" in refused.stderr
 

@@ -53,7 +53,8 @@ Next, in another terminal:
   callboard new shop        writes a small application into the directory shop
 """
 WAIT_BEGINS = """\
-Actors of namespace {namespace} wait about {wait_s:g} s: their state store was used
+Actors of namespace {namespace} wait about {wait_s:g} s: a state store that a host has
+brought to this namespace, now or in an earlier run of any project, was used
 with another server, whose hosts may still run them. That happens after
 `callboard serve`, or `callboard dev` with another --port or --data-dir.
 The wait begins anew with each start of this server. If your program ends

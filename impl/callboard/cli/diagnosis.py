@@ -622,8 +622,11 @@ def _slots(found: Examination) -> Iterator[Finding]:
     for item in found.handoff.waiting if found.handoff is not None else ():
         if item.waited_ms < WAIT_IS_LONG_MS or waits_for_leader(item):
             continue
-        for giver in item.givers:
-            key = (item.namespace, giver.host or f"incarnation {giver.incarnation}", giver.cause)
+        longest = {  # several leases of former hosts have one name and one cause
+            (item.namespace, giver.host or f"incarnation {giver.incarnation}", giver.cause): giver
+            for giver in sorted(item.givers, key=lambda giver: giver.remaining_ms)
+        }
+        for key, giver in longest.items():
             slots[key] += item.count
             remaining[key] = giver.remaining_ms if giver.HasField("remaining_ms") else None
     for (namespace, host, why), count in sorted(slots.items()):

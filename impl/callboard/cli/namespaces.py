@@ -208,6 +208,8 @@ def _marking(name: str, help_text: str, done: str, **mark: bool) -> click.Comman
             _require_known(namespace, host, options)
         reply = _change("MarkHost", request, options)
         _print_change(reply, done.format(host=_whom(host, labels)), output)
+        if labels and not request.cordoned:
+            _warn_of_absent_marks(namespace, options)
 
     return command
 
@@ -293,7 +295,7 @@ def _members(
     namespace: str, host: str | None, labels: Sequence[tuple[str, str]], options: dict[str, Any]
 ) -> list[admin_pb2.Member]:
     """Return the member HOST, or all members with the labels. Raises RefusedError if there are none."""
-    members = _all_members(namespace, options)
+    members = _list_members(namespace, options).members
     wanted = set(labels)
     found = [each for each in members if (each.name == host if host else wanted <= set(each.host.labels.items()))]
     if not found:
@@ -302,10 +304,10 @@ def _members(
     return found
 
 
-def _all_members(namespace: str, options: dict[str, Any]) -> Sequence[admin_pb2.Member]:
+def _list_members(namespace: str, options: dict[str, Any]) -> admin_pb2.ListMembersReply:
     request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=True)
     reply: admin_pb2.ListMembersReply = ask(unary("ListMembers", request, admin_pb2.ListMembersReply, options), options)
-    return reply.members
+    return reply
 
 
 def _names(members: Sequence[admin_pb2.Member]) -> str:
@@ -317,8 +319,7 @@ def _names(members: Sequence[admin_pb2.Member]) -> str:
 
 def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
     """Raise RefusedError unless `host` is a member, has a mark or was a member within the last day."""
-    request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=True)
-    reply: admin_pb2.ListMembersReply = ask(unary("ListMembers", request, admin_pb2.ListMembersReply, options), options)
+    reply = _list_members(namespace, options)
     if any(not each.host.address for each in reply.members):
         return  # they are sidecars, and the leader refuses the change for that reason
     known = {each.name for each in (*reply.members, *reply.marked)} | {each.name for each in reply.departed}
@@ -329,10 +330,22 @@ def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
         warn(f"no host {host} is a member of namespace {namespace} now: {_names(reply.members)}")
 
 
+def _warn_of_absent_marks(namespace: str, options: dict[str, Any]) -> None:
+    """Warn of drained or cordoned hosts that are no members now: the cluster does not know their labels."""
+    try:
+        reply = _list_members(namespace, options)
+    except click.ClickException as error:
+        warn(f"whether absent hosts stay marked is not known: {error.message}")
+        return
+    marked = {each.name for each in reply.marked if each.cordoned or each.draining}
+    if absent := sorted(marked - {each.name for each in reply.members}):
+        warn(f"--label finds only members. Absent hosts stay marked until `uncordon HOST`: {listed(absent)}")
+
+
 def _warn_without_receiver(namespace: str, options: dict[str, Any]) -> None:
     """Warn if all hosts of an actor type are drained or cordoned now."""
     try:
-        members = _all_members(namespace, options)
+        members = _list_members(namespace, options).members
     except click.ClickException as error:
         warn(f"whether other hosts take over is not known: {error.message}")
         return
@@ -343,7 +356,7 @@ def _warn_without_receiver(namespace: str, options: dict[str, Any]) -> None:
 def _still_serving(namespace: str, names: set[str], options: dict[str, Any]) -> list[str]:
     """Return one line for each of these hosts that owns slots, or has not released slots that it lost. A host that left
     may still serve until its lease ends."""
-    owned = {each.name: each.slots for each in _all_members(namespace, options) if each.name in names}
+    owned = {each.name: each.slots for each in _list_members(namespace, options).members if each.name in names}
     request = admin_pb2.HandoffRequest(namespace=namespace)
     reply: admin_pb2.HandoffReply = ask(unary("Handoff", request, admin_pb2.HandoffReply, options), options)
     awaited: Counter[str] = Counter()
@@ -432,7 +445,7 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
             raise
         text = "no majority of the replicas runs and is connected, so nobody can say. callboard doctor says why"
         raise UnknownError(text) from None
-    stuck = without_receiver(_all_members(namespace, options))
+    stuck = without_receiver(_list_members(namespace, options).members)
 
     def show(console: Console) -> None:
         for name in reply.empty_namespaces:
