@@ -238,8 +238,9 @@ class _Run:
             try:
                 await self._phases(cluster, world, callers)
                 # Hosts before replicas: whoever has tasks or connections left then says so in its log.
-                for processes in (cluster.hosts.values(), cluster.replicas.values()):
-                    await asyncio.gather(*(world.stop(process, is_last=True) for process in processes))
+                await asyncio.gather(*(world.stop(host, is_last=True) for host in cluster.hosts.values()))
+                await callers.close()  # or their routers would warn that the replicas are gone
+                await asyncio.gather(*(world.stop(replica, is_last=True) for replica in cluster.replicas.values()))
             finally:
                 observing.cancel()
                 await callers.close()

@@ -23,7 +23,7 @@ MEANING = {
     "replicas": "replicas agree, and forget nothing that they have promised",
     "logs": "no replica, host or caller wrote of a bug in itself",
     "processes": "no process ended by itself",
-    "recovery": "failovers end in time, and everything answers after the heal",
+    "recovery": "no judged failover was late, and calls succeed after the heal",
 }
 """What holds if a checker says valid."""
 

@@ -67,6 +67,7 @@ def remarks(figures: dict[str, Any]) -> Iterator[str]:
     if not (hosts and replicas):
         yield "A fault has to outlast the bound on its failover with no other fault beside it."
         yield "It has to hit one host, or a minority of the replicas and no caller."
+        yield "The host has to have served a call since the last fault, and be no web worker."
         yield 'To judge both: make faults ONLY="leader-stays or host-crashes"'
     if stalls := figures["stalls of the computer"]:
         yield f"Stalls of the computer: {stalls}. A stall lengthens bounds on times, and can hide a slow failover."
