@@ -60,6 +60,8 @@ WRONG_USAGE: list[tuple[tuple[str, ...], str]] = [
     (("drain", "h1", "--wait-timeout=-1s"), "'-1s' is not a duration"),
     (("namespace", "create", "n", "--drain=0"), "0 is out of range: 1ms or more is allowed"),
     (("drain", "--label=zone"), "zone is no KEY=VALUE"),
+    (("cordon", "--label=zone=a", "--label=zone=b"), "no host has both zone=a and zone=b"),
+    (("uncordon", "--label=zone=a", "--label=zone=b"), "no host has both zone=a and zone=b"),
     (("cordon", "h1", "--label=a=b"), "give either HOST or --label KEY=VALUE"),
     (("namespace", "create", "n", "--policy=nonsense"), "'nonsense' is not one of"),
     (("weight", "h1"), "Missing argument 'WEIGHT'"),

@@ -174,7 +174,12 @@ _BEFORE_START = click.option("--before-start", is_flag=True, help="HOST is no me
 def _mark_request(host: str | None, labels: Sequence[tuple[str, str]], **fields: Any) -> admin_pb2.MarkHostRequest:
     if bool(host) is bool(labels):
         raise click.UsageError("give either HOST or --label KEY=VALUE")
-    return admin_pb2.MarkHostRequest(host=host or "", labels=dict(labels), **fields)
+    wanted = dict(labels)
+    for key, value in labels:
+        if value != wanted[key]:
+            text = f"--label: no host has both {key}={value} and {key}={wanted[key]}"
+            raise click.UsageError(f"{text}. Run one command for each value")
+    return admin_pb2.MarkHostRequest(host=host or "", labels=wanted, **fields)
 
 
 def _whom(host: str | None, labels: Sequence[tuple[str, str]]) -> str:
