@@ -281,14 +281,19 @@ def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> li
 def chain_problems(chain_pem: bytes, authorities_pem: bytes, now_s: float) -> list[str]:
     """List the problems of a process's own certificate that are not in its names or dates, one phrase each: a key that
     gRPC cannot use, and an authority that expires before the certificate. Raises ValueError."""
-    chain, found = x509.load_pem_x509_certificates(chain_pem), []
-    if not _suits_grpc(chain[0]):
-        found.append("has a key that gRPC cannot use: make one with a key of RSA, or of ECDSA on P-256 or P-384")
+    chain, found = x509.load_pem_x509_certificates(chain_pem), key_problems(chain_pem)
     for issuer in _issuers(chain, x509.load_pem_x509_certificates(authorities_pem)):
         if issuer.not_valid_after_utc < chain[0].not_valid_after_utc:
             which = f"needs a renewed or new authority first: {issuer.subject.rfc4514_string()}"
             found += [f"{which} {problem}" for problem in facts_of(issuer).date_problems(now_s)]
     return found
+
+
+def key_problems(pem: bytes) -> list[str]:
+    """Return one phrase if gRPC's clients refuse a server with this certificate's kind of key. Raises ValueError."""
+    if _suits_grpc(x509.load_pem_x509_certificate(pem)):
+        return []
+    return ["has a key that gRPC cannot use: make one with a key of RSA, or of ECDSA on P-256 or P-384"]
 
 
 def _suits_grpc(certificate: x509.Certificate) -> bool:

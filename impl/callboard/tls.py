@@ -25,6 +25,7 @@ from callboard.certificates import (
     chain_problems,
     check,
     claimed_by,
+    key_problems,
     peer_identity,
     problems_of,
     read_certificate,
@@ -133,13 +134,16 @@ class RenewedCertificates:
     """Reads TLS files again when they have changed. Safe to use from several threads."""
 
     def __init__(self, files: AnyTlsFiles, own: Identity | None = None) -> None:
-        """`own`: the identity that a renewed certificate must have. Raises TlsFileError for an unusable file."""
+        """`own`: the identity of a replica or host, which a renewed certificate must have.
+
+        Raises TlsFileError for an unusable file.
+        """
         self.files = files
         self._own = own
         self._lock = threading.Lock()
         self._looked = time.monotonic()
         self._stamps = _stamps(files)
-        self._current = _read(files)
+        self._current = self._read_usable()
         self._logged: _Stamps | None = None
         """The stamps of the last files that could not be used, so that their error is logged once."""
 
@@ -164,13 +168,22 @@ class RenewedCertificates:
             text = f"certificate {self.files.certificate} {error}: make another one with `callboard certificates`"
             raise TlsFileError(text) from None
 
+    def _read_usable(self) -> Certificates:
+        """Read the files. Raises TlsFileError, also if a replica or host could not serve with its kind of key."""
+        found, problems = _read(self.files), []
+        with suppress(ValueError):  # `examined` reports a certificate that cannot be read
+            problems = key_problems(found.certificate)
+        if problems and self._own is not None:
+            raise TlsFileError(f"certificate {self.files.certificate} {problems[0]}")
+        return found
+
     def _look(self) -> None:
         stamps = _stamps(self.files)
         if stamps == self._stamps:
             return
         found: Certificates | TlsFileError
         try:
-            found = _read(self.files)
+            found = self._read_usable()
             refusal, former = _refusal(found), _refusal(self._current)
             # OpenSSL looks at the purpose of a certificate only after it has found the authority.
             was_trusted = former is None or _PURPOSE in former

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from attrs import evolve
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509 import ObjectIdentifier
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -110,6 +111,23 @@ def test_a_key_that_grpc_cannot_use_is_a_problem(tmp_path: Path, authority: Auth
     identity = replica_identity("r1")
     _, problems = examined(authority.write(tmp_path, identity, kind=kind), time.time(), identity)
     assert ["gRPC cannot use" in each for each in problems] == [True] * (kind == "Ed25519")
+
+
+@pytest.mark.parametrize("kind", ["Ed25519", "P-521"])
+def test_a_server_refuses_a_key_that_grpc_cannot_use(
+    tmp_path: Path, authority: Authority, kind: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    monkeypatch.setitem(KEYS, "P-521", lambda: ec.generate_private_key(ec.SECP521R1()))
+    own, refusal = replica_identity("r1"), "certificate.pem has a key that gRPC cannot use"
+    certificates = RenewedCertificates(authority.write(tmp_path, own), own)
+    former = certificates.current()
+    files = authority.write(tmp_path, own, kind=kind)
+    assert certificates.current() is certificates.current() is former
+    assert caplog.text.count(refusal) == 1
+    with pytest.raises(TlsFileError, match=refusal):
+        RenewedCertificates(files, own)
+    RenewedCertificates(files)  # a client can use such a key
 
 
 def test_a_key_that_does_not_fit_is_named(tmp_path: Path, authority: Authority) -> None:
