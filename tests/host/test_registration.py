@@ -129,6 +129,15 @@ def test_values_come_back_equal(kind: Any, value: Any) -> None:
             assert codec.decode(codec.encode(whole)) == whole
 
 
+@pytest.mark.parametrize(("value", "shown"), [("secret", "***"), (1, 2), (2**70, 2), (1.5, 2.0)])
+def test_a_subclass_with_its_own_conversion_keeps_its_value(value: Any, shown: Any) -> None:
+    kind = type(value)
+    masked = type("Masked", (kind,), {f"__{kind.__name__}__": lambda _: shown})(value)
+    proxy = type("Lazy", (), {"__class__": kind, f"__{kind.__name__}__": lambda _: value})()
+    for codec in (checked_codec(kind), checked_codec(kind, stored=True)):
+        assert [codec.decode(codec.encode(each)) for each in (masked, proxy)] == [value, value]
+
+
 def test_an_entry_can_change_under_each_kind_of_key() -> None:
     for kind, key in [*COME_BACK, (int, 2**64), (tuple[int, date], (1, DAY)), (frozenset[int], frozenset({1}))]:
         if isinstance(key, Hashable):

@@ -186,7 +186,9 @@ def _plain_maker(kind: Any) -> Callable[[Any], Any]:
         return lambda value: value.get_secret_value()
     for simple in SIMPLE:
         if issubclass(kind, simple):
-            return partial(simple.__new__, simple)
+            # A subclass may override `__str__`, `__int__` or `__float__`. A lazy proxy only claims its `__class__`.
+            exact = getattr(simple, f"__{simple.__name__}__")
+            return lambda value: exact(value) if type(value) is kind else simple(value)
     if issubclass(kind, TEXTS):
         return str
     if kind is deque:
