@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from callboard.host import Actor, Host, OutcomeUnknownError, SqliteStore, SyncRouter
+from callboard.host import Actor, ActorFailedError, Host, OutcomeUnknownError, SqliteStore, SyncRouter
 from callboard.testing import ActorTestCluster
 from tests.examples.loading import example
 from tests.server.support import memory_settings, serving
@@ -114,3 +114,14 @@ async def test_a_repeated_reservation_keeps_its_price(shop: ModuleType) -> None:
         assert await stock.reserve("order", 3) == 750
         await stock.deliver(5, 300)
         assert await stock.reserve("order", 3) == 750
+
+
+@pytest.mark.parametrize("names", [("", "tea"), ("a" * 10_000, "tea"), ("alice", "")])
+async def test_an_order_with_an_impossible_name_changes_nothing(shop: ModuleType, names: tuple[str, str]) -> None:
+    async with ActorTestCluster([shop.Account, shop.Stock, shop.Order], store=SqliteStore(shop.DATABASE)) as cluster:
+        stock, order = cluster.client.actor(shop.Stock, "tea"), cluster.client.actor(shop.Order, "1")
+        await stock.deliver(10, 0)
+        with pytest.raises(ActorFailedError, match="BadCallError"):
+            await order.place(*names, 3)
+        assert await stock.deliver(0, 0) == 10
+        assert await order.place("alice", "tea", 3) == "paid"

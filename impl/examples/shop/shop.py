@@ -126,6 +126,8 @@ class Order(Actor):
     async def place(self, customer: str, article: str, pieces: int) -> str:
         """Buy, and return "paid" or "refused". A second call for the same order buys nothing more."""
         if not self.purchase.status:
+            self.context.actor(Account, customer)  # an impossible id, such as "", raises before anything changes
+            self.context.actor(Stock, article)
             await self.context.remind("go on", due_ms=AGAIN_MS)  # if this host dies, or a call below fails
             self.purchase = Purchase(customer, article, pieces, "placed")
             await self.context.save_state()
