@@ -291,3 +291,12 @@ async def test_wrong_arguments_are_refused_when_a_program_runs_and_by_mypy() -> 
         with pytest.raises(BadCallError, match="Expected `int`, got `str`"):
             await cart.add("two")  # type: ignore[arg-type]
         _: str = await cart.add()  # type: ignore[assignment]
+
+
+async def test_stop_waits_as_long_as_the_host_may_take_to_leave() -> None:
+    async with ActorTestCluster([Cart], leave_timeout_ms=700_000) as cluster:
+        held = asyncio.ensure_future(cluster.client.actor(Cart, "a", timeout_ms=700_000).hold("door"))
+        await cluster.until(lambda: "door" in Cart.doors)
+        asyncio.get_running_loop().call_later(650, Cart.doors["door"].set)
+        await cluster.stop("host-1")
+        assert await held == 1

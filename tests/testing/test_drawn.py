@@ -159,6 +159,22 @@ def test_a_changed_limit_of_a_length_is_found(before: int | None, after: int, is
         check_releases(limited(before), limited(after))
 
 
+@given(st.data())
+@settings(TRIALS, max_examples=3)
+def test_the_spelling_of_an_optional_limit_does_not_matter(data: st.DataObject) -> None:
+    def spellings(length: int) -> list[type[Actor]]:
+        limit = pydantic.Field(max_length=length)
+        text: Any = Annotated[str, limit]
+        kinds: Any = (Annotated[str | None, limit], text | None, None | text)
+        return [release(pydantic.create_model("Item", name=(kind, None))) for kind in kinds]
+
+    for older in spellings(50):
+        for same, shorter in zip(spellings(50), spellings(40), strict=True):
+            check_releases(older, same, data=data)
+            with pytest.raises(AssertionError, match=r"Cart\.state\.name: max_length was 50 and is 40"):
+                check_releases(older, shorter, data=data)
+
+
 def test_only_these_checks_need_hypothesis() -> None:
     program = "import sys; sys.modules['hypothesis'] = None; import callboard.testing; import callboard.testing.drawn"
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr

@@ -439,6 +439,8 @@ class ActorTestCluster:
         """Stop a host or a replica in order. The turns of a host end, its actors move, and callers only wait."""
         process = self._process(name)
         stopping = process.start(self.hosts[name].leave() if name in self.hosts else self.replicas[name].stop())
+        # `leave` waits this long for each of: its turns, callers with old tables, its last answers, its own calls.
+        await asyncio.wait([stopping], timeout=4 * self._host_settings.leave_timeout_ms / 1000)
         await self.until(stopping.done, f"{name} stops")
         await self.kill(name)
 

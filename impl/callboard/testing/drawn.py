@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import lru_cache, partial
+from types import NoneType
 from typing import Any, ForwardRef, Literal, Union
 from uuid import UUID
 
@@ -132,11 +133,26 @@ def _compare_lengths(old: Shape, new: Shape, path: str, left_out: list[Any]) -> 
     if any(each in left_out for each in ((old, new), old.annotation, old.kind, new.annotation, new.kind)):
         return
     left_out.append((old, new))
-    before, after = (_limits(each).get("max_length") for each in (old, new))
-    if before != after:
-        raise AssertionError(f"{path}: max_length was {before} and is {after}: one release refuses states of the other")
-    for key in filter(new.parts.__contains__, old.parts):
-        _compare_lengths(old.parts[key], new.parts[key], f"{path}.{key}" if old.has_fields else path, left_out)
+    for (one, before), (other, after) in zip(_members(old), _members(new), strict=False):
+        if any(each in left_out for each in (one.annotation, one.kind, other.annotation, other.kind)):
+            continue
+        if before != after:
+            text = f"{path}: max_length was {before} and is {after}"
+            raise AssertionError(f"{text}: one release refuses states of the other")
+        for key in filter(other.parts.__contains__, one.parts):
+            _compare_lengths(one.parts[key], other.parts[key], f"{path}.{key}" if one.has_fields else path, left_out)
+
+
+def _members(shape: Shape, outer: int | None = None) -> list[tuple[Shape, int | None]]:
+    """List the members of a union but None, or else the shape itself, each with its `max_length` or that of the union.
+
+    The list is sorted by kind. Classes with fields keep their order, since a release may rename them.
+    """
+    limit = _limits(shape).get("max_length") if outer is None else outer
+    if shape.kind is not Union:
+        return [] if shape.kind is NoneType else [(shape, limit)]
+    members = [each for part in shape.parts.values() for each in _members(part, limit)]
+    return sorted(members, key=lambda each: "" if each[0].has_fields else str(each[0].kind))
 
 
 def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[str]) -> None:
