@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from attrs import evolve
@@ -24,7 +25,7 @@ from harness.checking.mutation.baseline import Baseline
 from harness.checking.mutation.campaign import Result
 from harness.checking.mutation.judge import HYPOTHESIS_PROFILE, REPOSITORY, Source, read_code, swap
 from harness.checking.mutation.operators import Mutant, find
-from harness.checking.mutation.probes import with_probes
+from harness.checking.mutation.probes import reaching, with_probes
 from harness.checking.mutation.slip import SLIPS
 from harness.checking.mutation.slip_operators import find_with_slips
 
@@ -300,6 +301,20 @@ def test_each_operator_that_imitates_a_slip(operator: str, text: str) -> None:
             find_with_slips("m", tree, {"Unknown": "Error"})[index].put()
             changed.append(ast.unparse(ast.fix_missing_locations(tree)))
     assert any(text in each for each in changed), changed
+
+
+def test_reached_lines_are_kept_for_the_text_that_has_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    measure, change, copy = Mock(return_value=[]), Mock(), Mock(folder=tmp_path / "copy")
+    for name, value in {"KEPT": tmp_path, "REPOSITORY": tmp_path, "_measure": measure, "_probed": Mock()}.items():
+        monkeypatch.setattr(f"harness.checking.mutation.probes.{name}", value)
+    change.name = "one"
+    copies = Mock(each=lambda work, items: [work(copy, item) for item in items])
+    copy.folder.mkdir()
+    (tmp_path / "test_a.py").write_text("new")
+    for copied, runs in (("old", 1), ("new", 2), ("new", 2)):
+        (copy.folder / "test_a.py").write_text(copied)
+        reaching([change], [change], ["test_a.py"], copies)
+        assert measure.call_count == runs
 
 
 def test_a_probe_logs_once_that_its_lines_were_reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,6 +69,28 @@ def test_a_good_module_has_no_faults() -> None:
 
 
 @pytest.mark.parametrize(
+    "hidden",
+    [
+        "  Peek == table",
+        "a ++ b == table",
+        "a \\prec b == table",
+        "One == 1  Peek == table",
+        "Peek(Op(_)) == Op(table)",
+        "Peek == LET\none == 1 IN table",
+        "  VARIABLE secret",
+    ],
+)
+def test_a_definition_that_the_lint_cannot_read_is_a_fault(hidden: str) -> None:
+    text = GOOD.replace("Init ==", f"{hidden}\nInit ==")
+    for (fault,) in (lint_text(text, "Good.tla"), lint_text(GOOD, "Good.tla", hidden), lint_next(text, text)):
+        assert f"cannot read `{hidden.splitlines()[-1].strip()}`" in fault
+
+
+def test_definitions_in_a_let_may_be_indented_or_infix() -> None:
+    assert faults_after("table + epoch", "LET a == LET b == 1 IN b\n    c ++ d == table\n  IN a ++ epoch") == []
+
+
+@pytest.mark.parametrize(
     ("old", "new", "message"),
     [
         (

@@ -156,6 +156,23 @@ def test_a_run_is_repeated_only_if_it_was_killed_or_its_specification_has_change
     assert not takes_an_earlier_result()
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("step", ["_prepare", "_wait"])
+def test_a_result_is_kept_for_the_text_that_tlc_has_read(
+    step: str, run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = getattr(tlc, step)
+
+    def after_an_edit(*given: Any) -> Any:
+        change(specs, "counter/Counter.tla", "Bounded == count <= 3", "Bounded == count <= 2")
+        return original(*given)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(tlc, step, after_an_edit)
+        assert run("--only", "MCCounter").exit_code == 0
+    assert run("--only", "MCCounter").exit_code == 1
+
+
 def test_a_lint_fault_stops_everything(run: Run, specs: Path, tmp_path: Path) -> None:
     change(specs, "counter/Counter.tla", "Send == /\\ wire = 0", "Send == /\\ wire = 0 /\\ count < 3")
     result = run()

@@ -42,7 +42,7 @@ from harness.checking.modelcheck.modules import (
     used_modules,
     whole_text,
 )
-from harness.checking.modelcheck.tlamodule import Definition, TlaModule, blank, parse_module
+from harness.checking.modelcheck.tlamodule import Definition, TlaModule, blank, misread_lines, parse_module
 from harness.checking.modelcheck.tools import TlaError
 
 NETWORK = "network"
@@ -71,7 +71,7 @@ def require_clean(suite: Suite) -> None:
 
 def refuse(found: Iterable[str]) -> None:
     """Raise TlaError if there are faults."""
-    if faults := list(found):
+    if faults := list(dict.fromkeys(found)):
         raise TlaError("lint: " + "\n       ".join(faults))
 
 
@@ -125,6 +125,12 @@ def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
             yield f"TLC ignores {name} in the configuration: the model has no such constant or definition"
 
 
+def _lint_layout(text: str) -> Iterator[str]:
+    """Refuse definitions and variables that all other rules would miss."""
+    for line in misread_lines(text):
+        yield f"cannot read `{line}`: begin a line with `Name ==`, `Name(a, b) ==` or VARIABLES; indent within a LET"
+
+
 def lint_next(own: str, whole: str) -> Iterator[str]:
     """Check that a module's last `...Next`, and each one that a `...Spec` of it runs, takes every action and ignores no
     condition of a specification's `Next`.
@@ -133,6 +139,7 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
     evaluate `Spec`, so the step of a `...Spec` has to be a `...Next` and nothing else.
     `own`: the text of the module. `whole`: with the modules that it extends.
     """
+    yield from _lint_layout(own)
     module, defined = parse_module(whole), parse_module(own).definitions
     roots = [name for name in defined if name.endswith("Next")][-1:]
     for name, definition in defined.items():
@@ -221,6 +228,8 @@ def lint_view(text: str, view: str) -> Iterator[str]:
 
 def lint_text(text: str, name: str, extended: str = "") -> list[str]:
     """Name the faults of a module. `name` is for the messages, `extended` the text of the modules that it extends."""
+    if misread := [f"{name}: {fault}" for fault in _lint_layout(f"{text}\n{extended}")]:
+        return misread
     module = parse_module(f"{text}\n{extended}")
     own = text.count("\n") + 1
     faults = [f"{name}: variable {v} has no @owner" for v in module.variables if v not in module.owners]

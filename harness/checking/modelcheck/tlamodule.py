@@ -118,6 +118,17 @@ def parse_module(text: str) -> TlaModule:
     return TlaModule(tuple(text.splitlines()), variables, owners, definitions)
 
 
+def misread_lines(text: str) -> Iterator[str]:
+    """Yield each line with a definition or variables that `parse_module` would miss, or would take out of a LET."""
+    clean, depth = blank(text), 0
+    read = {match.end() for pattern in (_DEFINITION, _FUNCTION, _VARIABLES) for match in pattern.finditer(clean)}
+    for match in re.finditer(r"\b(?:LET|IN|VARIABLES?)\b|(?<!=)==(?!=)", clean):
+        if match[0] in ("LET", "IN"):
+            depth += 1 if match[0] == "LET" else -1
+        elif (match.end() in read) != (depth == 0):
+            yield text.split("\n")[clean.count("\n", 0, match.start())].strip()
+
+
 def blank(text: str) -> str:
     """Comments and strings replaced by spaces of the same shape."""
 

@@ -72,8 +72,8 @@ def with_probes(text: str, lines: Mapping[str, tuple[int, int]], log: Path) -> s
     return ast.unparse(tree)
 
 
-def _digest(test_file: str) -> str:
-    return hashlib.sha256((REPOSITORY / test_file).read_bytes()).hexdigest()
+def _digest(test_file: Path) -> str:
+    return hashlib.sha256(test_file.read_bytes()).hexdigest()
 
 
 def _probed(copy: Copy, changes: Sequence[Change]) -> dict[str, str]:
@@ -111,7 +111,8 @@ def reaching(
     names, probed = {each.name for each in needed}, cache(lambda copy: _probed(copy, every))
     folders: dict[Path, list[str]] = defaultdict(list)
     for file in test_files:
-        if names and not (file in kept and kept[file]["digest"] == _digest(file) and names <= {*kept[file]["probes"]}):
+        is_same = file in kept and kept[file]["digest"] == _digest(REPOSITORY / file)
+        if names and not (is_same and names <= {*kept[file]["probes"]}):
             folders[Path(file).parent].append(file)
 
     def measure(copy: Copy, files: list[str]) -> None:
@@ -120,7 +121,8 @@ def reaching(
         with saving:
             for file in files:
                 tests = [asdict(each) for each in ran if files_of([each.test]) == [file]]
-                kept[file] = {"digest": _digest(file), "probes": [each.name for each in every], "tests": tests}
+                digest = _digest(copy.folder / file)  # the file in the repository may have changed meanwhile
+                kept[file] = {"digest": digest, "probes": [each.name for each in every], "tests": tests}
             path.write_text(json.dumps(kept))
 
     copies.each(measure, list(folders.values()))
