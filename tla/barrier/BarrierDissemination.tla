@@ -368,11 +368,12 @@ Next ==
 
 Spec == Init /\ [][Next]_vars
 
-(* Fairness. Nothing is assumed of Start, Crash, Break, NewLeader or of the *)
-(* order in which things happen. A process that is up goes on computing, a *)
-(* stream that stays whole delivers, a stream's end learns of the break by *)
-(* keepalive, timers run out.  None of these actions is disabled again and *)
-(* again by others, so weak fairness is enough.                            *)
+(* Fairness. A process that is up goes on computing, a stream that stays   *)
+(* whole delivers, a stream's end learns of the break by keepalive, the    *)
+(* grace period and a round time out. None of these actions is disabled    *)
+(* again and again by others, so weak fairness is enough. Nothing is       *)
+(* assumed of Start, Crash, Break, NewLeader, GiveUp, ProposeBatch or      *)
+(* BatchFails: so the leader need not ever remove a dead host.             *)
 LeaderFair ==
     /\ \A h \in Hosts : WF_vars(Attach(h)) /\ WF_vars(StreamEnds(h)) /\ WF_vars(Push(h)) /\ WF_vars(RecvAck(h))
     /\ WF_vars(GraceEnds) /\ WF_vars(StartRound) /\ WF_vars(Advance) /\ WF_vars(RoundTimeout)
