@@ -16,6 +16,7 @@ from callboard.host import ActorFailedError, CallError, CallSettings, Router
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin_changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.wire import StatusError
+from harness.faults.checkers.activations import DEFINITE
 from harness.faults.cluster import FaultCluster
 from harness.faults.history import Outcome, Phase, Recorder
 from harness.faults.web_servers import WORKERS, post
@@ -79,7 +80,7 @@ async def called(call: Awaitable[Any], *, reads: bool = False) -> Any:
     except CallError as error:
         refused = isinstance(error, ActorFailedError) and error.error_type in REFUSED_BY_STORE
         if reads or refused or error.definite:
-            raise DidNotHappenError(f"{type(error).__name__}: {error}") from None
+            raise DidNotHappenError(f"{DEFINITE if error.definite else ''}{type(error).__name__}: {error}") from None
         raise
 
 
@@ -254,13 +255,15 @@ class Callers:
         return next((task.exception() for task in self._tasks if task.done() and not task.cancelled()), None)
 
     async def settle(self) -> list[str]:
-        """After the heal: wait until each actor, worker and replica answers. Returns the actors, as turns name them."""
+        """After the heal: wait until each actor and replica answers each caller, and each worker answers.
+
+        Returns the actors, as turns name them."""
         keys = [key.name for (kind, _), key in self._current.items() if kind == "list"]
-        await asyncio.gather(*map(self._read_until_ok, keys))
+        await asyncio.gather(*(self._read_until_ok(source, key) for source in self.cluster.clients for key in keys))
         for server in self.cluster.hosts if self.cluster.schedule.web_server else ():
             await self._read_by_each_worker(server, keys)
-        for replica in self.cluster.replicas:
-            await self._read_mark_until_ok(self._key("mark", 0).name, replica)
+        for source, replica in itertools.product(self.cluster.clients, self.cluster.replicas):
+            await self._read_mark_until_ok(source, self._key("mark", 0).name, replica)
         return [actor_name(key) for key in keys]
 
     async def _read_by_each_worker(self, server: str, keys: list[str]) -> None:
@@ -277,37 +280,37 @@ class Callers:
 
         await wait_until(all_answered, what=f"each worker of {server} reaches all actors")
 
-    async def _read_until_ok(self, key: str) -> Any:
+    async def _read_until_ok(self, source: str, key: str) -> Any:
         caller = Caller(self.recorder)
 
         async def answered() -> bool:
-            return await self.read_list(caller, self.cluster.clients[0], key) is Outcome.OK
+            return await self.read_list(caller, source, key) is Outcome.OK
 
-        await wait_until(answered, what=f"an answer of {key}")
+        await wait_until(answered, what=f"an answer of {key} to {source}")
         return caller.result
 
-    async def _read_mark_until_ok(self, key: str, replica: str) -> None:
+    async def _read_mark_until_ok(self, source: str, key: str, replica: str) -> None:
         caller = Caller(self.recorder)
 
         async def answered() -> bool:
-            return await self.read_mark(caller, self.cluster.clients[0], key, replica) is Outcome.OK
+            return await self.read_mark(caller, source, key, replica) is Outcome.OK
 
-        await wait_until(answered, what=f"a linearizable read at {replica}")
+        await wait_until(answered, what=f"a linearizable read of {source} at {replica}")
 
     async def stop(self) -> None:
         """Let each operation end, raise what a task died of, and read every list and mark once more."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
-        gate = asyncio.Semaphore(FINAL_AT_ONCE)
+        gate, source = asyncio.Semaphore(FINAL_AT_ONCE), self.cluster.clients[0]
 
         async def read(key: str) -> None:
             async with gate:
-                self.recorder.note("final", key=key, value=await self._read_until_ok(key))
+                self.recorder.note("final", key=key, value=await self._read_until_ok(source, key))
 
         await asyncio.gather(*(read(key) for key in self.used if key.startswith("list/")))
         for key in self.used:
             if key.startswith("mark/"):  # a mark that nobody has overwritten shows whether a crash has lost it
-                await self._read_mark_until_ok(key, next(iter(self.cluster.replicas)))
+                await self._read_mark_until_ok(source, key, next(iter(self.cluster.replicas)))
 
     async def close(self) -> None:
         """End everything at once. Idempotent."""

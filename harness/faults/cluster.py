@@ -17,7 +17,7 @@ from attrs import Factory, define, field
 
 from harness.etcd import EtcdCluster, EtcdMember
 from harness.faults.links import Link, heal, proxied
-from harness.faults.schedules import Schedule
+from harness.faults.schedules import Schedule, serve_flags
 from harness.faults.web_servers import WebServer
 from harness.faults.workload_host import NAMESPACE
 from harness.hosts import HostProcess
@@ -25,22 +25,10 @@ from harness.processes import HOST, Cluster, PortLease, Process, ServerProcess, 
 
 RAFT = ".raft"
 ETCD = ".etcd"
-SLOT_BITS = 8
 ELECTION_MS = 3000
 """The longest of both engines."""
 WARN = {"PYTHONWARNINGS": "default"}
 """For processes: they write into their logs, which are checked, what was never closed."""
-
-
-def serve_flags(schedule: Schedule) -> tuple[str, ...]:
-    """Return the flags that every replica gets."""
-    times = schedule.times
-    return (
-        f"--slot-bits={SLOT_BITS}",
-        *(f"--lease={times.lease_ms}ms", f"--drain={times.drain_ms}ms", f"--margin={times.margin_ms}ms"),
-        *(f"--tick={times.tick_ms}ms", f"--failure-timeout={times.failure_timeout_ms}ms"),
-        f"--clock-rate-error-ppm={times.rate_error_ppm}",
-    )
 
 
 @define(eq=False)

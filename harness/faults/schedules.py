@@ -10,15 +10,18 @@ from pathlib import Path
 from random import Random
 from typing import Annotated
 
+import click
 import msgspec
 from attrs import Factory, fields_dict, frozen
 
+from callboard.cli.native_flags import NATIVE_FLAGS
 from callboard.core.log.slot_records import HandoffSettings
 from harness.processes import DEADLINE_S
 
 Value = int | str
 Seconds = Annotated[float, msgspec.Meta(ge=0)]
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
+SLOT_BITS = 8
 SHORT = HandoffSettings(
     lease_ms=2500, drain_ms=500, margin_ms=200, tick_ms=200, rate_error_ppm=10_000, failure_timeout_ms=3000
 )
@@ -64,6 +67,17 @@ class Schedule:
     """The share of calls whose turn computes for long, and lets nobody else in its process run."""
     settle_s: float = DEADLINE_S
     """How long after the heal everything may take to work again."""
+
+
+def serve_flags(schedule: Schedule) -> tuple[str, ...]:
+    """Return the flags that every replica gets."""
+    times = schedule.times
+    return (
+        f"--slot-bits={SLOT_BITS}",
+        *(f"--lease={times.lease_ms}ms", f"--drain={times.drain_ms}ms", f"--margin={times.margin_ms}ms"),
+        *(f"--tick={times.tick_ms}ms", f"--failure-timeout={times.failure_timeout_ms}ms"),
+        f"--clock-rate-error-ppm={times.rate_error_ppm}",
+    )
 
 
 def save(schedule: Schedule, path: Path) -> None:
@@ -206,6 +220,10 @@ def _check_times(schedule: Schedule) -> None:
     for pause_ms in (int(fault.parameters["pause_ms"]) for fault in schedule.faults if fault.kind == "resets"):
         if pause_ms < 0:
             raise ValueError(f"{schedule.name}: pause_ms {pause_ms} must not be negative")
+    try:
+        click.command()(NATIVE_FLAGS(lambda: None)).make_context("serve", list(serve_flags(schedule)))
+    except click.UsageError as error:
+        raise ValueError(f"{schedule.name}: times: {error.format_message()}") from None
     if problem := schedule.times.problem():
         raise ValueError(f"{schedule.name}: times: {problem}")
     for ppm in (int(fault.parameters["ppm"]) for fault in schedule.faults if fault.kind == "clock_rate"):

@@ -12,7 +12,7 @@ MEANING = {
     "linearizability_mark": "operators read what was written last",
     "linearizability_list": "an actor's answers fit one order of the calls",
     "acknowledged_once": "what was acknowledged happened once, what surely failed did not",
-    "one_turn": "the method of a call runs at most once",
+    "one_turn": "a call runs at most once, and never if its error is definite",
     "exactly_one": "after the faults every actor runs, in one host",
     "single_activation": "no actor runs in two hosts at once",
     "fence_monotonic": "the state store takes nothing from a former owner",

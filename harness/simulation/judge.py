@@ -12,7 +12,7 @@ from callboard.core.log.versions import Policy
 from harness.faults.checkers import activations, effects, linearizability
 from harness.faults.checkers.calls import judge_calls
 from harness.faults.checkers.verdict import CheckResult, Verdict
-from harness.faults.history import History, Operation, Outcome, Phase
+from harness.faults.history import History, Outcome, Phase
 from harness.simulation.actors import BEAT_MS
 from harness.simulation.callers import PLANNED_ERRORS
 from harness.simulation.plan import Plan, only_planned
@@ -30,7 +30,7 @@ PROPERTIES = {
 
 def judge(history: History, plan: Plan) -> Iterator[tuple[str, CheckResult]]:
     """Yield one verdict after another, each with the name of its property."""
-    yield "DefiniteOrUnknown", check_definite(history)
+    yield "DefiniteOrUnknown", activations.check_definite(history)
     yield "RemindersFire", check_reminders(history)
     if all(fault.kind != "set_clock" for fault in plan.faults):  # else hosts may compute the times anew
         yield "RemindersFire", check_periods(history)
@@ -68,20 +68,6 @@ def check_fences(history: History) -> CheckResult:
     then a write of the former owner that is late may still be accepted.
     """
     return effects.check_fences(evolve(history, notes=tuple(history.notes_of(effects.STORE))))
-
-
-def check_definite(history: History) -> CheckResult:
-    """`DefiniteOrUnknown`: no turn has run for an operation that was reported as surely not begun."""
-    failed: dict[str, Operation] = {
-        str(operation.number): operation for operation in history.operations if operation.outcome is Outcome.FAIL
-    }
-    for note in history.notes_of(activations.TURN):
-        operation = failed.get(note.fields.get("token", ""))
-        if operation is not None:
-            host = note.fields["host"]
-            text = f"operation {operation.number} had a turn in {host}, and failed with {operation.error}"
-            return CheckResult("definite", Verdict.INVALID, (text,), {"failed": len(failed)})
-    return CheckResult("definite", Verdict.VALID, (), {"failed": len(failed)})
 
 
 EXPECTED = re.compile(rf"{PLANNED_ERRORS.pattern}|BusyError|TimeoutError: $|^$")

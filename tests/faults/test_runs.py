@@ -288,6 +288,8 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"settle_s": -1}, "settle_s -1 must be above 0"),
         ({"settle_s": 301}, "settle_s 301 must be above 0 and at most 300"),
         ({"kind": "resets", "lane": "network", "parameters": {"pause_ms": -1}}, "pause_ms -1 must "),
+        ({"times": {"margin_ms": 0}}, "times: .*--margin.* 1ms or more"),
+        ({"times": {"drain_ms": 0}}, "times: .*--drain.* 1ms or more"),
         ({"times": {"margin_ms": -1}}, "margin.*-1"),
         ({"finding": "late"}, "finding 'late' needs a checker in expect"),
         ({"long_turns": 4}, "<= 1.0 - at `..long_turns`"),

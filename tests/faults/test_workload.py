@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -21,7 +21,9 @@ from callboard.core.native.host_events import Ended, EndReason, Granted, Retaine
 from callboard.host import ActorFailedError, BusyError, Host, OutcomeUnknownError
 from callboard.wire import Code, StatusError
 from harness.faults import witness
-from harness.faults.callers import Caller, Callers, DidNotHappenError, called, surely_not_done
+from harness.faults.callers import Caller, Callers, DidNotHappenError, Key, called, surely_not_done
+from harness.faults.checkers.activations import check_one_turn
+from harness.faults.checkers.verdict import Verdict
 from harness.faults.cluster import FaultCluster
 from harness.faults.disk_faults import lose_tail
 from harness.faults.history import Outcome, Recorder
@@ -87,6 +89,39 @@ async def test_an_operation_has_failed_only_if_it_surely_did_not_happen() -> Non
         assert await caller.do("append", "list/k", 1, raising(error)) is outcome
     processes = [operation.process for operation in recorder.history().operations]
     assert processes == [1, 1, 1, 1, 2, 3], "whose operation has no answer goes on as another process"
+
+
+@pytest.mark.parametrize(
+    ("function", "error", "verdict"),
+    [
+        ("append", BusyError("full"), Verdict.INVALID),
+        ("read", BusyError("full"), Verdict.INVALID),
+        ("append", ActorFailedError("StaleFenceError", "older"), Verdict.VALID),
+        ("read", OutcomeUnknownError("gone"), Verdict.VALID),
+    ],
+)
+async def test_a_failed_call_may_have_a_turn_unless_its_error_is_definite(
+    function: str, error: Exception, verdict: Verdict
+) -> None:
+    recorder = Recorder()
+
+    async def call(token: str) -> None:
+        recorder.note("turn", token=token, host="h1")
+        raise error
+
+    outcome = await Caller(recorder).do(function, "k", 1, lambda token: called(call(token), reads=function == "read"))
+    assert (outcome, check_one_turn(recorder.history()).verdict) == (Outcome.FAIL, verdict)
+
+
+async def test_a_run_settles_only_when_each_caller_has_got_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    outcomes = {source: [Outcome.OK, Outcome.FAIL] for source in ("c1", "c2")}
+    monkeypatch.setattr(Callers, "read_list", AsyncMock(side_effect=lambda _, source, _key: outcomes[source].pop()))
+    monkeypatch.setattr(Callers, "read_mark", read_mark := AsyncMock(return_value=Outcome.OK))
+    cluster = Mock(clients=tuple(outcomes), replicas=["r1"], hosts={})
+    keys = {(kind, 0): Key(f"{kind}/k") for kind in ("list", "mark")}
+    assert await Callers(cluster, Recorder(), random.Random(1), current=keys).settle() == ["Journal/k"]
+    assert outcomes == {"c1": [], "c2": []}
+    assert [each.args[1] for each in read_mark.call_args_list] == ["c1", "c2"]
 
 
 def test_of_a_traceback_in_a_log_the_exception_is_kept(tmp_path: Path) -> None:

@@ -11,14 +11,16 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
-from attrs import frozen
+from attrs import evolve, frozen
 from msgspec import convert
 
 from harness.faults.checkers.verdict import CheckResult, Verdict, looked_at
-from harness.faults.history import History
+from harness.faults.history import History, Operation, Outcome
 
 TURN = "turn"
 """Note of one turn: host, incarnation, actor, fence, begun_ns, ended_ns, chain (of calls, if reentrant)."""
+DEFINITE = "definite "
+"""In a live run, the text of a definite error begins so. Other failed calls had no effect, but may have had a turn."""
 NO_TURNS = "no actor had a turn"
 
 
@@ -87,11 +89,29 @@ def _stale(by_actor: Mapping[str, Sequence[Turn]]) -> Iterable[tuple[Turn, Turn]
                 highest = turn
 
 
+def check_definite(history: History) -> CheckResult:
+    """`DefiniteOrUnknown`: no turn has run for an operation that was reported as surely not begun."""
+    failed: dict[str, Operation] = {
+        str(operation.number): operation for operation in history.operations if operation.outcome is Outcome.FAIL
+    }
+    for note in history.notes_of(TURN):
+        operation = failed.get(note.fields.get("token", ""))
+        if operation is not None:
+            host = note.fields["host"]
+            text = f"operation {operation.number} had a turn in {host}, and failed with {operation.error}"
+            return CheckResult("definite", Verdict.INVALID, (text,), {"failed": len(failed)})
+    return CheckResult("definite", Verdict.VALID, (), {"failed": len(failed)})
+
+
 def check_one_turn(history: History) -> CheckResult:
-    """`DefiniteOrUnknown`: no client repeats a call whose method has begun, even if that turn saved nothing."""
+    """`DefiniteOrUnknown`: no client repeats a call whose method has begun, or reports a definite error for that call,
+    even if the turn saved nothing."""
     turns = Counter(note.fields["token"] for note in history.notes_of(TURN) if note.fields.get("token"))
     figures = {"calls": len(turns)}
-    if problems := [f"operation {token} had {count} turns" for token, count in turns.items() if count > 1]:
+    definite = tuple(each for each in history.operations if each.error.startswith(DEFINITE))
+    problems = [f"operation {token} had {count} turns" for token, count in turns.items() if count > 1]
+    problems += check_definite(evolve(history, operations=definite)).explanation
+    if problems:
         return CheckResult("one_turn", Verdict.INVALID, tuple(problems[:20]), figures)
     return looked_at("one_turn", "calls", figures, NO_TURNS)
 

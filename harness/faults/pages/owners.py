@@ -10,10 +10,10 @@ from attrs import frozen
 
 from callboard.core.log.slot_records import slot_of
 from harness.faults.checkers.activations import Turn, turns_of
-from harness.faults.cluster import SLOT_BITS
 from harness.faults.history import Operation
 from harness.faults.pages.charts import Chart
 from harness.faults.pages.view import ABSOLUTE, View, legend
+from harness.faults.schedules import SLOT_BITS
 
 LANE = 30.0
 LANES_MAX = 14
