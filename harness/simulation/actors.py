@@ -256,11 +256,10 @@ class Alarm(Actor):
         with RecordedTurn(self, "beat", token=token):
             await self.context.remind("beat", due_ms=BEAT_MS, period_ms=BEAT_MS, payload=token.encode())
 
-    @method
-    async def forget(self, name: str, token: str) -> bool:
-        """Cancel a reminder. Returns whether there was one."""
-        with RecordedTurn(self, "forget", token=token):
-            return await self.context.cancel_reminder(name)
+    @method(interleave=True)
+    async def forget(self, name: str, token: str) -> bool:  # noqa: ARG002  # callers pass one to each method
+        """Cancel a reminder, perhaps beside the turn that delivers it. Returns whether there was one."""
+        return await self.context.cancel_reminder(name)
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
         """Take a moment, and record the delivery. The periodic reminder cancels itself after some deliveries."""

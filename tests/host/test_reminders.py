@@ -68,6 +68,10 @@ class Sleeper(Actor):
     async def cancel(self, name: str) -> bool:
         return await self.context.cancel_reminder(name)
 
+    @method(interleave=True)
+    async def cancel_beside(self, name: str) -> None:
+        await self.context.cancel_reminder(name)
+
     @method
     async def touch(self) -> None:
         await self.context.load()
@@ -643,3 +647,36 @@ async def test_the_reminder_of_a_deleted_actor_does_not_activate_it() -> None:
         await cluster.client.actor(Feed, "a").remove()
         await cluster.advance(60 * MINUTE_MS)
     assert len(activations) == 1
+
+
+class AnswersLate(MemoryStore):
+    """Takes 20 ms to answer the accesses by which a host prepares a delivery."""
+
+    async def load_reminder(self, *arguments: Any, **named: Any) -> Reminder | None:
+        return await asyncio.sleep(0.02, await super().load_reminder(*arguments, **named))
+
+    async def save_reminder(self, *arguments: Any, **named: Any) -> bool:
+        written = await super().save_reminder(*arguments, **named)
+        return await asyncio.sleep(0.02 if named.get("replaces") else 0, written)
+
+
+@pytest.mark.parametrize("name", ["r", "another"])
+@pytest.mark.parametrize("replaces", [False, True])
+@pytest.mark.parametrize("is_active", [False, True])
+async def test_no_delivery_begins_after_an_interleaving_method_has_ended_the_reminder(
+    hosts: Hosts, name: str, replaces: bool, is_active: bool
+) -> None:
+    hosts.store = AnswersLate()
+    await hosts.store.open()
+    host, due_ms = hosts.add(), 1000 if is_active else 2 * MINUTE_MS
+    for late_ms in range(-5, 70, 10):
+        Sleeper.woken = []
+        sleeper, old = host.actor(Sleeper, str(late_ms)), (str(late_ms), "r", b"old")
+        await sleeper.remind("r", due_ms, payload=b"old")
+        await advance(due_ms + late_ms)
+        await (sleeper.remind_beside(name, b"new") if replaces else sleeper.cancel_beside(name))
+        before = Sleeper.woken.count(old)
+        await advance(MINUTE_MS + 1000)
+        assert Sleeper.woken.count(old) == (before if name == "r" else 1), late_ms
+        assert Sleeper.woken.count((str(late_ms), name, b"new")) == replaces, late_ms
+    assert {attempt for _, attempt in Sleeper.attempts} == {1}

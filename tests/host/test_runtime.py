@@ -461,3 +461,55 @@ async def test_calls_of_on_activate_outlast_the_first_caller() -> None:
             await shop.look()
         await cluster.advance(2000)
         await shop.look()
+
+
+class Restless(Actor):
+    """Ends timers that are due, and needs time to clean up."""
+
+    mailbox_max = 3
+
+    async def on_activate(self) -> None:
+        self.done: list[str] = []
+
+    @method
+    async def start_timers(self, cancels: bool) -> None:
+        for number in range(10):
+            self.context.start_timer(str(number) if cancels else "same", self._tick, due_ms=0)
+            await asyncio.sleep(0.01)
+            self.context.cancel_timer(str(number - 1))
+        await asyncio.sleep(1)
+
+    async def _tick(self) -> None:
+        for name in ("9", "same"):
+            self.context.cancel_timer(name)  # which does not cancel the turn of that timer
+        self.done.append(await asyncio.sleep(0.01, "tick"))
+
+    @method
+    async def hang(self) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.done.append(await asyncio.sleep(0.1, "cleaned up"))
+
+    @method
+    async def report(self) -> list[str]:
+        return self.done
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+async def test_a_timer_that_is_replaced_or_cancelled_leaves_the_mailbox(cancels: bool) -> None:
+    host = LoneHost(Restless)
+    host.give()
+    await host.begin(host.actor(Restless).start_timers(cancels))
+    await advance(500)
+    assert await host.actor(Restless).report() == ["tick"]
+
+
+@pytest.mark.parametrize("cancelled_ms", [950, 999, 1000, 1001])
+async def test_caller_and_deadline_together_cancel_a_turn_only_once(cancelled_ms: int) -> None:
+    host = LoneHost(Restless)
+    host.give()
+    call = await host.begin(host.actor(Restless, timeout_ms=1000).hang())
+    asyncio.get_running_loop().call_later(cancelled_ms / 1000, call.cancel)
+    await asyncio.gather(call, return_exceptions=True)
+    assert await host.actor(Restless).report() == ["cleaned up"]

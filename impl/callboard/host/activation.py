@@ -88,7 +88,8 @@ class Activation:
     """`on_deactivate` is the turn that runs."""
     last_turn_ends_ms: int | None = None
     """When `on_deactivate` must be over, because the gate shuts soon."""
-    timers: dict[str, asyncio.TimerHandle] = field(factory=dict)
+    timers: dict[str, asyncio.TimerHandle | asyncio.Task[None]] = field(factory=dict)
+    """What to cancel to end each timer: the task that waits for the timer's turn, or else the event loop's handle."""
     ready: asyncio.Event = field(factory=asyncio.Event)
     """Set once the actor is activated, or the activation has ended."""
     closed: asyncio.Event = field(factory=asyncio.Event)
@@ -98,6 +99,8 @@ class Activation:
     outdated: bool = False
     """The persistent attribute may have changes of a turn or transaction that failed, or lack those of one that
     succeeded: this activation must store nothing more."""
+    preparing: str | None = None
+    """The name of the reminder whose turn began last. None if the actor has cancelled or replaced it since then."""
     delivery: Delivery | None = None
 
     @property
@@ -480,10 +483,10 @@ class ActorContext:
         self._runtime.end(self._activation, DeactivationReason.REQUESTED)
 
     def start_timer(self, name: str, callback: Callable[[], Any], *, due_ms: int, period_ms: int | None = None) -> None:
-        """Call `callback` as a turn of this actor, once or again and again, while this activation lives.
+        """Call `callback` as a turn of this actor, once or again and again, until a move or a deactivation begins.
 
-        It replaces a timer of the same name. Timers do not keep an activation alive, and end with it, also if it ends
-        because an access to the store failed: use a reminder for what must happen. Raises ValueError: too many timers.
+        The timer replaces one of the same name. Timers do not keep an activation alive, and a failed access to the
+        store can end the activation: use a reminder for what must happen. Raises ValueError: too many timers.
         """
         self._runtime.client.check_loop()
         self._runtime.start_timer(self._activation, name, callback, due_ms, period_ms)

@@ -559,7 +559,7 @@ class Turn:
         elif self.is_saving:
             self.stop_timer()
             self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
-        else:
+        elif not self.cancelled:  # a second cancellation would break off the method's `finally`
             self.cancel()
 
     def extend(self, deadline_ms: int) -> bool:

@@ -167,6 +167,7 @@ class Reminders:
             first_ms = due_ms if before is None else min(due_ms, before.due_ms)
             self._keep(place, activation.slot, first_ms)
             raise
+        _stop_preparing(activation, name)
         self._keep(place, activation.slot, due_ms)
 
     async def _is_planned(self, activation: Activation, reminder: Reminder) -> bool:
@@ -207,6 +208,7 @@ class Reminders:
         before = self._entries.get(place)
         deleting = store.delete_reminder(key, name, fence=activation.right.fence)
         existed = await accessed(self.turns, activation, deleting)
+        _stop_preparing(activation, name)
         if before is not None and self._entries.get(place) is before:
             del self._entries[place]
         return existed
@@ -461,6 +463,7 @@ class Reminders:
         waited, begun = False, ""
 
         async def body() -> int | StoreError | None:
+            activation.preparing = reminder
             if waited:
                 self._take_place(entry)
             try:
@@ -525,6 +528,8 @@ class Reminders:
         _next_ms(reminder, reminder.due_at_ms)  # raises early for a schedule that this host cannot read
         if activation.attribute is not None and activation.actor.context._in_doubt:  # noqa: SLF001
             await activation.attribute.save()  # `finish` needs the version
+        if activation.preparing is None:
+            return reminder.due_at_ms  # read it again
         self.turns.store_at_gate(activation)  # this host may have lost the actor while it used the store
         delivery = await self._handle(activation, entry, reminder)
         if activation.deleted:
@@ -685,6 +690,12 @@ def _note_replaced(activation: Activation, name: str) -> None:
     delivery = activation.delivery
     if delivery is not None and delivery.reminder.name == name:
         delivery.stored = None
+
+
+def _stop_preparing(activation: Activation, name: str) -> None:
+    """The store has deleted or replaced this reminder: a turn that has read it before must not call `on_reminder`."""
+    if activation.preparing == name:
+        activation.preparing = None
 
 
 def _names(entries: list[_Entry]) -> str:

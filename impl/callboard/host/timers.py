@@ -50,30 +50,32 @@ class Timers:
         if len(activation.timers) >= self.per_actor_max:
             raise ValueError(f"{activation.key} has {len(activation.timers)} timers, the most allowed")
 
-        async def fire() -> None:
-            began = await self._fire(activation, name, timer, callback)
-            if activation.timers.get(name) is timer:  # neither cancelled nor started anew meanwhile
-                del activation.timers[name]
-                if period_ms is not None:
-                    self.start(activation, name, callback, period_ms, period_ms)
-                elif not began:
-                    self.start(activation, name, callback, AGAIN_MS, None)
-
         def due() -> None:
-            task = asyncio.ensure_future(fire())
+            task = asyncio.ensure_future(self._fire(activation, name, timer, callback, period_ms))
             self._firing.add(task)
             task.add_done_callback(self._firing.discard)
 
         timer = activation.timers[name] = asyncio.get_running_loop().call_later(due_ms / 1000, due)
 
     async def _fire(
-        self, activation: Activation, name: str, timer: asyncio.TimerHandle, callback: Callable[[], Any]
-    ) -> bool:
-        """Run the timer's turn. Returns False if the turn could not begin."""
+        self,
+        activation: Activation,
+        name: str,
+        timer: asyncio.TimerHandle,
+        callback: Callable[[], Any],
+        period_ms: int | None,
+    ) -> None:
+        """Run the timer's turn. Then start the timer anew if it has a period, or if the turn could not begin."""
+        timers, task, again_ms = activation.timers, asyncio.current_task(), period_ms
+        assert task is not None, "`start` has made the task"
+        if timers.get(name) is not timer:
+            return
+        timers[name] = task  # whoever cancels the task takes the turn out of the mailbox
 
         async def body() -> None:
-            if activation.timers.get(name) is not timer:
+            if timers.get(name) is not task:
                 return
+            timers[name] = timer  # from now on the turn goes on, even if the actor cancels the timer
             result = callback()
             if inspect.isawaitable(result) and not isinstance(result, asyncio.Task):  # tasks outlive the turn
                 await result
@@ -81,12 +83,15 @@ class Timers:
         try:
             await self.own_turn(activation, f"timer {name!r}", body)
         except NotOwnerError:
-            return False
+            again_ms = period_ms or AGAIN_MS
         except ActorFailedError:
             pass  # the runtime has logged what the actor raised
         except CallError as error:
             log.warning("a timer failed", actor=str(activation.key), timer=name, error=str(error))
-        return True
+        if timers.get(name) is timer or timers.get(name) is task:  # neither cancelled nor started anew meanwhile
+            del timers[name]
+            if again_ms is not None:
+                self.start(activation, name, callback, again_ms, period_ms)
 
     async def close(self) -> None:
         """Cancel the turns that timers have begun."""
