@@ -18,7 +18,7 @@ from harness.faults.workload_host import NAMESPACE
 from harness.faults.world import LEADER_S, Course, NoEffectError, World, kind, names_of
 from harness.hosts import HostProcess, store_locked
 from harness.missing import MissingError
-from harness.processes import Process, kill_all, wait_until
+from harness.processes import Process, ServerProcess, kill_all, wait_until
 
 GATHER_S = 0.25
 GATHER_DEADLINE_S = 1.5
@@ -103,14 +103,24 @@ async def host_removed(spec: FaultSpec, world: World) -> Course:
     incarnation."""
     running = [name for name, host in world.cluster.hosts.items() if host.alive]
     name = next((each for each in await world.pick(spec.target, running) if each in running), "")
-    yield name
     request = admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host=name).SerializeToString()
     removed = set[int]()
 
+    async def incarnations() -> tuple[ServerProcess, set[int]]:
+        leader = await world.cluster.group.leader(deadline_s=LEADER_S)
+        return leader, {each.incarnation for each in await leader.members(NAMESPACE) if each.name == name}
+
+    async def is_member() -> bool:
+        with suppress(StatusError, TimeoutError):
+            return not name or bool((await incarnations())[1])
+        return False
+
+    await wait_until(is_member, what=f"{name} is a member")  # the fault begins only then
+    yield name
+
     async def gone() -> bool:
         with suppress(StatusError, TimeoutError):
-            leader = await world.cluster.group.leader(deadline_s=LEADER_S)
-            present = {each.incarnation for each in await leader.members(NAMESPACE) if each.name == name}
+            leader, present = await incarnations()
             if removed and not removed & present:
                 return True
             if present:

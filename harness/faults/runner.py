@@ -246,7 +246,9 @@ class _Run:
                 await callers.close()
                 kill_all(cluster.hosts.values())
                 collect(cluster, self.recorder)
-            await asyncio.gather(observing, return_exceptions=True)
+            await asyncio.wait([observing])
+            if not observing.cancelled():
+                observing.result()  # raises what an observer died of: the checkers would judge half a history
 
     async def _phases(self, cluster: FaultCluster, world: World, callers: Callers) -> None:
         self.say("replicas run, hosts start")

@@ -586,3 +586,14 @@ def test_the_reason_comes_first_when_a_run_did_not_start(tmp_path: Path) -> None
     assert first == "r1 does not run"
     assert str(tmp_path) in where
     assert again.endswith(SCHEDULE)
+
+
+async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = AsyncMock()
+    cluster.__aenter__.return_value = Mock(hosts={}, replicas={}, processes=list, directory=tmp_path)
+    monkeypatch.setattr("harness.faults.runner.FaultCluster", lambda *_: cluster)
+    monkeypatch.setattr("harness.faults.runner.Callers", lambda *_: AsyncMock())
+    monkeypatch.setattr("harness.faults.runner.observe", AsyncMock(side_effect=KeyError("voted_for")))
+    monkeypatch.setattr(_Run, "_phases", lambda *_: asyncio.sleep(0))
+    with pytest.raises(KeyError, match="voted_for"):
+        await _Run(tmp_path, draw(1), Recorder(), print).go()
