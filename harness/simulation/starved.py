@@ -94,13 +94,13 @@ class Starved:
 
     # -- hosts -------------------------------------------------------------------------------------------------------
 
-    async def start(self) -> None:
+    async def start(self, hosts: int = HOSTS) -> None:
         """Start replicas, then hosts."""
         for name in REPLICAS:
             self.start_replica(name)
         await self.until(lambda: any(server.leads() for server in self.servers.values()))
         joining = []
-        for number in range(HOSTS):
+        for number in range(hosts):
             name, slots = f"h{number}", NoActors()
             record = NativeHostRecord(name, f"{name}:7301", ("Cart",), process="-")
             slots.runner = HostRunner(

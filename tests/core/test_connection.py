@@ -22,6 +22,7 @@ from callboard.core.native.connection import (
     Failed,
     LeaseRenewed,
     Left,
+    Reached,
     StoreAwaited,
     Welcomed,
 )
@@ -97,8 +98,8 @@ class Driver:
     def end(self, reason: str = "", **how: bool) -> None:
         self.event(Disconnected(self.number, reason, **how))
 
-    def welcome(self, incarnation: int = 7) -> None:
-        self.event(WelcomeReceived(self.number, Welcome(incarnation, 1, Policy.EXCLUSIVE, 2, TIMES)))
+    def welcome(self, incarnation: int = 7, times: HandoffSettings = TIMES) -> None:
+        self.event(WelcomeReceived(self.number, Welcome(incarnation, 1, Policy.EXCLUSIVE, 2, times)))
 
     def gone(self, incarnation: int = 7, **how: bool) -> None:
         self.event(GoneReceived(self.number, Gone(incarnation, "it was removed", **how)))
@@ -301,6 +302,7 @@ def test_a_member_waits_longer_with_each_silent_replica_until_one_answers() -> N
         waited.append(driver.silent_for())
         driver.end()
         driver.connect()
+        driver.event(Reached(driver.number))
     assert waited == [PATIENCE_MS << doubled for doubled in (0, 1, 2, 3, 4, 4)]
     driver.welcome()
     driver.answer()
@@ -309,6 +311,23 @@ def test_a_member_waits_longer_with_each_silent_replica_until_one_answers() -> N
     driver.effects = []
     driver.silent_for()
     assert driver.now_ms < sent_ms + 2 * PATIENCE_MS
+
+
+@pytest.mark.parametrize(
+    ("lease_ms", "waits_ms"), [(6000, [2000, 1000, 8000]), (30_003, [10_001, 5000, 40_004]), (3000, [1000, 1000, 4000])]
+)
+def test_a_member_soon_leaves_the_second_silent_replica_if_it_accepts_no_connection(
+    lease_ms: int, waits_ms: list[int]
+) -> None:
+    """Only the second one: all connections may be slow."""
+    driver = Driver()
+    driver.connect()
+    driver.welcome(times=HandoffSettings(lease_ms=lease_ms))
+    for wait_ms in waits_ms:
+        driver.end()
+        driver.connect()
+        driver.event(Reached(driver.number - 1))
+        assert driver.silent_for() == wait_ms
 
 
 def test_a_host_that_stood_still_gives_its_replica_time_to_answer() -> None:

@@ -134,6 +134,22 @@ async def host_at(
     await server.stop(0)
 
 
+async def test_a_member_waits_longer_at_the_second_silent_replica_if_it_accepts_the_connection() -> None:
+    hellos: list[int] = []
+    dialled_thrice = asyncio.Event()
+
+    def welcomes_once(message: host_pb2.HostMessage) -> list[host_pb2.ServerMessage]:
+        hellos.append(message.hello.connection)
+        if 3 in hellos:
+            dialled_thrice.set()
+        welcome = convert.server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
+        return [welcome] if len(hellos) == 1 else []
+
+    async with host_at(welcomes_once, MemoryStore()) as host, asyncio.timeout(60), host:
+        await dialled_thrice.wait()
+        assert hellos.count(2) >= 4, "one each second, for twice the first wait"
+
+
 async def test_a_host_that_leaves_while_it_joins_again_does_not_touch_its_store() -> None:
     """A deposed leader that still knows the host's former incarnation welcomes it, and names a former floor. The store
     does not answer: the farewell of the former incarnation must not wait for that."""

@@ -23,6 +23,7 @@ from callboard.core.native.connection import (
     Dial,
     EndStream,
     Left,
+    Reached,
 )
 from callboard.core.native.host_events import (
     AnswerReceived,
@@ -87,7 +88,7 @@ class ConnectionMachine(SideBySide):
                 if state == "down":
                     return [Disconnected(connection, "refused", is_reached=False)]
                 self.stream = effect
-                return [Connected(connection)]
+                return [Connected(connection), Reached(connection)] if state == "well" else [Connected(connection)]
             case EndStream():
                 return self.end_stream()
             case SendHello() | SendRenewal() | SendFarewell() if self.stream and self.stream.connection:

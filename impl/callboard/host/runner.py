@@ -30,6 +30,7 @@ from callboard.core.native.connection import (
     EndStream,
     Failed,
     Left,
+    Reached,
     StoreAwaited,
     Welcomed,
 )
@@ -294,7 +295,7 @@ class HostRunner:
             dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
         call = channel.stream(HOST_STREAM)
-        writing = asyncio.ensure_future(self._write(call, outgoing))
+        writing = asyncio.ensure_future(self._write(dial, call, outgoing))
         try:
             self.handle(Connected(dial.connection, floor))
             while (payload := await call.read()) is not None:
@@ -332,7 +333,9 @@ class HostRunner:
                 "restore a backup with `callboard restore` before you restart this host",
             )
 
-    async def _write(self, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
+    async def _write(self, dial: Dial, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
+        await call.write((await outgoing.get()).SerializeToString())  # waits until the replica accepts the connection
+        self.handle(Reached(dial.connection))
         while True:
             await call.write((await outgoing.get()).SerializeToString())
 

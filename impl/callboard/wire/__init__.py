@@ -191,7 +191,8 @@ class StreamCall(Protocol):
         """The next message of the server; None after its last one. Raises StatusError."""
 
     async def write(self, message: bytes) -> None:
-        """Send a message. Returns when there is room for another one. Raises StatusError if the call has ended."""
+        """Send a message. Returns when the server has accepted the connection, and there is room for another message.
+        Raises StatusError if the call has ended."""
 
     async def end_writing(self) -> None:
         """Tell the server that no more messages come."""

@@ -35,7 +35,7 @@ from callboard.core.native.host_events import (
     TurnsLeft,
     WelcomeReceived,
 )
-from callboard.core.native.leases import NEVER_MS, patience_ms, stood_still
+from callboard.core.native.leases import NEVER_MS, PATIENCE_MIN_MS, patience_ms, stood_still
 from callboard.core.native.messages import NO_INCARNATION, Farewell, Gone, Hello, Tick
 from callboard.core.native.replicas import ReplicaAddresses
 
@@ -46,6 +46,13 @@ SILENCE_MS = 3 * HELLO_REPEAT_MS
 a repeated hello takes over the name of a connected member."""
 PATIENCE_DOUBLED_MAX = 4
 """A member doubles its wait for an answer after each silent replica in a row, at most so many times."""
+
+
+@frozen
+class Reached:
+    """The replica has accepted the connection. A replica does so without a leader too, but not while it is frozen."""
+
+    connection: int
 
 
 @frozen
@@ -62,13 +69,13 @@ class Failed:
     reason: str
 
 
-ConnectionEvent = HostEvent | StoreAwaited | Failed
+ConnectionEvent = HostEvent | Reached | StoreAwaited | Failed
 
 
 @frozen
 class Dial:
-    """Open a stream to the replica at `address`. Report `Connected` when messages can be sent, and in any case
-    `Disconnected` at the end."""
+    """Open a stream to the replica at `address`. Report `Connected` when messages can be sent, `Reached` when the
+    first one is written, and in any case `Disconnected` at the end."""
 
     connection: int
     address: str
@@ -110,6 +117,7 @@ class Stream:
     connection: int
     dialled_ms: int
     unanswered_ms: int | None = None
+    is_reached: bool = False
     is_welcomed: bool = False
     has_farewell: bool = False
 
@@ -201,6 +209,8 @@ class Connection:
                 self._tell_host(event, now_ms)
             case Disconnected():
                 self._disconnected(event, stream, now_ms)
+            case Reached():
+                stream.is_reached = True
             case StoreAwaited():
                 stream.is_welcomed, stream.unanswered_ms = True, None
             case _:
@@ -306,8 +316,12 @@ class Connection:
             return NEVER_MS
         if self.host.incarnation == NO_INCARNATION:
             return stream.unanswered_ms + SILENCE_MS
+        wait_ms = patience_ms(self.policy, self.host.settings)
+        # The first replica may have been silent because this one led and froze. The lease still lasts for a third one.
+        if self._silent_replicas == 1 and not stream.is_reached:
+            return stream.unanswered_ms + max(wait_ms // 2, PATIENCE_MIN_MS)
         longer = min(self._silent_replicas, PATIENCE_DOUBLED_MAX)
-        return stream.unanswered_ms + (patience_ms(self.policy, self.host.settings) << longer)
+        return stream.unanswered_ms + (wait_ms << longer)
 
     def _leave_silent_replica(self, now_ms: int) -> None:
         stream = self._stream
