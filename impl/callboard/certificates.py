@@ -23,7 +23,7 @@ from typing import Any, ClassVar, TypeAlias
 from attrs import frozen
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec
 
 DOMAIN = "callboard"
 """The last label of all DNS names that say whom a certificate speaks for."""
@@ -293,7 +293,7 @@ def key_problems(pem: bytes) -> list[str]:
     """Return one phrase if gRPC's clients refuse a server with this certificate's kind of key. Raises ValueError."""
     if _suits_grpc(x509.load_pem_x509_certificate(pem)):
         return []
-    return ["has a key that gRPC cannot use: make one with a key of RSA, or of ECDSA on P-256 or P-384"]
+    return ["has a key that gRPC cannot use: make one with a key of RSA (not RSA-PSS), or of ECDSA on P-256 or P-384"]
 
 
 def _suits_grpc(certificate: x509.Certificate) -> bool:
@@ -303,7 +303,7 @@ def _suits_grpc(certificate: x509.Certificate) -> bool:
         return False
     if isinstance(key, ec.EllipticCurvePublicKey):
         return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
-    return isinstance(key, rsa.RSAPublicKey)
+    return certificate.public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5  # not RSA-PSS
 
 
 def _issuers(chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> list[x509.Certificate]:

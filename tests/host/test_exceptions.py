@@ -209,3 +209,17 @@ async def test_an_actor_that_exits_does_not_end_its_host() -> None:
             await cluster.client.actor(Leaver, "a").read(bad)
         assert len(cluster.hosts) == 2
         assert cluster.clock.now_ms() - before < 5_000  # no caller waited for its deadline
+
+
+class TextOfAnObjectError(Exception):
+    """Its text needs an attribute that does not travel."""
+
+    def __init__(self) -> None:
+        self.request = object()
+
+    def __str__(self) -> str:
+        return f"{self.request} failed"
+
+
+def test_an_exception_whose_text_needs_a_lost_attribute_is_not_rebuilt() -> None:
+    assert raised(TextOfAnObjectError(), "failed").exception() is None

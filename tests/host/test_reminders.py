@@ -6,6 +6,8 @@ import asyncio
 import contextvars
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
+from random import Random
 from typing import Any, ClassVar
 
 import pytest
@@ -680,3 +682,94 @@ async def test_no_delivery_begins_after_an_interleaving_method_has_ended_the_rem
         assert Sleeper.woken.count(old) == (before if name == "r" else 1), late_ms
         assert Sleeper.woken.count((str(late_ms), name, b"new")) == replaces, late_ms
     assert {attempt for _, attempt in Sleeper.attempts} == {1}
+
+
+class AcknowledgesLate(MemoryStore):
+    """Takes 20 ms to acknowledge that an actor has set a reminder with the payload "slow"."""
+
+    async def save_reminder(self, reminder: Reminder, **named: Any) -> bool:
+        is_slow = reminder.payload == b"slow" and not reminder.attempts
+        return await asyncio.sleep(0.02 if is_slow else 0.008, await super().save_reminder(reminder, **named))
+
+
+class Replanned(Actor):
+    """Sets its reminder beside the handler, which takes a second."""
+
+    async def on_activate(self) -> None:
+        self.came: list[tuple[bytes, int]] = []
+
+    @method(interleave=True)
+    async def plan(self, due_ms: int, period_ms: int | None = None, payload: bytes = b"") -> None:
+        await self.context.remind("r", due_ms=due_ms, period_ms=period_ms, payload=payload)
+
+    @method(interleave=True)
+    async def cancel(self) -> None:
+        await self.context.cancel_reminder("r")
+
+    @method(interleave=True)
+    async def delete(self) -> None:
+        await self.context.delete()
+
+    @method
+    async def report(self) -> list[tuple[bytes, int]]:
+        return self.came
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        self.came.append((payload, self.context.attempt))
+        await asyncio.sleep(1)
+
+
+@pytest.fixture
+async def replanned() -> Replanned:
+    store = AcknowledgesLate()
+    await store.open()
+    host = LoneHost(Replanned, store=store)
+    host.give()
+    return host.actor(Replanned)
+
+
+@pytest.mark.parametrize("at_ms", [975, 985, 995, 1005, 1500, 2010, 2500])
+async def test_a_reminder_keeps_its_times_whenever_it_replaces_another(replanned: Replanned, at_ms: int) -> None:
+    await asyncio.gather(replanned.plan(1000, 30_000), asyncio.sleep(at_ms / 1000))
+    await replanned.plan(0, 5000, b"slow")
+    await advance(12_000)
+    assert [attempt for payload, attempt in await replanned.report() if payload] == [1, 1, 1]
+
+
+async def test_of_two_reminders_that_are_set_at_once_the_stored_one_is_punctual(replanned: Replanned) -> None:
+    await replanned.report()
+    await asyncio.gather(replanned.plan(30_000, None, b"slow"), replanned.plan(1000, None, b"last"))
+    await advance(2000)
+    assert await replanned.report() == [(b"last", 1)]
+
+
+async def test_a_deletion_just_before_a_delivery_is_no_failure(
+    replanned: Replanned, caplog: pytest.LogCaptureFixture
+) -> None:
+    await asyncio.gather(replanned.plan(1000), asyncio.sleep(1.004))
+    await replanned.delete()
+    await advance(2000)
+    assert not caplog.messages
+
+
+async def test_no_order_of_writes_and_answers_leaves_a_reminder_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    random, store = Random(1), MemoryStore()
+
+    async def delayed(access: Any, *arguments: Any, **named: Any) -> Any:
+        await asyncio.sleep(random.choice([0, 0.01, 0.3]))
+        return await asyncio.sleep(random.choice([0, 0.01, 0.3]), await access(*arguments, **named))
+
+    async def change(actor: Replanned) -> None:
+        await asyncio.sleep(random.random() * random.choice([0.3, 2]))
+        times = random.choice([0, 300, 3000, 30_000]), random.choice([None, 5000, 30_000])
+        await (actor.cancel() if random.random() < 0.2 else actor.plan(*times))
+
+    for name in ("save_reminder", "load_reminder", "delete_reminder"):
+        monkeypatch.setattr(store, name, partial(delayed, getattr(store, name)))
+    await store.open()
+    limits = RuntimeLimits(reminders=ReminderSettings(accesses_max=1000, deliveries_max=1000))
+    host = LoneHost(Replanned, store=store, limits=limits)
+    host.give()
+    await asyncio.gather(*(change(host.actor(Replanned, str(number // 4))) for number in range(1200)))
+    await advance(16_000)
+    assert not await store.list_reminders(ReminderQuery(NAMESPACE, "Replanned", 0, 1 << 16, now_ms() - 5000))

@@ -22,7 +22,7 @@ from callboard.host import (
 from callboard.host.actors import Chain
 from callboard.host.client import Invocation
 from callboard.host.limits import RuntimeLimits
-from callboard.host.runtime import CHAIN_MAX, HOOK_MS
+from callboard.host.runtime import CHAIN_MAX, HOOK_MS, OVERDUE_MS
 from callboard.host.stores import ID_BYTES_MAX
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, compute
@@ -485,11 +485,11 @@ class Restless(Actor):
         self.done.append(await asyncio.sleep(0.01, "tick"))
 
     @method
-    async def hang(self) -> None:
+    async def hang(self, clean_up_s: float = 0.1) -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            self.done.append(await asyncio.sleep(0.1, "cleaned up"))
+            self.done.append(await asyncio.sleep(clean_up_s, "cleaned up"))
 
     @method
     async def report(self) -> list[str]:
@@ -513,3 +513,29 @@ async def test_caller_and_deadline_together_cancel_a_turn_only_once(cancelled_ms
     asyncio.get_running_loop().call_later(cancelled_ms / 1000, call.cancel)
     await asyncio.gather(call, return_exceptions=True)
     assert await host.actor(Restless).report() == ["cleaned up"]
+
+
+async def test_a_finally_that_hangs_is_cancelled_long_after_the_deadline() -> None:
+    host = LoneHost(Restless)
+    host.give()
+    with pytest.raises(OutcomeUnknownError):
+        await host.actor(Restless, timeout_ms=1000).hang(3600)
+    await advance(OVERDUE_MS)
+    assert await host.actor(Restless).report() == []
+
+
+async def test_an_interleaving_call_does_not_activate_an_actor_without_end() -> None:
+    activations = iter(range(100))
+
+    class Brief(Actor):
+        async def on_activate(self) -> None:
+            next(activations)
+            self.context.deactivate()
+
+        @method(interleave=True)
+        async def look(self) -> None: ...
+
+    host = LoneHost(Brief)
+    host.give()
+    with pytest.raises(NotServedError, match="on_activate has called deactivate"):
+        await host.actor(Brief).look()

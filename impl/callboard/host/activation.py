@@ -388,7 +388,8 @@ class ActorContext:
 
     async def save(self, value: bytes) -> None:
         """Replace the stored state, under the turn's fence. Raises StoreError, OutcomeUnknownError; TypeError if the
-        class declares a persistent attribute, which is stored in the same place.
+        class declares a persistent attribute, which is stored in the same place. Call `load` first in each activation:
+        `save` raises VersionConflictError if the store has a state that this activation has neither read nor written.
 
         After a conflict, or if nobody knows whether the state was written, the activation ends with this turn, and the
         next call finds a new one, which loads what is stored. A method that computes, saves, and then assigns to the

@@ -69,6 +69,7 @@ class Raised:
             # Try to print the exception, as logs will: its `__getattr__` or `__len__` may need a lost attribute.
             hasattr(error, "__notes__")
             traceback.format_exception(error)
+            str(error)  # `format_exception` hides a failure of `__str__`
         except Exception:  # noqa: BLE001  # the class needs other arguments, or an attribute that did not travel
             return None
         return error

@@ -164,10 +164,9 @@ class Reminders:
         try:
             await accessed(self.turns, activation, store.save_reminder(reminder, fence=activation.right.fence))
         except BaseException:  # the store may have the new reminder or the one before it: look at both times
-            first_ms = due_ms if before is None else min(due_ms, before.due_ms)
-            self._keep(place, activation.slot, first_ms)
+            self._keep(place, activation.slot, due_ms)
             raise
-        _stop_preparing(activation, name)
+        self._drop(activation, name, before)
         self._keep(place, activation.slot, due_ms)
 
     async def _is_planned(self, activation: Activation, reminder: Reminder) -> bool:
@@ -208,10 +207,16 @@ class Reminders:
         before = self._entries.get(place)
         deleting = store.delete_reminder(key, name, fence=activation.right.fence)
         existed = await accessed(self.turns, activation, deleting)
-        _stop_preparing(activation, name)
-        if before is not None and self._entries.get(place) is before:
-            del self._entries[place]
+        self._drop(activation, name, before)
         return existed
+
+    def _drop(self, activation: Activation, name: str, before: _Entry | None) -> None:
+        """The store has deleted or replaced a reminder: drop the plan from `before` that write, and stop a turn that
+        prepares the delivery. A newer plan stays, because it may belong to a later write."""
+        if before is not None and self._entries.get(before.name) is before:
+            del self._entries[before.name]
+        if activation.preparing == name:
+            activation.preparing = None
 
     # -- slots
 
@@ -329,7 +334,13 @@ class Reminders:
             log.error(text, actor=str(reminder.key), reminder=reminder.name, times=lost, next_ms=pause_ms)
 
     def _keep(self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, anew: str = "") -> None:
-        """Plan to look at a reminder at `due_ms`, if this host has its slot and no later scan will find it in time."""
+        """Plan to look at a reminder at `due_ms`, if this host has its slot and no later scan will find it in time.
+
+        An earlier plan stays: writes and deliveries end in any order, and a look that comes too early only plans anew.
+        """
+        if name in self._entries and self._entries[name].due_ms <= due_ms:
+            self._entries[name] = evolve(self._entries[name])  # a newer plan, for `_drop`
+            return
         self._entries.pop(name, None)
         if (name[0], slot) not in self._held or (due_ms >= self._horizon_ms() and not lost and not anew):
             return
@@ -449,7 +460,7 @@ class Reminders:
             next_ms = self._clock.wall_ms() + self._pause_ms(failures)
             if not isinstance(error, ActorFailedError):  # the runtime has logged what the actor raised
                 self._note_failure(str(entry), error)
-        if next_ms is not None and name not in self._entries:
+        if next_ms is not None:
             self._keep(name, entry.slot, next_ms, failures=failures, lost=lost, anew=entry.anew)
 
     def _note_failure(self, what: str, error: Exception) -> None:
@@ -528,8 +539,8 @@ class Reminders:
         _next_ms(reminder, reminder.due_at_ms)  # raises early for a schedule that this host cannot read
         if activation.attribute is not None and activation.actor.context._in_doubt:  # noqa: SLF001
             await activation.attribute.save()  # `finish` needs the version
-        if activation.preparing is None:
-            return reminder.due_at_ms  # read it again
+        if not await self._still_stored(activation, reminder):
+            return reminder.due_at_ms  # another delivery looks at what the store has now
         self.turns.store_at_gate(activation)  # this host may have lost the actor while it used the store
         delivery = await self._handle(activation, entry, reminder)
         if activation.deleted:
@@ -543,6 +554,15 @@ class Reminders:
                 return await self._persistently(activation, partial(self._end, activation, delivery))
         # The transaction has written the next time of a repeating reminder, which is this one or a later one.
         return delivery.successor.due_at_ms if delivery.successor else _next_ms(reminder, reminder.due_at_ms)
+
+    async def _still_stored(self, activation: Activation, reminder: Reminder) -> bool:
+        """Whether no interleaving method or task has ended the reminder that this turn has read."""
+        while activation.preparing is None and not activation.deleted:
+            activation.preparing = reminder.name
+            found = await self._load(activation, reminder.name)  # the write may have come before this turn's read
+            if found is None or found.token != reminder.token:
+                return False
+        return not activation.deleted
 
     async def _handle(self, activation: Activation, entry: _Entry, reminder: Reminder) -> Delivery:
         """Run `on_reminder`. However it ends, the activation knows afterwards what is stored, or stores nothing."""
@@ -690,12 +710,6 @@ def _note_replaced(activation: Activation, name: str) -> None:
     delivery = activation.delivery
     if delivery is not None and delivery.reminder.name == name:
         delivery.stored = None
-
-
-def _stop_preparing(activation: Activation, name: str) -> None:
-    """The store has deleted or replaced this reminder: a turn that has read it before must not call `on_reminder`."""
-    if activation.preparing == name:
-        activation.preparing = None
 
 
 def _names(entries: list[_Entry]) -> str:

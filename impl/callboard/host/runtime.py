@@ -328,6 +328,8 @@ class Runtime:
             if activation.running is None and activation.closing is None:
                 turn = Turn(activation.key, "on_activate", call.chain, call.deadline_ms)
                 await self._run(activation, turn, _nothing)
+                if activation.closing is DeactivationReason.REQUESTED:  # each further activation would end as well
+                    raise NotServedError(f"{activation.name}: on_activate has called deactivate before {call.method}")
                 continue
             try:
                 async with TimeLimit((call.deadline_ms - self.clock.now_ms()) / 1000):
@@ -532,10 +534,11 @@ class Runtime:
         return text_of(error)
 
     def _check_ended(self, turn: Turn) -> None:
-        """Log the turn if it still runs, OVERDUE_MS after it was cancelled at the deadline of its call."""
+        """Log the turn and cancel it once more if it still runs, OVERDUE_MS after the deadline of its call."""
         if not turn.over and not self._closed:
-            text = "a turn still runs long after the deadline of its call: it ignores that it was cancelled"
+            text = "a turn still runs long after the deadline of its call: the host cancels it once more"
             self.warnings.warn(text, turn=turn.name, ms=OVERDUE_MS)
+            turn.cancel()
 
     def _too_late(self, turn: Turn) -> NotServedError:
         return NotServedError(f"{turn.name} had not begun at the call's deadline")
