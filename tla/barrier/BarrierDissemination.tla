@@ -424,7 +424,7 @@ Follows(a, b) ==
          \/ a[2] = "update" /\ b[2] = "unlock" /\ b[3] = a[3]
          \/ a[2] = "unlock" /\ b[2] = "lock"   /\ b[3] > a[3]
 BarrierOrder ==
-    [][\A h \in Hosts : (took'[h] # took[h] /\ took'[h] # Nothing) => Follows(took[h], took'[h])]_vars
+    [][\A h \in Hosts : (RecvLock(h) \/ RecvUpdate(h) \/ RecvUnlock(h)) => Follows(took[h], took'[h])]_vars
 
 \* (own) The point of the barrier: hosts whose streams both ends hold never admit calls by two tables ...
 Linked(h) == up[h] /\ session[h] # 0 /\ session[h] = stream[h]
@@ -452,10 +452,11 @@ GenerationExact ==
     [][/\ version' \in {version, version + 1}
        /\ (version' = version) = (members' = members)]_vars
 
-\* (own) SlowHostIsolation, its safety side: while a stream is whole and its host has answered,
+\* (own) SlowHostIsolation, its safety side: while a stream is whole and its host owes no answer to a round,
 \* no timeout ends it.
+Owing == IF phase = "idle" THEN {} ELSE Participants \ acked
 AnsweredIsKept ==
-    [][\A h \in acked : (epoch' = epoch /\ net[h][stream[h]].open) => stream'[h] # 0]_vars
+    [][\A h \in Attached \ Owing : (epoch' = epoch /\ net[h][stream[h]].open) => stream'[h] # 0]_vars
 \* ... and a timeout disturbs nothing else: the round of the others stays where it was.
 TimeoutIsLocal ==
     [][(\E h \in Hosts : stream[h] # 0 /\ stream'[h] = 0 /\ epoch' = epoch)

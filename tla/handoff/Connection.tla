@@ -23,21 +23,24 @@ VARIABLES
   \* @owner: network
   delay,                \* by replica: how long an answer takes now
   \* @owner: environment
-  changes
+  changes,
+  \* @owner: ghost
+  heard                 \* flips with each answer: an answer that comes at once may change nothing else
 
-vars == <<address, unanswered, silentReplicas, delay, changes>>
+vars == <<address, unanswered, silentReplicas, delay, changes, heard>>
 
 Patience == 2 ^ silentReplicas
 
 Init ==
     /\ address \in 0..(Replicas - 1)
-    /\ unanswered = 0 /\ silentReplicas = 0 /\ changes = 0
+    /\ unanswered = 0 /\ silentReplicas = 0 /\ changes = 0 /\ heard = FALSE
     /\ delay \in [0..(Replicas - 1) -> Delays]
 
 \* @actor: host
 HearAnswer ==
     /\ unanswered >= delay[address]
     /\ unanswered' = 0 /\ silentReplicas' = 0
+    /\ heard' = ~heard
     /\ UNCHANGED <<address, delay, changes>>
 
 \* @actor: host
@@ -45,7 +48,7 @@ Wait ==
     /\ unanswered < delay[address]
     /\ unanswered < Patience
     /\ unanswered' = unanswered + 1
-    /\ UNCHANGED <<address, silentReplicas, delay, changes>>
+    /\ UNCHANGED <<address, silentReplicas, delay, changes, heard>>
 
 \* @actor: host
 LeaveSilentReplica ==
@@ -53,14 +56,14 @@ LeaveSilentReplica ==
     /\ address' = (address + 1) % Replicas
     /\ unanswered' = 0
     /\ silentReplicas' = IF silentReplicas < PatienceDoubledMax THEN silentReplicas + 1 ELSE silentReplicas
-    /\ UNCHANGED <<delay, changes>>
+    /\ UNCHANGED <<delay, changes, heard>>
 
 \* The host stands still for longer than its patience.  The answer may wait to be read, so the host waits anew.
 \* @actor: environment
 StandStill ==
     /\ changes < MaxChanges /\ changes' = changes + 1
     /\ unanswered' = 0
-    /\ UNCHANGED <<address, silentReplicas, delay>>
+    /\ UNCHANGED <<address, silentReplicas, delay, heard>>
 
 \* For the next answer: one that the host waits for already comes when it comes.
 \* @actor: environment
@@ -68,7 +71,7 @@ ReplicaChanges(r) ==
     /\ changes < MaxChanges /\ changes' = changes + 1
     /\ (r = address => unanswered = 0)
     /\ \E d \in Delays : delay' = [delay EXCEPT ![r] = d]
-    /\ UNCHANGED <<address, unanswered, silentReplicas>>
+    /\ UNCHANGED <<address, unanswered, silentReplicas, heard>>
 
 Next == HearAnswer \/ Wait \/ LeaveSilentReplica \/ StandStill \/ \E r \in 0..(Replicas - 1) : ReplicaChanges(r)
 
@@ -83,5 +86,5 @@ LeavesInTime == unanswered <= 2 ^ PatienceDoubledMax
 
 \* While some replica answers before the longest patience is over, the host hears answers again and again.
 HearsAnswers ==
-    []<>(unanswered >= delay[address] \/ \A r \in 0..(Replicas - 1) : delay[r] >= 2 ^ PatienceDoubledMax)
+    <>[](\E r \in 0..(Replicas - 1) : delay[r] < 2 ^ PatienceDoubledMax) => []<><<HearAnswer>>_heard
 =============================================================================

@@ -386,6 +386,8 @@ EpochFenced ==
 (* every open read gets its answer, and every open command unless it was   *)
 (* overtaken or its session has expired. A leader alone is not enough:     *)
 (* the others could lose power again and again before they sync.           *)
+(* LeaderStays also assumes that the leader has started its epoch:         *)
+(* EpochStarts of LIVERaftMembership checks that it does.                  *)
 (***************************************************************************)
 Served == \A c \in requests : c \in successes \/ Newest.last[SessionOf(c)] \notin 0..SeqOf(c)
 ReadsServed == \A d \in readRequests : \E m \in readAnswers : m.what = d
