@@ -17,6 +17,7 @@ from harness.checking.modelcheck import execute, tlc
 from harness.checking.modelcheck.cli import main
 from harness.checking.modelcheck.manifest import TIERS, load_suite
 from harness.checking.modelcheck.plan import plan
+from harness.checking.modelcheck.tools import TlaError
 from harness.processes import REPOSITORY
 
 SPECS = Path(__file__).parent / "specs"
@@ -54,6 +55,13 @@ def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
 
     for module in sorted(modules(*TIERS) - modules("quick")):
         tlc.check_syntax(module)
+
+
+@pytest.mark.sampled
+def test_a_module_with_an_unknown_name_is_refused_with_the_line_and_the_name(tmp_path: Path) -> None:
+    (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nOne == misspelt\n====\n")
+    with pytest.raises(TlaError, match=r"line 2, .*misspelt"):
+        tlc.check_syntax(tmp_path / "Own.tla")
 
 
 @pytest.mark.sampled
@@ -184,6 +192,7 @@ def test_a_lint_fault_stops_everything(run: Run, specs: Path, tmp_path: Path) ->
 @pytest.mark.sampled
 def test_counts_are_written_on_request_only(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.toml", "distinct = 8\ngenerated = 9\ndepth = 8\n", "")
+    change(specs, "counter/Counter.toml", 'name = "MCCounter"', "name='MCCounter'")
     manifest = specs / "counter" / "Counter.toml"
     before = manifest.read_text(encoding="utf-8")
     result = run("--only", "MCCounter")
@@ -240,6 +249,8 @@ def test_a_misspelt_constant_stops_everything(run: Run, specs: Path, file: str, 
 def test_a_file_that_is_in_no_manifest_is_explained_with_tlcs_numbers_of_states(run: Run, specs: Path) -> None:
     own = specs / "own" / "My_Own.tla"
     own.parent.mkdir()
+    for name in ("Counter.tla", "Unused.tla"):  # a copy of tla/handoff has such a link to nothing
+        own.with_name(name).symlink_to(f"../{name}")
     own.write_text("---- MODULE My_Own ----\nEXTENDS MCCounter\nStays == <>[](count = 3)\n====\n")
     assert "My_Own.cfg" in run("--explain", str(own)).stderr
     own.with_suffix(".cfg").write_text("SPECIFICATION FairSpec CONSTANT Limit = 3 PROPERTY Stays")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from harness.checking.modelcheck.execute import Outcome
 from harness.checking.modelcheck.manifest import Suite
+from harness.checking.modelcheck.tools import TlaError
 
 
 def update_counts(suite: Suite, outcomes: Sequence[Outcome]) -> list[str]:
@@ -30,7 +31,10 @@ def update_counts(suite: Suite, outcomes: Sequence[Outcome]) -> list[str]:
 
 def _rewrite(path: Path, name: str, counts: Mapping[str, int]) -> None:
     text = path.read_text(encoding="utf-8")
-    start = text.index(f'name = "{name}"')
+    named = re.search(rf"""(?m)^[ \t]*name\s*=\s*["']+{re.escape(name)}["']""", text)
+    if named is None:
+        raise TlaError(f'{path}: cannot write the counts, since no line begins with name = "{name}"')
+    start = named.start()
     following = re.compile(r"(?m)^\[").search(text, start)
     end = following.start() if following else len(text)
     entry = text[start:end]

@@ -32,7 +32,7 @@ class Outcome:
 def run_anew(job: Job, tools: Tools, output_file: Path, stop: threading.Event) -> Run:
     """Run TLC, and keep the result, if TLC came to one, beside its output for `recall`."""
     _record_of(output_file).unlink(missing_ok=True)
-    job = attrs.evolve(job, overlay=_files(job))  # TLC and the digest get the same texts, even if a file changes
+    job = attrs.evolve(job, overlay=job.files())  # TLC and the digest get the same texts, even if a file changes
     run = run_tlc(job, tools, output_file, stop)
     if run.exit_code in RESULTS:
         kept = {"inputs": _inputs(job, tools), "exit_code": run.exit_code, "seconds": round(run.seconds, 2)}
@@ -56,13 +56,9 @@ def _record_of(output_file: Path) -> Path:
     return output_file.with_suffix(".run.json")
 
 
-def _files(job: Job) -> dict[str, str]:
-    return {path.name: path.read_text(encoding="utf-8") for path in job.folder.glob("*.tla")} | dict(job.overlay)
-
-
 def _inputs(job: Job, tools: Tools) -> str:
     """A digest of everything that the result of a job depends on. Writing the graph of states changes no result."""
-    texts = {name.removesuffix(".tla"): text for name, text in _files(job).items()}
+    texts = {name.removesuffix(".tla"): text for name, text in job.files().items()}
     used, found = dict[str, str](), [job.module]
     while found:
         name = found.pop()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -55,6 +54,11 @@ class Job:
     timeout_s: float = 600.0
     dump: Path | None = None  # where to write the graph of all states, in Graphviz's form with names of actions
 
+    def files(self) -> dict[str, str]:
+        """Read the modules that TLC gets, by file name. A copied folder may have links to nothing: skip them."""
+        paths = (path for path in self.folder.glob("*.tla") if path.is_file())
+        return {path.name: path.read_text(encoding="utf-8") for path in paths} | dict(self.overlay)
+
 
 @attrs.frozen
 class Run:
@@ -104,7 +108,7 @@ def check_syntax(module: Path) -> None:
         done = subprocess.run(command, cwd=module.parent, capture_output=True, text=True, check=False)
     if done.returncode != EXIT_OK or "*** Errors" in done.stdout:  # SANY exits with 0 after semantic errors
         said = [line.strip() for line in done.stdout.splitlines() if line.strip()]
-        start = next((at for at, line in enumerate(said) if line.startswith("***")), 0)
+        start = next((at for at, line in enumerate(said) if line.startswith("***") and "SANY" not in line), 0)
         raise TlaError(f"TLC refuses {module.name}: {' '.join(said[start : start + 4])}")
 
 
@@ -140,9 +144,7 @@ def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) ->
 def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
     spec = folder / "spec"
     spec.mkdir()
-    for path in job.folder.glob("*.tla"):
-        shutil.copy(path, spec / path.name)
-    for file_name, text in job.overlay.items():
+    for file_name, text in job.files().items():
         (spec / file_name).write_text(text, encoding="utf-8")
     (spec / "Run.cfg").write_text(job.cfg_text, encoding="utf-8")
     (folder / "meta").mkdir()
