@@ -421,3 +421,14 @@ def test_a_module_that_tlc_refuses_has_no_proof(tmp_path: Path) -> None:
     text = "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == TRUE \\/ TRUE /\\ FALSE"
     with pytest.raises(TlaError, match=r"TLC refuses Toy\.tla: .*Precedence conflict"):
         prove(theory(tmp_path, text, NUMBERS))
+
+
+def test_a_local_definition_does_not_replace_the_claim(tmp_path: Path) -> None:
+    (tmp_path / "Base.tla").write_text("---- MODULE Base ----\nLOCAL Claim == TRUE\n====\n")
+    toy = theory(
+        tmp_path, "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == FALSE", NUMBERS
+    )
+    path = tmp_path / "Toy.tla"
+    path.write_text(path.read_text().replace("EXTENDS ", "EXTENDS Base, "))
+    with pytest.raises(TlaError, match="cannot read a second definition of Claim"):
+        prove(toy)

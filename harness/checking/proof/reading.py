@@ -169,6 +169,8 @@ class Module:
     def _read(self, module: Node) -> None:
         for unit in module.units:
             if _kind(unit) == "operator_definition":
+                if unit.name in self.definitions:  # TLC allows that if one of the two is LOCAL
+                    raise TlaError(f"{self._files[-1][1]}: the proof cannot read a second definition of {unit.name}")
                 self.definitions[unit.name] = unit
             elif _kind(unit) == "axiom":
                 self.assumptions.append(unit.expression)
