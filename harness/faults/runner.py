@@ -325,6 +325,7 @@ class _Run:
         """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads. A fault
         has to hit each process that its target names. Only in a drawn schedule may a fault hit nobody."""
         label, named = "", {name for name in spec.target.split(",") if name[-1].isdigit()}
+        due_ns = time.monotonic_ns()
         if spec.target == "leader":
             leader = await world.leader()
             spec, label = evolve(spec, target=leader or "one"), " (leader)" if leader else " (no replica led)"
@@ -337,7 +338,8 @@ class _Run:
                 target = await anext(course)
                 begun_ns = time.monotonic_ns()  # the wait for a leader to hit is not part of the fault
                 target += label if target else ""
-                self.say(f"{spec.kind}: {target or NOBODY}")
+                late_s = (begun_ns - due_ns) // 1_000_000_000
+                self.say(f"{spec.kind}: {target or NOBODY}" + f", {late_s} s later than scheduled" * (late_s > 0))
                 if not target and self.schedule.faults != draw(self.schedule.seed).faults:
                     named = named or {spec.target}
                 if missed := named - set(target.split(",")):

@@ -280,9 +280,13 @@ def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> li
 
 def chain_problems(chain_pem: bytes, authorities_pem: bytes, now_s: float) -> list[str]:
     """List the problems of a process's own certificate that are not in its names or dates, one phrase each: a key that
-    gRPC cannot use, and an authority that expires before the certificate. Raises ValueError."""
+    gRPC cannot use, an issuer that is no authority, and one that expires before the certificate. Raises ValueError."""
     chain, found = x509.load_pem_x509_certificates(chain_pem), key_problems(chain_pem)
-    for issuer in _issuers(chain, x509.load_pem_x509_certificates(authorities_pem)):
+    issuers = _issuers(chain, x509.load_pem_x509_certificates(authorities_pem))
+    for issuer in issuers:
+        if issuer is not issuers[-1] and not _is_authority(issuer):
+            needs = f"the keyUsage keyCertSign, and no DNS name under {DOMAIN}"
+            found.append(f"is refused by peers: its issuer {issuer.subject.rfc4514_string()} needs {needs}")
         if issuer.not_valid_after_utc < chain[0].not_valid_after_utc:
             which = f"needs a renewed or new authority first: {issuer.subject.rfc4514_string()}"
             found += [f"{which} {problem}" for problem in facts_of(issuer).date_problems(now_s)]

@@ -125,6 +125,7 @@ def test_a_second_run_adds_certificates_and_changes_none(tmp_path: Path) -> None
         (("--operator", ""), "'' is no name"),
         (("--operator", "Ä" * 99), "its name in a certificate would have"),
         (("--replica", "r1", "--address", "r2=10.0.0.1"), "--address 'r2=10.0.0.1' is not of the form OWNER=ADDRESS"),
+        (("--replica", "r1", "--address", "r1=callboard"), "names that end in callboard are identities"),
         (("--replica", "r1", "--address", "r1"), "--address 'r1' is not of the form OWNER=ADDRESS"),
         (
             ("--replica", "r1", "--address", "r1=é.example"),

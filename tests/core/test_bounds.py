@@ -152,7 +152,9 @@ def test_each_name_that_was_ever_used_counts_once_towards_the_limit_of_namespace
         for again in (command, DeleteNamespace(command.namespace), command):
             assert log.add(again).code is AnswerCode.OK
     assert log.add(CreateNamespace("c"), DeleteNamespace("a"), DeleteNamespace("b")).succeeded
-    log.refused(CreateNamespace("d"), AnswerCode.LIMIT, "more than 5 namespaces")
+    log.refused(CreateNamespace("d"), AnswerCode.LIMIT, "more than 5 namespaces, deleted ones included")
+    for command in (CreateNamespace("b"), CreateNativeNamespace("a", Policy.EVENTUAL, 4)):
+        assert log.add(command).code is AnswerCode.OK
 
 
 def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:

@@ -228,7 +228,9 @@ async def ending(client: Client, expected: Ending) -> str:
     except Exception as error:  # noqa: BLE001  # anything but a CallError is a finding
         began = (expected.actor_id, expected.method) in Shop.began
         alike = type(error) is expected.error and expected.text in str(error) and error.definite is not began
-        if alike and not (isinstance(error, ActorFailedError) and type(error.__cause__).__name__ != error.error_type):
+        if isinstance(error, ActorFailedError):  # an exception that cannot be printed is not rebuilt
+            alike &= type(error.__cause__).__name__ == error.error_type.replace("MuteError", "NoneType")
+        if alike:
             return ""
         return f"{expected}: {error!r:.300}, definite: {getattr(error, 'definite', None)}, the method began: {began}"
 

@@ -14,12 +14,13 @@ from structlog.testing import capture_logs
 from callboard.consensus.interface import Applied, NotApplied, OutcomeUnknown, ProposalError
 from callboard.core.log.slot_records import HandoffSettings, HostMark
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_changes import NOTHING_CHANGED
+from callboard.server.admin_changes import NOTHING_CHANGED, logged
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.shared_log import LogTimes
+from callboard.wire import Code, StatusError
 from tests.cart import Cart
 from tests.server.support import PATIENT, callboard, join, memory_settings, report_of, serving, sidecar, until
 
@@ -168,3 +169,21 @@ async def test_a_replica_that_does_not_lead_names_the_leader(replica: Replica, m
     monkeypatch.setattr(replica, "leader_epoch", None)
     refused = await callboard(replica, "namespace", "create", "n")
     assert "only the leader can change this; it is r1" in refused.output
+
+
+@pytest.mark.parametrize(
+    ("error", "is_logged"),
+    [
+        (asyncio.CancelledError(), True),
+        (StatusError(Code.UNAVAILABLE, "whether it was changed is not known"), True),
+        (StatusError(Code.UNAVAILABLE, NOTHING_CHANGED), False),
+        (StatusError(Code.NOT_FOUND, "no namespace shop"), False),
+    ],
+)
+async def test_the_leader_logs_each_change_that_may_have_happened(error: BaseException, is_logged: bool) -> None:
+    async def change(_: object) -> admin_pb2.ChangeReply:
+        raise error
+
+    with capture_logs() as lines, pytest.raises(type(error)):
+        await logged("ada", change, admin_pb2.DeleteNamespaceRequest(name="shop"))
+    assert [each["operator"] for each in lines] == ["ada"] * is_logged

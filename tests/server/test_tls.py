@@ -135,3 +135,12 @@ def test_a_key_that_does_not_fit_is_named(tmp_path: Path, authority: Authority) 
     other.write_bytes(authority.issue("localhost")[1])
     with pytest.raises(TlsFileError, match=r"no matching PEM pair"):
         RenewedCertificates(evolve(authority.write(tmp_path, "x"), key=other))
+
+
+@pytest.mark.parametrize("is_host", [False, True])
+def test_an_issuer_that_peers_would_refuse_is_a_problem(tmp_path: Path, authority: Authority, is_host: bool) -> None:
+    own = replica_identity("r1")
+    files = Authority(*["h1.shop.host.callboard"] * is_host, issuer=authority).write(tmp_path, own)
+    files.ca.write_bytes(authority.certificate_pem)
+    _, problems = examined(files, time.time(), own)
+    assert any("needs the keyUsage keyCertSign" in each for each in problems) is is_host

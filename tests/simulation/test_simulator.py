@@ -54,6 +54,7 @@ def test_quiet_runs_notice_each_kind_of_waste() -> None:
         Fault(100, "cut_host", 0, 0, 2200),
         Fault(300, "kill_host", 1, 0, 1000),
         Fault(2500, "reset_all"),
+        Fault(2700, "twin", 1),  # repeats its hello to take over the name
         Fault(3000, "slow_node", 6, 0, 1000),
         Fault(3100, "join"),
     )

@@ -108,6 +108,8 @@ def certificates(  # noqa: PLR0917 - one parameter per option
         if title not in owners or not address:
             raise click.UsageError(f"--address {text!r} is not of the form OWNER=ADDRESS with a --replica or --host")
         _general_name(address)
+        if address.lower().removesuffix(".").rpartition(".")[2] == DOMAIN:
+            raise click.UsageError(f"--address {text!r}: names that end in {DOMAIN} are identities: use another name")
         wanted[owners[title]].add(address)
     others = [ClientIdentity(*_parts("--client", title)) for title in clients], map(OperatorIdentity, operators)
     wanted |= {owner: set(owner.names) for kind in others for owner in _checked(kind)}

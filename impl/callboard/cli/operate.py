@@ -32,6 +32,7 @@ from callboard.consensus.pysyncobj_engine.salvage import salvage
 from callboard.core.log.records import ReplicatedState
 from callboard.core.log.slot_records import HostMark
 from callboard.core.log.snapshot import decode_state, encode_state
+from callboard.core.log.versions import MAX_GENERATION
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin_service import CHUNK_BYTES
 from callboard.server.restore import TO_AN_EMPTY_CLUSTER
@@ -196,7 +197,7 @@ def inspect(file: Path, output: str) -> None:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option(
     "--at-least-generation",
-    type=click.IntRange(0),
+    type=click.IntRange(0, MAX_GENERATION),
     default=0,
     help="Begin in this generation or a later one. By default the generation is at least the time in seconds.",
 )

@@ -39,7 +39,8 @@ class DurationMs(click.ParamType[int]):
 
     name = "duration"
 
-    def __init__(self, minimum: str = "0", maximum: str | None = None) -> None:
+    def __init__(self, minimum: str = "0", maximum: str = "1000h") -> None:
+        """The default `maximum` fits into the 32 bits that messages have for milliseconds."""
         self.minimum = minimum
         self.maximum = maximum
 
@@ -50,10 +51,8 @@ class DurationMs(click.ParamType[int]):
             duration_ms = parse_duration_ms(str(value))
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        too_long = self.maximum is not None and duration_ms > parse_duration_ms(self.maximum)
-        if duration_ms < parse_duration_ms(self.minimum) or too_long:
-            upper = f" to {self.maximum}" if self.maximum else " or more"
-            self.fail(f"{value} is out of range: {self.minimum}{upper} is allowed", param, ctx)
+        if not parse_duration_ms(self.minimum) <= duration_ms <= parse_duration_ms(self.maximum):
+            self.fail(f"{value} is out of range: {self.minimum} to {self.maximum} is allowed", param, ctx)
         return duration_ms
 
 

@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 DEFAULTS = SidecarSettings()
 
 
-def _duration(name: str, *, default_ms: int, text: str, minimum: str = "0", maximum: str | None = None) -> Decorator:
+def _duration(name: str, *, default_ms: int, text: str, minimum: str = "0", maximum: str) -> Decorator:
     """A flag whose value is a duration; the program sees milliseconds."""
     kind = DurationMs(minimum, maximum)
     return click.option(name, default=format_duration_ms(default_ms), type=kind, help=text, show_default=True)
