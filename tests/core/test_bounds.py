@@ -151,7 +151,9 @@ def test_each_name_that_was_ever_used_counts_once_towards_the_limit_of_namespace
     for command in (CreateNamespace("a"), CreateNativeNamespace("b", Policy.EVENTUAL, 4)):
         for again in (command, DeleteNamespace(command.namespace), command):
             assert log.add(again).code is AnswerCode.OK
-    assert log.add(CreateNamespace("c"), DeleteNamespace("a"), DeleteNamespace("b")).succeeded
+    assert {**log.state.deleted_namespaces, **log.state.deleted_native} == {}
+    for change in (CreateNamespace("c"), DeleteNamespace("a"), DeleteNamespace("b")):
+        assert log.add(change).code is AnswerCode.OK
     log.refused(CreateNamespace("d"), AnswerCode.LIMIT, "more than 5 namespaces, deleted ones included")
     for command in (CreateNamespace("b"), CreateNativeNamespace("a", Policy.EVENTUAL, 4)):
         assert log.add(command).code is AnswerCode.OK
