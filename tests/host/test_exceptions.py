@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import io
 import pickle
+import queue
+import sys
 import traceback
+import types
 from dataclasses import dataclass
 from email.message import Message
 from http import HTTPStatus
@@ -223,3 +226,10 @@ class TextOfAnObjectError(Exception):
 
 def test_an_exception_whose_text_needs_a_lost_attribute_is_not_rebuilt() -> None:
     assert raised(TextOfAnObjectError(), "failed").exception() is None
+
+
+def test_a_console_script_does_not_hide_the_module_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = types.ModuleType("__main__")
+    script.__file__ = "/usr/bin/queue"
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    assert isinstance(raised(queue.Full(), "").exception(), queue.Full)

@@ -348,12 +348,42 @@ CHANGES: dict[str, Callable[[Room, Any], Any]] = {
 }
 
 
-def test_a_save_checks_the_constraints_of_a_dataclass_within_a_model() -> None:
-    inner = make_dataclass("Inner", [("items", list[int], field(default_factory=list, metadata={"max_length": 2}))])
-    outer = pydantic.create_model("Outer", inner=(inner, inner([])))
-    declared, value = Persistent(outer, 1, None), outer(inner=inner([1, 2]))
+def at_most_two(value: Any) -> Any:
+    assert len(getattr(value, "few", value)) <= 2, "at most 2 items"
+    return value
+
+
+def limited_classes() -> Iterable[Any]:
+    """Yield a class for each way to tell pydantic that the field `few` has at most two items."""
+    limit = pydantic.Field(max_length=2)
+    yield make_dataclass("InMetadata", [("few", list[int], field(metadata={"max_length": 2}))])
+    yield make_dataclass("InUnion", [("few", Annotated[list[int] | str, limit] | None)])
+
+    def body(hook: Any, name: str = "check") -> Callable[[dict[str, Any]], None]:
+        return lambda names: names.update({name: hook, "__annotations__": {"few": list[int]}, "__module__": __name__})
+
+    def schema(_: Any, source: Any, handler: Any) -> Any:
+        return pydantic.AfterValidator(at_most_two).__get_pydantic_core_schema__(source, handler)
+
+    of_field = body(pydantic.field_validator("few")(at_most_two))
+    own_schema = body(classmethod(schema), "__get_pydantic_core_schema__")
+    for base in (
+        dataclass(types.new_class("OfField", (), {}, of_field)),
+        dataclass(types.new_class("OfObject", (), {}, body(pydantic.model_validator(mode="after")(at_most_two)))),
+        dataclass(types.new_class("OwnSchema", (), {}, own_schema)),
+        types.new_class("ModelWithSchema", (BaseModel,), {}, own_schema),
+        types.new_class("InTypedDict", (TypedDict,), {}, of_field),
+    ):
+        yield base
+        yield types.new_class(f"Inherited{base.__name__}", (base,))
+
+
+@pytest.mark.parametrize("inner", list(limited_classes()))
+def test_a_save_checks_each_kind_of_constraint_on_the_whole_value(inner: Any) -> None:
+    outer: Any = pydantic.create_model("Outer", inner=(inner, inner(few=[])))
+    declared, value = Persistent(outer, 1, None), outer(inner=inner(few=[1, 2]))
     former = declared.encode(value)
-    value.inner.items.append(3)  # type: ignore[attr-defined]
+    getattr(value.inner, "__dict__", value.inner)["few"].append(3)
     with pytest.raises(Exception, match="at most 2 items"):
         declared.check(value, declared.encode(value), former)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any
+from typing import Annotated, Any
 
 import attrs
 import msgspec
@@ -22,6 +22,7 @@ from callboard.host import (
     DeactivationReason,
     MemoryStore,
     Stored,
+    StoreUnavailableError,
     method,
     persistent,
 )
@@ -554,3 +555,83 @@ async def test_on_activate_cannot_delete_the_state_that_the_first_method_would_c
 def test_the_persistent_attribute_cannot_be_named_context() -> None:
     with pytest.raises(TypeError, match=r"Chat\.context: the host sets `context`"):
         ActorType.of(type("Chat", (Actor,), {"context": persistent(list[str])}))
+
+
+class Noted(pydantic.BaseModel):
+    note: str = ""
+
+
+class Derived(pydantic.BaseModel):
+    text: str = ""
+    is_checked: bool = False
+
+    @pydantic.model_validator(mode="after")
+    def derive(self) -> Derived:
+        self.is_checked = True
+        return self
+
+
+def renamed(fields: dict[str, Any]) -> dict[str, Any]:
+    return {"text": fields["note"]} if "note" in fields else fields
+
+
+class Renamed(Derived):
+    rename = pydantic.model_validator(mode="before")(renamed)
+
+
+@pytest.mark.parametrize("kind", [Derived, Renamed, Annotated[Derived, pydantic.BeforeValidator(renamed)]])
+def test_unknown_fields_stay_unless_a_validator_renames_them(kind: Any) -> None:
+    outers: list[Any] = [pydantic.create_model("Outer", items=(list[each], [])) for each in (Noted, kind)]  # type: ignore[valid-type]
+    before, after = (Persistent(each, 1, None) for each in outers)
+    stored = before.encode(outers[0](items=[Noted(note="kept")]))
+    value = after.decode(stored)
+    unknown = after.unknown_fields(value, stored)
+    value.items[0].text = "changed"
+    stored, _ = after.with_fields([unknown] if unknown else [], value, after.encode(value))
+    assert after.decode(stored).items[0].text == "changed"
+    assert before.decode(stored).items[0].note == ("kept" if kind is Derived else "")
+
+
+class Chat(Actor):
+    said = persistent(list[str])
+
+    @method
+    async def answer(self) -> AsyncIterator[str]:
+        try:
+            self.said.append("a")
+            yield "a"
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            self.said.append("stopped")
+
+    @method
+    async def say(self) -> None:
+        self.said.append("b")
+
+    @method
+    async def get(self) -> list[str]:
+        await self.context.load()
+        return self.said
+
+
+async def test_a_stream_that_catches_its_cancellation_does_not_wait_for_its_reader() -> None:
+    async with ActorTestCluster([Chat]) as cluster:
+        async for _ in cluster.client.actor(Chat, "a", timeout_ms=60_000).answer():
+            break
+        assert await cluster.client.actor(Chat, "a").get() == ["a"]
+
+
+async def test_a_load_by_hand_does_not_hide_a_save_whose_outcome_is_unknown() -> None:
+    class LosesAnswer(MemoryStore):
+        async def save(self, *arguments: Any, **options: Any) -> int:
+            if (version := await super().save(*arguments, **options)) == 1:
+                raise StoreUnavailableError("the answer is lost")
+            return version
+
+    async with ActorTestCluster([Chat], hosts=2, store=LosesAnswer()) as cluster:
+        chat = cluster.client.actor(Chat, "a")
+        with pytest.raises(CallError):
+            await chat.say()
+        seen = await chat.get()
+        await cluster.move(Chat, "a")
+        assert await chat.get() == seen

@@ -377,13 +377,18 @@ class ActorContext:
     async def load(self) -> bytes | None:
         """The stored state. Raises StoreError, OutcomeUnknownError."""
         self._runtime.client.check_loop()
+        return await self._load(replaces_memory=self._activation.attribute is None)
+
+    async def _load(self, *, replaces_memory: bool = True) -> bytes | None:
+        # Only if the actor goes on from what was loaded may its next save build on that version.
         async with self._access:
             store = self._runtime.store_at_gate(self._activation)
             stored = await accessed(self._runtime, self._activation, store.load(self._activation.key, self.fence))
             if self._activation.attribute is None and (stored.value or b"").startswith(MARK):
                 text = "which this host's class does not declare: only a newer release can use it"
                 raise StateError(f"the stored state of {self._activation.key} is a persistent attribute, {text}")
-            self._version, self._writes_in_doubt = stored.version, 0
+            if replaces_memory:
+                self._version, self._writes_in_doubt = stored.version, 0
             return stored.value
 
     async def save(self, value: bytes) -> None:

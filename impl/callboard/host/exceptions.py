@@ -179,15 +179,15 @@ def _is_ours(module: str | None) -> bool:
 def _class(name: str) -> type | None:
     """The class "module:Class", if that module is imported here."""
     module_name, _, path = name.partition(":")
-    found: Any = _module(module_name)
-    for part in path.split("."):
-        found = getattr(found, part, None)
-    return found if isinstance(found, type) else None
-
-
-def _module(name: str) -> ModuleType | None:
     main = sys.modules.get("__main__")
-    return main if main is not None and name == _name_of_main(main) else sys.modules.get(name)
+    # A console script often has the name of the module that it imports.
+    for module in (main if main and module_name == _name_of_main(main) else None, sys.modules.get(module_name)):
+        found: Any = module
+        for part in path.split("."):
+            found = getattr(found, part, None)
+        if isinstance(found, type):
+            return found
+    return None
 
 
 def _class_name(kind: type) -> str:

@@ -592,7 +592,7 @@ class Reminders:
             if not activation.deleted:
                 await self._persistently(activation, partial(self._shut_out, activation, delivery))
             if attribute is not None and not activation.deleted:
-                stored = await self._persistently(activation, activation.actor.context.load)
+                stored = await self._persistently(activation, activation.actor.context._load)  # noqa: SLF001
                 known = attribute.accept_offer(stored) or attribute.undo()
         finally:
             offered.set()

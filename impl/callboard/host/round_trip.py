@@ -23,10 +23,11 @@ import attrs
 import msgspec
 
 from callboard.host.encoding import Payload, decoder, decoder_of_parts, encode, encode_message, is_of_pydantic
-from callboard.host.shapes import ANY, Shape, attributes, is_a, is_model, is_typed_dict, shape_of
+from callboard.host.shapes import ANY, Shape, attributes, is_a, is_model, is_typed_dict, shape_of, type_arguments
 
 _split_list = decoder_of_parts(list[msgspec.Raw])
 _split_dict = decoder_of_parts(dict[Any, msgspec.Raw])
+_DECORATED = "PydanticDescriptorProxy"
 _ORDERED = (list, tuple, deque)
 _ITEMS = (*_ORDERED, AbstractSet)
 _WITHOUT_PARTS = frozenset({str, int, float, bool, bytes, type(None)})
@@ -247,7 +248,7 @@ def can_encode(value: Any) -> bool:
 def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
     """Return a copy of a value whose lists and dicts have only the items that `former` did not have."""
     outer, shape, kind, form = shape, shape.member(value), type(value), _header(payload)[0]
-    if outer.metadata or shape.metadata or form is None or form is not _header(former)[0]:
+    if form is None or _is_constrained(outer) or form is not _header(former)[0]:
         return value  # a constraint, such as a least length, is about the whole value
     if _members(outer, form) > 1:
         return value  # what has not changed may have passed the check as a part of another member
@@ -257,7 +258,7 @@ def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any
         return kind() if kind in (set, frozenset) and payload == former else value
     if shape.kind is not kind and not (kind is dict and is_typed_dict(shape.kind)):
         return value
-    if _checks_itself(kind) or _has_constrained_fields(kind):
+    if _checks_itself(kind) or _has_other_constraints(shape.kind):
         return value
     if getattr(kind, "__pydantic_root_model__", False):
         return value.model_copy(update={"root": _changed(value.root, shape.part("root"), payload, former)})
@@ -270,6 +271,11 @@ def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any
         if key in fields and key in before:
             set_field(reduced, name, _changed(get_field(value, name), shape.part(name), fields[key], before[key]))
     return reduced
+
+
+def _is_constrained(shape: Shape) -> bool:
+    """Whether `Annotated` adds something to a shape, or to a member of a union at any depth."""
+    return bool(shape.metadata) or (shape.kind is Union and any(map(_is_constrained, shape.parts.values())))
 
 
 def _members(shape: Shape, form: type) -> int:
@@ -315,19 +321,29 @@ def _header(payload: Payload) -> tuple[type | None, int, int]:
 
 
 @cache
-def _has_constrained_fields(kind: Any) -> bool:
-    """Whether a dataclass may have constraints outside of its annotations: within a model, pydantic takes them from a
-    field's `metadata`."""
-    return dataclasses.is_dataclass(kind) and any(each.metadata for each in dataclasses.fields(kind))
+def _has_other_constraints(kind: Any) -> bool:
+    """Whether a class may have constraints outside of its annotations. Pydantic takes them from a schema that the class
+    makes, from decorators in a dataclass or a TypedDict, and from the `metadata` or default of a dataclass's field."""
+    for base in type_arguments(kind):
+        own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
+        if "__get_pydantic_core_schema__" in own or any(type(each).__name__ == _DECORATED for each in own.values()):
+            return True
+        if "__pydantic_decorators__" in own and _has_validators(base):  # where some versions move the decorators
+            return True
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+    return any(each.metadata or type(each.default).__name__ == "FieldInfo" for each in fields)
+
+
+def _has_validators(kind: Any) -> bool:
+    own = kind.__pydantic_decorators__
+    return any((own.field_validators, own.model_validators, own.validators, own.root_validators))
 
 
 @cache
 def _checks_itself(kind: Any) -> bool:
     """Whether code of the class runs when an object is decoded. Such code may need the complete value."""
     if is_model(kind):
-        own = kind.__pydantic_decorators__
-        hooks = (own.field_validators, own.model_validators, own.validators, own.root_validators)
-        return any(hooks) or bool(
+        return _has_validators(kind) or bool(
             kind.__pydantic_post_init__ or (kind.__pydantic_custom_init__ and not kind.__pydantic_root_model__)
         )
     if attrs.has(kind) and any(each.validator or each.converter for each in attrs.fields(kind)):

@@ -210,12 +210,15 @@ class Runtime:
         def renew_deadline() -> bool:
             return turn.extend(self.clock.now_ms() + results.wait_ms)
 
+        async def end_unread() -> None:
+            await asyncio.sleep(0)  # a reader that has left just now cancels the turn: the actor has not failed
+            raise OutcomeUnknownError(f"nobody reads the results of {activation.key} any more")
+
         async with aclosing(work) as items:
             async for item in items:
                 result = called.encode_result(item, call.result_bytes_max)
                 if not renew_deadline():
-                    await asyncio.sleep(0)  # a reader that has left just now cancels the turn: the actor has not failed
-                    raise OutcomeUnknownError(f"nobody reads the results of {activation.key} any more")
+                    await end_unread()
                 changed = attribute is not None and attribute.changed()
                 if attribute is not None and changed:
                     undone = attribute.undone
@@ -229,6 +232,8 @@ class Runtime:
                 renew_deadline()
         turn.handled = True
         if attribute is not None and not called.interleaves and attribute.changed():
+            if results.to_change > 0 and turn.reply.done():  # the method has caught its cancellation
+                await end_unread()
             await results.change_read(renew_deadline)  # the turn's end saves a change too
 
     def _activation_for(self, call: Invocation, called: Method) -> Activation | NotAdmitted:

@@ -244,7 +244,7 @@ class PersistentAttribute:
                 f"__init__ sets {self.declared.name}, which the stored state would replace: "
                 "make the first value the default of a field of a dataclass"
             )
-        self._saved = await self.context.load()
+        self._saved = await self.context._load()
         self._set()
         if rewrite and self._saved is not None:
             self._unchanged = b""

@@ -18,6 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import cache
 from typing import Any
 
 from attrs import frozen
@@ -25,6 +26,8 @@ from attrs import frozen
 from callboard.host.encoding import decode_plain, encode, encode_message
 from callboard.host.round_trip import Codec
 from callboard.host.shapes import attributes
+
+_codec = cache(Codec)
 
 
 @frozen(eq=False)
@@ -192,7 +195,7 @@ def _items(value: Any, plain: list[Any]) -> Iterable[tuple[Any, Any]]:
     """The items of a list, a tuple or a set with their encodings."""
     if isinstance(value, set | frozenset):  # what is stored has the order of another process
         compound = [each for each in plain if isinstance(each, dict | list)]
-        own, codecs = {each: each for each in value}, list(map(Codec, set(map(type, value)))) if compound else []
+        own, codecs = {each: each for each in value}, list(map(_codec, set(map(type, value)))) if compound else []
         return [(own[made], each) for each in compound for made in _made(each, codecs) if made in own]
     if hasattr(value, "__struct_fields__"):  # a Struct that is stored as an array
         names, stored = value.__struct_fields__, plain[value.__struct_config__.tag is not None :]
@@ -221,10 +224,26 @@ def _unknown(node: _Node) -> dict[str, Any]:
     known = attributes(value.__class__)
     if known is None or getattr(value, "__pydantic_extra__", None) is not None:
         return {}  # the model keeps them itself
-    if not getattr(value, "__pydantic_fields_set__", set()) <= plain.keys():
-        return {}  # validators of the model have made known fields of them
     tag = value.__struct_config__.tag_field if hasattr(value, "__struct_config__") else None
-    return {name: part for name, part in plain.items() if name != tag and name not in known.values()}
+    unknown = {name: part for name, part in plain.items() if name != tag and name not in known.values()}
+    return {} if unknown and _may_have_renamed(value, plain, unknown) else unknown
+
+
+def _may_have_renamed(value: Any, plain: dict[str, Any], unknown: dict[str, Any]) -> bool:
+    """Whether validators may have made known fields of a model's unknown fields. If the host kept the unknown fields
+    then, their old values would replace the known fields at each load."""
+    given = getattr(value, "__pydantic_fields_set__", set[str]())
+    if given <= plain.keys():
+        return False
+    hooks = value.__pydantic_decorators__
+    modes = {each.info.mode for each in (*hooks.model_validators.values(), *hooks.root_validators.values())}
+    if modes - {"after"} or value.__pydantic_custom_init__:  # only these see unknown fields
+        return True
+    try:  # or a validator of the model around this one
+        alone = _codec(value.__class__).decode(encode({name: plain[name] for name in plain.keys() - unknown}))
+    except Exception:  # noqa: BLE001  # whatever a class raises
+        return True
+    return not given <= alone.__pydantic_fields_set__
 
 
 def _own_values(node: _Node) -> list[tuple[Any, Any]]:
