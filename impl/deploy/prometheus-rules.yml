@@ -96,7 +96,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: No host serves {{ $labels.namespace }}/{{ $labels.actor_type }} any more. Calls to these actors fail.
+          summary: No host serves slots of {{ $labels.namespace }}/{{ $labels.actor_type }} any more. Calls to their actors fail.
       - alert: CallboardAllHostsCordoned
         expr: max by (namespace) (callboard_native_receiving_members{job="callboard"} == 0 and callboard_native_members > 0)
         for: 10m

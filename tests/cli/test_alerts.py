@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 from attrs import evolve
@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from callboard.cli.diagnosis import diagnose, not_examined
 from callboard.cli.examination import Examination, ReplicaReport
-from callboard.host import Actor, CallError, method
+from callboard.host import Actor, CallError, MemoryStore, method
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import health
 from callboard.server.admin_service import AdminService
@@ -260,3 +260,18 @@ async def test_the_time_of_the_last_backup_outlasts_restarts_and_is_alerted_afte
     for age_h, fires in ((23, False), (24, True)):
         aged = {name: made_s + (26 - age_h) * 3600 for name, made_s in times.items()}
         assert ("CallboardBackupOld" in lasting(aged, minutes=121)) is fires
+
+
+@pytest.mark.parametrize("stays", ["h1", "h2"])
+async def test_slots_without_an_owner_are_reported_while_a_cordoned_host_serves_the_others(stays: str) -> None:
+    async with serving() as replica, AsyncExitStack() as staying, AsyncExitStack() as leaving:
+        hosts, store = {}, MemoryStore()
+        for name in ("h1", "h2"):
+            stack = staying if name == stays else leaving
+            hosts[name] = await stack.enter_async_context(host_of(replica, name, Lamp, store=store))
+        await callboard(replica, "cordon", stays)
+        assert "no owner now" not in " ".join((await callboard(replica, "doctor")).stdout.split())
+        await leaving.aclose()
+        assert namespace_status("default", replica.state.native["default"], None).unserved_types == ["Lamp"]
+        assert "no owner now" in " ".join((await callboard(replica, "doctor")).stdout.split())
+        assert "cordoned or draining" in hosts[stays].client._nobody("Lamp")

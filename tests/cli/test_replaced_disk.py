@@ -117,6 +117,7 @@ def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticke
     assert "callboard replica create --data-dir data ticket" in [
         each.command for each in diagnose(Examination(reports))
     ]
+    assert any("interrupted, repeat it" in each.remedy for each in diagnose(Examination(reports[::2])))
 
 
 @pytest.mark.parametrize("survivor", ["r1", "r3"], ids=["it is dialled", "it dials"])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 
 from attrs import frozen
 
@@ -52,7 +53,7 @@ class NoReceiver:
 
     def __str__(self) -> str:
         types = f"{', '.join(self.types)} in namespace {self.namespace}"
-        effect = "they keep their actors, and nobody takes over if one stops" if self.has_slots else "none serves"
+        effect = "they keep their actors, but nobody serves those of stopped hosts" if self.has_slots else "none serves"
         return f"All hosts of {types} are cordoned or draining ({listed(self.hosts)}): {effect}"
 
 
@@ -390,10 +391,13 @@ def _links(found: Examination) -> Iterator[Finding]:
             told.add(pair)
             other = next((each for each in replies[peer.replica_id].health.peers if each.replica_id == name), None)
             reason = peer.trouble or (other.trouble if other is not None else "") or "neither of them knows why"
+            advice = (
+                f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
+                "both have the same --initial-cluster. If one of them has just started, ask again."
+            )
             yield Finding(
                 f"Replicas {' and '.join(sorted(pair))} both run, but have no link to each other: {reason}.",
-                f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
-                "both have the same --initial-cluster. If one of them has just started, ask again.",
+                "If `callboard replica replace` was interrupted, repeat it. " * ("has peer set" in reason) + advice,
             )
 
 
@@ -592,7 +596,11 @@ def without_receiver(members: Iterable[admin_pb2.Member]) -> list[NoReceiver]:
 def _no_receiver(found: Examination) -> Iterator[Finding]:
     for each in without_receiver(found.members):
         uncordon = f"callboard uncordon {each.hosts[0]}{in_namespace(each.namespace)}"
-        yield Finding(f"{each}.", "Start another host, or:", uncordon)
+        unserved = [space.unserved_types for space in _newest(found).namespaces if space.name == each.namespace]
+        fails = each.has_slots and not set(each.types).isdisjoint(chain(*unserved))
+        yield Finding(
+            f"{each}." + " Some slots have no owner now, and calls fail." * fails, "Start another host, or:", uncordon
+        )
 
 
 def fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]:

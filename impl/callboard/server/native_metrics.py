@@ -45,7 +45,7 @@ class NativeCollector(Collector):
         vanished = _gauge("vanished_seconds", "Time since this host was lost, if it has not come back", "host")
         losses = _gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
         receiving = _gauge("receiving_members", "Members that are neither cordoned nor draining")
-        served = _gauge("type_served", "1 while the slots of this actor type have owners", "actor_type")
+        served = _gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
         now_s = self._replica.system.clock.wall_ms() // 1000
         for name in sorted(self._replica.native_runners()):
             namespace = self._replica.state.native[name]

@@ -43,8 +43,10 @@ def hosted_types(namespace: NativeNamespace) -> set[str]:
 
 
 def unserved_types(namespace: NativeNamespace) -> list[str]:
-    """Return the actor types whose slots have no owner: their hosts are gone, or have joined while cordoned."""
-    return [name for name, table in namespace.tables.items() if table.owners[0] == NOBODY]
+    """Return the actor types that have slots without an owner: their hosts are gone, or the others are cordoned."""
+    tables = {id(table): table for table in namespace.tables.values()}  # many types share one table
+    unserved = {key for key, table in tables.items() if NOBODY in table.owners}
+    return [name for name, table in namespace.tables.items() if id(table) in unserved]
 
 
 def namespace_status(name: str, namespace: NativeNamespace, leader: NativeRunner | None) -> admin_pb2.NamespaceStatus:

@@ -173,7 +173,7 @@ function headline(space, hosts) {
     else if (waiting) head = `${count(waiting, "slot")} ${waiting === 1 ? "is" : "are"} not served yet`;
     else if (silent.length) head = silent.length === 1 ? `${silent[0].name} is silent` : `${silent.length} hosts are silent`;
     else if (space.policy === "barrier") head = space.round === "idle" ? "All sidecars have the same table" : "Sidecars are getting a new table";
-    else if (unserved.length) head = `No host serves ${unserved.length === 1 ? unserved[0] : count(unserved.length, "actor type")}; all other slots are served`;
+    else if (unserved.length) head = `No host serves slots of ${unserved.length === 1 ? unserved[0] : count(unserved.length, "actor type")}; all other slots are served`;
     else head = "Every slot is served";
     const kinds = count(hostedTypes(hosts).size, "actor type");
     below = `${count(hosts.length, "host")}, ${kinds}, policy ${space.policy}, table version ${space.version}`;
