@@ -9,6 +9,7 @@ import pytest
 from harness.checking.modelcheck.cfgfile import parse_cfg
 from harness.checking.modelcheck.lint import lint_model, lint_next, lint_text, lint_view
 from harness.checking.modelcheck.modules import read_module, replace_once, whole_text
+from harness.checking.modelcheck.tlamodule import blank
 from harness.processes import REPOSITORY
 
 GOOD = r"""
@@ -242,3 +243,8 @@ def test_a_later_list_does_not_hide_what_the_list_of_the_spec_lacks() -> None:
         replace_once(text, r"MCStartEpoch \/ MCLose", later) for text in (read_module(path), whole_text(path))
     )
     assert "action Lose is not in MCNext, so TLC never takes it" in lint_next(own, whole)
+
+
+@pytest.mark.parametrize("hidden", [r"(* (* slow *) \/ C *)", "\\* (*\n", '"(*"', r'"\" \*"', r'(* " \* *)'])
+def test_comments_and_strings_end_where_tlc_ends_them(hidden: str) -> None:
+    assert blank(f"A {hidden} B (* *)").split() == ["A", "B"]

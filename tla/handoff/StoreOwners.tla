@@ -41,7 +41,7 @@ vars == <<generation, taken, former, takings, fence, hello, welcome, floor>>
 
 Nobody == <<0, 0>>
 NoFloor == [owner |-> Nobody, generation |-> 0]
-Members == Clusters \X Hosts
+Members == {<<c, h>> : c \in Clusters, h \in Hosts}  \* with \X, TLC 2.15 cannot print a random behaviour
 Higher(a, b) == IF a > b THEN a ELSE b
 
 Init ==

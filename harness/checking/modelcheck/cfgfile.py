@@ -6,13 +6,13 @@ import re
 
 import attrs
 
+from harness.checking.modelcheck.tlamodule import blank
 from harness.checking.modelcheck.tools import TlaError
 
 _SECTION = re.compile(
     r"(?<![\w<-])(SPECIFICATION|INIT|NEXT|CONSTANTS?|INVARIANTS?|PROPERTY|PROPERTIES|(?:ACTION_)?CONSTRAINTS?|SYMMETRY"
     r"|VIEW|CHECK_DEADLOCK)(?!\w)"
 )
-_COMMENT = re.compile(r"\\\*[^\n]*|\(\*.*?\*\)", re.DOTALL)
 _CONSTANT = re.compile(r"(\w+)\s*(=|<-)\s*(.*?)\s*(?=\w+\s*(?:=|<-)|$)", re.DOTALL)
 _CHECKS = {"INVARIANT", "PROPERTY"}
 
@@ -103,7 +103,7 @@ def parse_cfg(text: str) -> Cfg:
     Raises:
         TlaError: some of the text belongs to no section.
     """
-    before, *found = _SECTION.split(_COMMENT.sub(" ", text))
+    before, *found = _SECTION.split(blank(text, strings=False))
     if before.strip():
         raise TlaError(f"a configuration begins with {before.strip()!r} instead of a keyword")
     keywords = (keyword.replace("PROPERTIES", "PROPERTY").removesuffix("S") for keyword in found[::2])

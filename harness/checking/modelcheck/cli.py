@@ -125,7 +125,7 @@ def explain_one(
         for path in (module, config):
             if not path.is_file():
                 raise TlaError(f"--explain {name}: there is no file {path}")
-        cfg = parse_cfg(config.read_text(encoding="utf-8"))
+        cfg = parse_cfg(config.read_text(encoding="utf-8", errors="replace"))
         tasks, faults = [file_task(module, cfg, spec)], lint_model(module, cfg, spec)
     else:
         suite = load_suite(spec, modules)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -95,7 +96,7 @@ def config_task(config: Config) -> Task:
 def file_task(module: Path, cfg: Cfg, library: Path) -> Task:
     """The task of a model that is in no manifest. Modules that are not beside it come from `library`."""
     job = Job(
-        label=module.name,
+        label=f"{module.name}-{zlib.crc32(bytes(module)):08x}",  # modules of one name may be checked at the same time
         folder=module.parent,
         module=module.stem,
         cfg_text=cfg.render(),
@@ -156,7 +157,7 @@ def mutant_task(suite: Suite, mutant: Mutant) -> Task:
         cfg = config.read().checking_only(mutant.killed_by)
     except KeyError:
         raise TlaError(f"{where}: {config.name} does not check {mutant.killed_by!r}") from None
-    changed = mutate(mutant.file.read_text(encoding="utf-8"), mutant, where)
+    changed = mutate(mutant.file.read_text(encoding="utf-8", errors="replace"), mutant, where)
     heap_mb = mutant.heap_mb or config.heap_mb or _HEAP_MB[mutant.tier]
     timeout_s = mutant.timeout_s or config.timeout_s or _TIMEOUT_S[mutant.tier]
     job = attrs.evolve(

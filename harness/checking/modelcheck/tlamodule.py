@@ -16,9 +16,8 @@ _SECTION_END = re.compile(
 )
 _OWNER = re.compile(r"\\\*.*?@owner:\s*(\w+)")
 _ACTOR = re.compile(r"\\\*.*?@actor:\s*([\w ,]+)")
-_BLOCK_COMMENT = re.compile(r"\(\*.*?\*\)", re.DOTALL)
-_LINE_COMMENT = re.compile(r"\\\*[^\n]*")
-_STRING = re.compile(r'"[^"\n]*"')
+_COMMENT_OR_STRING = re.compile(r'\(\*|\\\*[^\n]*|"(?:[^"\\\n]|\\.)*"')
+_COMMENT_BRACKET = re.compile(r"\(\*|\*\)")
 
 
 @attrs.frozen
@@ -129,15 +128,17 @@ def misread_lines(text: str) -> Iterator[str]:
             yield text.split("\n")[clean.count("\n", 0, match.start())].strip()
 
 
-def blank(text: str) -> str:
-    """Comments and strings replaced by spaces of the same shape."""
-
-    def spaces(match: re.Match[str]) -> str:
-        return re.sub(r"[^\n]", " ", match[0])
-
-    for pattern in (_BLOCK_COMMENT, _LINE_COMMENT, _STRING):
-        text = pattern.sub(spaces, text)
-    return text
+def blank(text: str, *, strings: bool = True) -> str:
+    """Replace comments, which may be nested, and strings by spaces of the same shape."""
+    parts, end = [], 0
+    while found := _COMMENT_OR_STRING.search(text, end):
+        parts.append(text[end : found.start()])
+        end, depth = found.end(), int(found[0] == "(*")
+        while depth and (bracket := _COMMENT_BRACKET.search(text, end)):
+            end, depth = bracket.end(), depth + (1 if bracket[0] == "(*" else -1)
+        part = text[found.start() : end]
+        parts.append(part if part[0] == '"' and not strings else re.sub(r"[^\n]", " ", part))
+    return "".join(parts) + text[end:]
 
 
 def _read_variables(text: str, clean: str) -> tuple[tuple[str, ...], dict[str, str]]:

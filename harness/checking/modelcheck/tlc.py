@@ -57,7 +57,7 @@ class Job:
     def files(self) -> dict[str, str]:
         """Read the modules that TLC gets, by file name. A copied folder may have links to nothing: skip them."""
         paths = (path for path in self.folder.glob("*.tla") if path.is_file())
-        return {path.name: path.read_text(encoding="utf-8") for path in paths} | dict(self.overlay)
+        return {path.name: path.read_text(encoding="utf-8", errors="replace") for path in paths} | dict(self.overlay)
 
 
 @attrs.frozen
