@@ -116,6 +116,8 @@ def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed:
     """
     if len(faults) > 2:
         raise click.UsageError(f"{len(faults)} faults; the limit is 2")
+    if "rolling-restart" in faults and len(faults) > 1:
+        raise click.UsageError("rolling-restart needs a healthy cluster: name no other fault beside it")
     chance = random.Random(seed)
     possible = [name for name in FAULTS if name != "disk-full" or os.getuid() == 0]  # it mounts a small file system
     if len(possible) < len(FAULTS):

@@ -161,5 +161,5 @@ FAULTS = {each.name: each for each in (
     Fault("rolling-restart", ("the operator",), _restart_all, "", "restarts all replicas and hosts, in order"),
     Fault("none", ("nobody",), _nothing, "", "does anything"),
 )}
-"""Two faults are injected in this order: none keeps a later one from being injected."""
+"""Two faults are injected in this order: none keeps a later one from being injected. `rolling-restart` runs alone."""
 # fmt: on

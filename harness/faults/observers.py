@@ -7,6 +7,7 @@ import logging
 import re
 import sqlite3
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -140,8 +141,14 @@ def callers_logged(path: Path, recorder: Recorder) -> Iterator[None]:
     handler = logging.FileHandler(path)
     handler.setFormatter(logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s"))
     logging.getLogger().addHandler(handler)
+
+    def show(message: Warning | str, category: type[Warning], filename: str, lineno: int, *_: object) -> None:
+        logging.getLogger("py.warnings").warning("%s:%d: %s: %s", filename, lineno, category.__name__, message)
+
     try:
-        yield
+        with warnings.catch_warnings(action="default"):  # as in the other processes
+            warnings.showwarning = show  # type: ignore[assignment]
+            yield
     finally:
         logging.getLogger().removeHandler(handler)
         handler.close()

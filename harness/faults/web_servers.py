@@ -32,6 +32,8 @@ WARN = {"PYTHONWARNINGS": "default,ignore:unclosed <socket.socket fd=3:ResourceW
 """As for other processes, but for the listening socket, which uvicorn's parent process never closes."""
 OPTIONS = "WORKER_OPTIONS"
 """The variable in which workers get the options of their hosts, as JSON."""
+SERVER_PID = "SERVER_PID"
+"""The variable with the server's process id. A worker has another parent if the server dies while the worker starts."""
 
 
 class WebServer(HostProcess):
@@ -42,6 +44,7 @@ class WebServer(HostProcess):
         super().__init__(name, port, directory, module=(), options={}, environment=WARN)
         flags = SERVERS[server].format(port=port, patience=PATIENCE_S).split()
         self.command = [sys.executable, "-m", server, "harness.faults.web_worker:app", f"--workers={WORKERS}", *flags]
+        self.command[:0] = ["/bin/sh", "-c", f'export {SERVER_PID}=$$; exec "$@"', "sh"]
         self._workers = directory / f"{name}.workers"
         """Each worker makes a file here, with its process id as the name."""
         self.doomed = set[int]()

@@ -21,14 +21,14 @@ from starlette.routing import Route
 from callboard.cli.dependent import end_with
 from callboard.host import CallError
 from callboard.host.client import failure_message
-from harness.faults.web_servers import OPTIONS
+from harness.faults.web_servers import OPTIONS, SERVER_PID
 from harness.faults.workload_host import Journal, host_of
 
 
 @asynccontextmanager
 async def lifespan(_app: Starlette) -> AsyncIterator[None]:
     """Run a host for as long as the worker runs."""
-    end_with(os.getppid())
+    end_with(int(os.environ[SERVER_PID]))
     options = argparse.Namespace(**json.loads(os.environ[OPTIONS]), listen="127.0.0.1:0", dial="")
     options.name += f"-{os.getpid()}"
     Path(options.workers, str(os.getpid())).touch()  # noqa: ASYNC240

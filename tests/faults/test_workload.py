@@ -244,3 +244,11 @@ def test_the_clock_of_a_host_is_measured_over_some_time_of_its_present_process(t
     assert measured_ppm(host) is None, "an earlier process wrote that"
     write(4 * MEASURED_FROM_NS, 5 * MEASURED_FROM_NS, 1.009)
     assert measured_ppm(host) == 9_000
+
+
+def test_a_warning_of_python_in_the_callers_process_is_noted(tmp_path: Path) -> None:
+    recorder = Recorder()
+    with callers_logged(tmp_path / "log", recorder):
+        asyncio.sleep(0)  # type: ignore[unused-coroutine]
+    (note,) = recorder.history().notes_of("log")
+    assert "was never awaited" in note.fields["line"]
