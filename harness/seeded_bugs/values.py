@@ -21,4 +21,4 @@ def models_are_read_by_aliases(patched: pytest.MonkeyPatch) -> None:
 @bug()
 def unknown_fields_are_dropped(patched: pytest.MonkeyPatch) -> None:
     """A host saves only the fields that its own release knows."""
-    patched.setattr(UnknownFields, "put_back", lambda *_, **__: None)
+    patched.setattr(UnknownFields, "put_back", lambda *_, **__: ())

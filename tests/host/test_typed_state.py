@@ -557,39 +557,63 @@ def test_the_persistent_attribute_cannot_be_named_context() -> None:
         ActorType.of(type("Chat", (Actor,), {"context": persistent(list[str])}))
 
 
-class Noted(pydantic.BaseModel):
-    note: str = ""
+@dataclass
+class Noted:
+    note: str = "old"
+    other: str = ""
+
+
+@dataclass
+class Text:
+    text: str = ""
 
 
 class Derived(pydantic.BaseModel):
     text: str = ""
-    is_checked: bool = False
 
     @pydantic.model_validator(mode="after")
     def derive(self) -> Derived:
-        self.is_checked = True
+        self.text = self.text.strip()
         return self
 
 
-def renamed(fields: dict[str, Any]) -> dict[str, Any]:
-    return {"text": fields["note"]} if "note" in fields else fields
+def renamed(fields: Any) -> Any:
+    return fields | {"text": fields["note"]} if isinstance(fields, dict) and "note" in fields else fields
 
 
 class Renamed(Derived):
     rename = pydantic.model_validator(mode="before")(renamed)
 
 
-@pytest.mark.parametrize("kind", [Derived, Renamed, Annotated[Derived, pydantic.BeforeValidator(renamed)]])
-def test_unknown_fields_stay_unless_a_validator_renames_them(kind: Any) -> None:
-    outers: list[Any] = [pydantic.create_model("Outer", items=(list[each], [])) for each in (Noted, kind)]  # type: ignore[valid-type]
-    before, after = (Persistent(each, 1, None) for each in outers)
-    stored = before.encode(outers[0](items=[Noted(note="kept")]))
-    value = after.decode(stored)
-    unknown = after.unknown_fields(value, stored)
-    value.items[0].text = "changed"
-    stored, _ = after.with_fields([unknown] if unknown else [], value, after.encode(value))
-    assert after.decode(stored).items[0].text == "changed"
-    assert before.decode(stored).items[0].note == ("kept" if kind is Derived else "")
+RENAMES = pydantic.BeforeValidator(renamed)
+
+
+@pytest.mark.parametrize("kind", [Derived, Renamed, Annotated[Derived, RENAMES], Annotated[Text, RENAMES]])
+async def test_unknown_fields_stay_unless_they_would_change_the_value(kind: Any) -> None:
+    class Before(Actor):
+        type_name = "Notes"
+        notes = persistent(list[Noted])
+
+        @method
+        async def add(self) -> Noted:
+            self.notes.append(Noted("first", "kept"))
+            return self.notes[0]
+
+    async def extend(self: Any, text: str) -> Any:
+        self.notes[0].text += text
+        return self.notes[0]
+
+    extend.__annotations__["return"] = kind
+    after: Any = type("Notes", (Actor,), {"notes": persistent(list[kind]), "extend": method(extend)})
+    store, text = MemoryStore(), "" if kind is Derived else "first"
+    async with ActorTestCluster([Before], store=store) as cluster:
+        await cluster.client.actor(Before, "a").add()
+    async with ActorTestCluster([after], hosts=2, store=store) as cluster:
+        assert (await cluster.client.actor(after, "a").extend("!")).text == text + "!"
+        await cluster.move(after, "a")
+        assert (await cluster.client.actor(after, "a").extend("?")).text == text + "!?"
+    async with ActorTestCluster([Before], store=store) as cluster:
+        assert await cluster.client.actor(Before, "a").add() == Noted("first" if kind is Derived else "old", "kept")
 
 
 class Chat(Actor):

@@ -29,14 +29,14 @@ from attrs import define, field, frozen
 
 from callboard.host import notebooks
 from callboard.host.checks import name_problem, number_problem
-from callboard.host.encoding import encode_message, text_about
+from callboard.host.encoding import encode, encode_message, text_about
 from callboard.host.errors import BadCallError, ResultError
 from callboard.host.registration import check_plain_defaults, checked_codec
 from callboard.host.round_trip import Codec, can_encode, encoding_problem
 from callboard.host.shapes import bare_type, is_a, substituted, type_arguments, type_parameters
 from callboard.host.stores import ActorKey
 from callboard.host.typed_state import TOO_EARLY, Persistent, PersistentAttribute
-from callboard.host.unknown_fields import UnknownFields, passed_on, unknown_fields
+from callboard.host.unknown_fields import UnknownFields, unknown_fields, with_unknown
 
 if TYPE_CHECKING:
     from callboard.host.activation import ActorContext  # which imports this module
@@ -212,7 +212,7 @@ class Method:
                     self.codecs[name].check(values[name])
             except BaseException as error:  # noqa: BLE001  # as in `decode_arguments`: a class may raise SystemExit
                 raise self._refusal(name, error) from None
-        return _passed_on(values, payload) if self.takes_objects else payload
+        return _passed_on(values, payload, self.decode_arguments) if self.takes_objects else payload
 
     def _refusal(self, name: str | None, error: BaseException | str) -> BadCallError:
         """The error of a call whose argument `name`, or all of whose arguments together, do not fit."""
@@ -255,7 +255,7 @@ class Method:
             raise self._result_error(encoding_problem(result, error)) from error
         try:
             if self.result.has_objects:
-                payload = _passed_on(result, own)
+                payload = _passed_on(result, own, self.result.decode)
             if len(payload) > bytes_max:
                 raise ValueError(f"{len(payload)} bytes; the limit is {bytes_max}")
             if self.result.needs_check:
@@ -435,7 +435,7 @@ def actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorType]:
     return kinds
 
 
-def _passed_on(value: Any, payload: bytes) -> bytes:
+def _passed_on(value: Any, payload: bytes, decode: Callable[[bytes], Any]) -> bytes:
     """Return `payload`, the encoding of a value that a turn sends, with the unknown fields that came with its objects
     from a newer release."""
     turn = turn_of_task()
@@ -443,7 +443,7 @@ def _passed_on(value: Any, payload: bytes) -> bytes:
         return payload
     stored = turn.attribute.unknown if turn.attribute is not None else None
     found = (*turn.received, stored) if stored is not None else turn.received
-    return passed_on(value, payload, found) if found else payload
+    return encode(with_unknown(value, payload, found, decode, is_state=False)) if found else payload
 
 
 @frozen

@@ -17,7 +17,7 @@ from decimal import Decimal
 from functools import cache
 from itertools import compress, count, islice
 from operator import getitem, ne, setitem
-from typing import Any, Union
+from typing import Any, TypeVar, Union
 
 import attrs
 import msgspec
@@ -27,6 +27,7 @@ from callboard.host.shapes import ANY, Shape, attributes, is_a, is_model, is_typ
 
 _split_list = decoder_of_parts(list[msgspec.Raw])
 _split_dict = decoder_of_parts(dict[Any, msgspec.Raw])
+_OWN_SCHEMA = ("__get_pydantic_core_schema__", "__get_validators__")
 _DECORATED = "PydanticDescriptorProxy"
 _ORDERED = (list, tuple, deque)
 _ITEMS = (*_ORDERED, AbstractSet)
@@ -248,7 +249,7 @@ def can_encode(value: Any) -> bool:
 def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
     """Return a copy of a value whose lists and dicts have only the items that `former` did not have."""
     outer, shape, kind, form = shape, shape.member(value), type(value), _header(payload)[0]
-    if form is None or _is_constrained(outer) or form is not _header(former)[0]:
+    if form is None or _is_constrained(outer, value) or form is not _header(former)[0]:
         return value  # a constraint, such as a least length, is about the whole value
     if _members(outer, form) > 1:
         return value  # what has not changed may have passed the check as a part of another member
@@ -273,9 +274,13 @@ def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any
     return reduced
 
 
-def _is_constrained(shape: Shape) -> bool:
-    """Whether `Annotated` adds something to a shape, or to a member of a union at any depth."""
-    return bool(shape.metadata) or (shape.kind is Union and any(map(_is_constrained, shape.parts.values())))
+def _is_constrained(shape: Shape, value: Any) -> bool:
+    """Whether `Annotated` adds something to the value's shape, or to a union around that shape. A type variable may
+    have constraints in its choices or its default."""
+    if shape.metadata or isinstance(shape.annotation, TypeVar):
+        return True
+    members = shape.parts.values() if shape.kind is Union else ()
+    return any(_is_constrained(each, value) for each in members if each.member(value) is shape.member(value))
 
 
 def _members(shape: Shape, form: type) -> int:
@@ -326,7 +331,7 @@ def _has_other_constraints(kind: Any) -> bool:
     makes, from decorators in a dataclass or a TypedDict, and from the `metadata` or default of a dataclass's field."""
     for base in type_arguments(kind):
         own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
-        if "__get_pydantic_core_schema__" in own or any(type(each).__name__ == _DECORATED for each in own.values()):
+        if own.keys() & _OWN_SCHEMA or any(type(each).__name__ == _DECORATED for each in own.values()):
             return True
         if "__pydantic_decorators__" in own and _has_validators(base):  # where some versions move the decorators
             return True

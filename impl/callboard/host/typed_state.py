@@ -31,7 +31,7 @@ from callboard.host.registration import checked_codec
 from callboard.host.round_trip import encoding_problem, stray_attribute, takes_any_attribute
 from callboard.host.shapes import computed_fields, substituted
 from callboard.host.stores import ActorKey, StoreError
-from callboard.host.unknown_fields import UnknownFields, unknown_fields
+from callboard.host.unknown_fields import UnknownFields, unknown_fields, with_unknown
 
 if TYPE_CHECKING:
     from callboard.host.activation import ActorContext  # which imports this module
@@ -165,12 +165,8 @@ class Persistent:
         self, found: Collection[UnknownFields], value: Any, encoded: bytes
     ) -> tuple[bytes, UnknownFields | None]:
         """Put unknown fields back into the encoding of a value. Returns it, and the unknown fields that it now has."""
-        plain = decode_plain(encoded[len(self._begin) :])
-        for unknown in found:
-            unknown.put_back(value, plain, is_state=True)
-        stored = self._begin + encode(plain)
-        self.decode(stored)
-        return stored, UnknownFields(value, plain, is_state=True, earlier=found) or None
+        plain = with_unknown(value, encoded[len(self._begin) :], found, self.codec.decode, is_state=True)
+        return self._begin + encode(plain), UnknownFields(value, plain, is_state=True, earlier=found) or None
 
     def check(self, value: Any, encoded: bytes, former: bytes) -> None:
         """Raises an exception for a value that would not be loaded as it is. `encoded`: its encoding. `former`: that of

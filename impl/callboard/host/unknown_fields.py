@@ -10,15 +10,17 @@ former one if one attribute has the same value in both and in no other object, a
 `dataclasses.replace`. It also takes them over if the former one is gone, and it has that one's place: the same
 attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal field. Neither
 applies if the two objects differ in a field `id`.
+
+Unknown fields never change the decoded value: the host drops a field that would, because a validator renames it.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import cache
+from itertools import chain, islice
 from typing import Any
 
 from attrs import frozen
@@ -27,7 +29,8 @@ from callboard.host.encoding import decode_plain, encode, encode_message
 from callboard.host.round_trip import Codec
 from callboard.host.shapes import attributes
 
-_codec = cache(Codec)
+TRIALS_MAX = 64
+"""If unknown fields change the decoded value, the host tries so many names one by one, and drops further ones."""
 
 
 @frozen(eq=False)
@@ -72,8 +75,8 @@ class UnknownFields:
     def __bool__(self) -> bool:
         return bool(self._fields)
 
-    def put_back(self, value: Any, plain: Any, *, is_state: bool) -> None:
-        """Add the unknown fields to `plain`, the encoding of a present value."""
+    def put_back(self, value: Any, plain: Any, *, is_state: bool) -> Iterator[tuple[_Node, str]]:
+        """Add the unknown fields to `plain`, the encoding of a present value. Yields each with its node."""
         root = _node(value, plain)
         formers = {node: former for node in root.within() if (former := self._former(node)) is not None}
         if is_state and self._root is not None:
@@ -88,7 +91,9 @@ class UnknownFields:
                     formers[part] = replaced
             if type(former.value) is type(node.value):
                 for name, field in self._fields.get(former, {}).items():
-                    node.plain.setdefault(name, field)
+                    if name not in node.plain:
+                        node.plain[name] = field
+                        yield node, name
 
     def _former(self, node: _Node) -> _Node | None:
         """The node of the very same object, or of the one that it is a copy of."""
@@ -107,12 +112,37 @@ def unknown_fields(value: Any, payload: bytes, *, is_state: bool) -> UnknownFiel
     return UnknownFields(value, decode_plain(payload), is_state=is_state) or None
 
 
-def passed_on(value: Any, payload: bytes, found: Iterable[UnknownFields]) -> bytes:
-    """The encoding of a value that a turn sends, with the unknown fields of its objects."""
-    plain = decode_plain(payload)
+def with_unknown(
+    value: Any, payload: bytes, found: Iterable[UnknownFields], decode: Callable[[bytes], Any], *, is_state: bool
+) -> Any:
+    """Return the plain form of `payload`, the encoding of `value`, with the unknown fields of its objects. Leaves out
+    the fields that would change what `decode` makes of it. Raises what `decode` raises for `payload`."""
+    plain, added = decode_plain(payload), defaultdict(list)
     for unknown in found:
-        unknown.put_back(value, plain, is_state=False)
-    return encode(plain)
+        for node, name in unknown.put_back(value, plain, is_state=is_state):
+            added[type(node.value), name].append((node.plain, name, node.plain[name]))
+    if not added or (back := _encoded_again(plain, decode)) == payload:
+        return plain
+    wanted = encode(decode(payload))  # may differ from `payload`: sets have no order
+    if back == wanted or (back and wanted != encode(decode(payload))):  # or the class computes a default each time
+        return plain
+    for fields, name, _ in chain(*added.values()):
+        del fields[name]
+    for of_name in islice(added.values(), TRIALS_MAX):
+        for fields, name, field in of_name:
+            fields[name] = field
+        if _encoded_again(plain, decode) != wanted:
+            for fields, name, _ in of_name:
+                del fields[name]
+    return plain
+
+
+def _encoded_again(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
+    """Encode the value that `decode` makes of `plain`. None if a class refuses it."""
+    try:
+        return encode(decode(encode(plain)))
+    except Exception:  # noqa: BLE001  # whatever a class raises
+        return None
 
 
 def _has_another_id(node: _Node, former: _Node) -> bool:
@@ -195,7 +225,7 @@ def _items(value: Any, plain: list[Any]) -> Iterable[tuple[Any, Any]]:
     """The items of a list, a tuple or a set with their encodings."""
     if isinstance(value, set | frozenset):  # what is stored has the order of another process
         compound = [each for each in plain if isinstance(each, dict | list)]
-        own, codecs = {each: each for each in value}, list(map(_codec, set(map(type, value)))) if compound else []
+        own, codecs = {each: each for each in value}, list(map(Codec, set(map(type, value)))) if compound else []
         return [(own[made], each) for each in compound for made in _made(each, codecs) if made in own]
     if hasattr(value, "__struct_fields__"):  # a Struct that is stored as an array
         names, stored = value.__struct_fields__, plain[value.__struct_config__.tag is not None :]
@@ -225,25 +255,7 @@ def _unknown(node: _Node) -> dict[str, Any]:
     if known is None or getattr(value, "__pydantic_extra__", None) is not None:
         return {}  # the model keeps them itself
     tag = value.__struct_config__.tag_field if hasattr(value, "__struct_config__") else None
-    unknown = {name: part for name, part in plain.items() if name != tag and name not in known.values()}
-    return {} if unknown and _may_have_renamed(value, plain, unknown) else unknown
-
-
-def _may_have_renamed(value: Any, plain: dict[str, Any], unknown: dict[str, Any]) -> bool:
-    """Whether validators may have made known fields of a model's unknown fields. If the host kept the unknown fields
-    then, their old values would replace the known fields at each load."""
-    given = getattr(value, "__pydantic_fields_set__", set[str]())
-    if given <= plain.keys():
-        return False
-    hooks = value.__pydantic_decorators__
-    modes = {each.info.mode for each in (*hooks.model_validators.values(), *hooks.root_validators.values())}
-    if modes - {"after"} or value.__pydantic_custom_init__:  # only these see unknown fields
-        return True
-    try:  # or a validator of the model around this one
-        alone = _codec(value.__class__).decode(encode({name: plain[name] for name in plain.keys() - unknown}))
-    except Exception:  # noqa: BLE001  # whatever a class raises
-        return True
-    return not given <= alone.__pydantic_fields_set__
+    return {name: part for name, part in plain.items() if name != tag and name not in known.values()}
 
 
 def _own_values(node: _Node) -> list[tuple[Any, Any]]:
