@@ -16,7 +16,7 @@ GROUPS = (("Calls of actors", "list/"), ("Marks of hosts", "mark/"))
 
 
 def latencies(view: View) -> str:
-    """A dot for each operation, by outcome; those without an answer stand at the top."""
+    """A dot for each operation, by outcome; those of unknown outcome stand at the top."""
     parts = []
     for title, kind in GROUPS:
         operations = [one for one in view.history.operations if one.key.startswith(kind)]

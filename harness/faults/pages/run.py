@@ -46,7 +46,7 @@ def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
 _ABOUT = {
     "timeline": "Bars of faults run from the first step of the injection to the last of the heal; pale ones with a "
     "dashed edge have no proven effect. Grey: phases without faults. The pointer draws a line through all charts.",
-    "latency": "Each dot is an operation at the time of its call. Operations without an answer stand at the top.",
+    "latency": "Each dot is an operation at the time of its call. Those of unknown outcome stand at the top.",
     "owners": "Bars: the right to the actor's slot, with its fence, as its host wrote it down (a frozen host notices "
     "the end of its lease when it wakes up). Strokes: turns. First actors that a checker named, then those that moved "
     "most.",

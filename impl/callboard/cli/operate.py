@@ -244,7 +244,7 @@ def replica() -> None:
     """Replace a replica of the embedded engine that lost its disk.
 
     `replace` does it while the others serve. If all replicas are stopped instead, run these commands, each on the
-    computer of the replica named before it:
+    computer of the replica named before it, and as the user who runs that replica:
 
     \b
     1. one other:    callboard replica ticket --data-dir ITS --id LOST > ticket

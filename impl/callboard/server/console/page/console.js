@@ -366,7 +366,7 @@ const CHANGES = {
   },
   cordon: {
     label: "Cordon", method: "MarkHost", fields: { cordoned: true },
-    text: () => "It keeps its slots and gets no further ones, also after a restart, until you let it.",
+    text: () => "It keeps its slots and gets no further ones until you let it. After an orderly restart it has none.",
     done: "is cordoned",
   },
   uncordon: {
