@@ -11,15 +11,17 @@ from dataclasses import dataclass, field, make_dataclass, replace
 from datetime import UTC, datetime
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Any, cast
-from uuid import UUID
+from typing import Any, TypedDict, cast
+from uuid import UUID, uuid4
 
 import msgspec
 import pytest
 
 from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
 from callboard.host.actors import Turn
+from callboard.host.encoding import decode_plain, encode
 from callboard.host.typed_state import Persistent
+from callboard.host.unknown_fields import unknown_fields, with_unknown
 from callboard.testing import ActorTestCluster
 
 
@@ -271,3 +273,35 @@ def test_an_object_with_another_id_gets_no_fields_of_the_one_it_replaces(
     assert unknown is not None
     items.append(item(after, items.pop().title))
     assert new.decode(old.with_fields([unknown], items, old.encode(items))[0])[0].note == note
+
+
+class Keyed(TypedDict):
+    id: str
+
+
+@dataclass
+class Logged:
+    items: list[Keyed] = field(default_factory=list)
+    log: list[dict[str, Any]] = field(default_factory=list)
+
+
+def test_a_copy_in_a_plain_dict_takes_no_unknown_field_from_the_originals() -> None:
+    declared, items = Persistent(Logged, 1, None), [{"id": "t1", "due": 1}, {"id": "t2", "due": 2}]
+    stored = declared.encode({"items": items})
+    value = declared.decode(stored)
+    unknown = declared.unknown_fields(value, stored)
+    assert unknown is not None
+    value.log.append(dict(value.items[0]))
+    assert encode(items) in declared.with_fields([unknown], value, declared.encode(value))[0]
+
+
+def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value() -> None:
+    def decode(payload: bytes) -> dict[str, Any]:
+        plain = decode_plain(payload)
+        collected = {key: plain[key] for key in plain.keys() & {"tag"}}
+        return {"id": uuid4(), "name": plain.get("former", plain["name"]), "collected": collected}
+
+    person = Person("new")
+    unknown = unknown_fields(person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), is_state=False)
+    assert unknown is not None
+    assert with_unknown(person, encode(person), [unknown], decode, is_state=False) == {"name": "new", "email": "a"}

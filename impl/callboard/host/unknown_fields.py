@@ -11,7 +11,7 @@ former one if one attribute has the same value in both and in no other object, a
 attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal field. Neither
 applies if the two objects differ in a field `id`.
 
-Unknown fields never change the decoded value: the host drops a field that would, because a validator renames it.
+Unknown fields never change known ones: the host drops a field that would, because a validator renames it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Any
 
 from attrs import frozen
@@ -124,17 +124,33 @@ def with_unknown(
     if not added or (back := _encoded_again(plain, decode)) == payload:
         return plain
     wanted = encode(decode(payload))  # may differ from `payload`: sets have no order
-    if back == wanted or (back and wanted != encode(decode(payload))):  # or the class computes a default each time
+    if back == wanted:
+        return plain
+    one, two = decode_plain(wanted), decode_plain(encode(decode(payload)))
+    if back and _keeps(decode_plain(back), one, two, plain):
         return plain
     for fields, name, _ in chain(*added.values()):
         del fields[name]
     for of_name in islice(added.values(), TRIALS_MAX):
         for fields, name, field in of_name:
             fields[name] = field
-        if _encoded_again(plain, decode) != wanted:
+        if not (back := _encoded_again(plain, decode)) or not _keeps(decode_plain(back), one, two, plain):
             for fields, name, _ in of_name:
                 del fields[name]
     return plain
+
+
+def _keeps(back: Any, one: Any, two: Any, given: Any) -> bool:
+    """Whether `back`, which was decoded from `given`, has all that two decodings without unknown fields agree on: a
+    class may compute a default each time. A dict may have further keys where `given` has them. All are plain forms."""
+    if type(back) is type(one) is type(two) is dict:
+        given = given if isinstance(given, dict) else {}
+        has_keys = one.keys() <= back.keys() <= one.keys() | given.keys()
+        return has_keys and all(_keeps(back[key], one[key], two.get(key), given.get(key)) for key in one)
+    if type(back) is type(one) is type(two) is list:
+        items = chain(given if isinstance(given, list) else (), repeat(None))
+        return len(back) == len(one) and all(map(_keeps, back, one, two, items))
+    return encode(back) == encode(one) or encode(one) != encode(two)
 
 
 def _encoded_again(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
