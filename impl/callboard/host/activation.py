@@ -380,7 +380,7 @@ class ActorContext:
         return await self._load(replaces_memory=self._activation.attribute is None)
 
     async def _load(self, *, replaces_memory: bool = True) -> bytes | None:
-        # Only if the actor goes on from what was loaded may its next save build on that version.
+        # `replaces_memory`: the actor adopts the loaded state, so its next save may expect the loaded version.
         async with self._access:
             store = self._runtime.store_at_gate(self._activation)
             stored = await accessed(self._runtime, self._activation, store.load(self._activation.key, self.fence))

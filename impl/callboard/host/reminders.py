@@ -211,8 +211,8 @@ class Reminders:
         return existed
 
     def _drop(self, activation: Activation, name: str, before: _Entry | None) -> None:
-        """The store has deleted or replaced a reminder: drop the plan from `before` that write, and stop a turn that
-        prepares the delivery. A newer plan stays, because it may belong to a later write."""
+        """Cancel the planned delivery of a reminder that the store has deleted or replaced, even if a turn prepares it.
+        `before`: the plan when that write began. A newer plan stays, because it may belong to a later write."""
         if before is not None and self._entries.get(before.name) is before:
             del self._entries[before.name]
         if activation.preparing == name:
@@ -556,7 +556,7 @@ class Reminders:
         return delivery.successor.due_at_ms if delivery.successor else _next_ms(reminder, reminder.due_at_ms)
 
     async def _still_stored(self, activation: Activation, reminder: Reminder) -> bool:
-        """Whether no interleaving method or task has ended the reminder that this turn has read."""
+        """Whether the store still has this reminder: an interleaving method or a task may cancel or replace it."""
         while activation.preparing is None and not activation.deleted:
             activation.preparing = reminder.name
             found = await self._load(activation, reminder.name)  # the write may have come before this turn's read

@@ -329,11 +329,11 @@ def _header(payload: Payload) -> tuple[type | None, int, int]:
 def _has_other_constraints(kind: Any) -> bool:
     """Whether a class may have constraints outside of its annotations. Pydantic takes them from a schema that the class
     makes, from decorators in a dataclass or a TypedDict, and from the `metadata` or default of a dataclass's field."""
-    for base in type_arguments(kind):
+    for base in type_arguments(kind):  # unlike `__mro__`, this has the bases of a TypedDict
         own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
         if own.keys() & _OWN_SCHEMA or any(type(each).__name__ == _DECORATED for each in own.values()):
             return True
-        if "__pydantic_decorators__" in own and _has_validators(base):  # where some versions move the decorators
+        if "__pydantic_decorators__" in own and _has_validators(base):  # pydantic may collect the decorators here
             return True
     fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
     return any(each.metadata or type(each.default).__name__ == "FieldInfo" for each in fields)

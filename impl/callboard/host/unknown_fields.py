@@ -11,7 +11,7 @@ former one if one attribute has the same value in both and in no other object, a
 attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal field. Neither
 applies if the two objects differ in a field `id`.
 
-Unknown fields never change known ones: the host drops a field that would, because a validator renames it.
+The host drops an unknown field if a validator would overwrite a known field with it, as in a rename.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from callboard.host.round_trip import Codec
 from callboard.host.shapes import attributes
 
 TRIALS_MAX = 64
-"""If unknown fields change the decoded value, the host tries so many names one by one, and drops further ones."""
+"""How many field names the host tests when unknown fields overwrite known fields. It drops the untested fields."""
 
 
 @frozen(eq=False)
@@ -76,7 +76,8 @@ class UnknownFields:
         return bool(self._fields)
 
     def put_back(self, value: Any, plain: Any, *, is_state: bool) -> Iterator[tuple[_Node, str]]:
-        """Add the unknown fields to `plain`, the encoding of a present value. Yields each with its node."""
+        """Add the unknown fields to `plain`, the encoding of a present value. A field is added only as the caller
+        iterates: yields the node and the name of each added field."""
         root = _node(value, plain)
         formers = {node: former for node in root.within() if (former := self._former(node)) is not None}
         if is_state and self._root is not None:
@@ -141,8 +142,11 @@ def with_unknown(
 
 
 def _keeps(back: Any, one: Any, two: Any, given: Any) -> bool:
-    """Whether `back`, which was decoded from `given`, has all that two decodings without unknown fields agree on: a
-    class may compute a default each time. A dict may have further keys where `given` has them. All are plain forms."""
+    """Whether the unknown fields in `given` leave all known fields unchanged. All arguments are plain forms.
+
+    `back` was decoded from `given`. `one` and `two` were decoded without unknown fields; where these two differ, a
+    class computes a new default each time, and any value passes. A dict of `back` may keep extra keys of `given`.
+    """
     if type(back) is type(one) is type(two) is dict:
         given = given if isinstance(given, dict) else {}
         has_keys = one.keys() <= back.keys() <= one.keys() | given.keys()

@@ -43,7 +43,7 @@ def hosted_types(namespace: NativeNamespace) -> set[str]:
 
 
 def unserved_types(namespace: NativeNamespace) -> list[str]:
-    """Return the actor types that have slots without an owner: their hosts are gone, or the others are cordoned."""
+    """Return the actor types that have slots without an owner, because all their hosts are gone or cordoned."""
     tables = {id(table): table for table in namespace.tables.values()}  # many types share one table
     unserved = {key for key, table in tables.items() if NOBODY in table.owners}
     return [name for name, table in namespace.tables.items() if id(table) in unserved]
