@@ -132,7 +132,7 @@ def activations_begin_with_an_empty_state(patched: pytest.MonkeyPatch) -> None:
     """An activation loads the version of its persistent attribute, but not its value: its first save loses the rest."""
 
     async def load(self: PersistentAttribute, **_options: bool) -> None:
-        await self.context.load()
+        await self.context._load()
         self._set()
 
     patched.setattr(PersistentAttribute, "load", load)
