@@ -21,7 +21,7 @@ from callboard.host import Actor, ActorFailedError, BadCallError, method, persis
 from callboard.host.actors import Turn
 from callboard.host.encoding import decode_plain, encode
 from callboard.host.typed_state import Persistent
-from callboard.host.unknown_fields import unknown_fields, with_unknown
+from callboard.host.unknown_fields import TRIALS_MAX, unknown_fields, with_unknown
 from callboard.testing import ActorTestCluster
 
 
@@ -305,3 +305,24 @@ def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value(
     unknown = unknown_fields(person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), is_state=False)
     assert unknown is not None
     assert with_unknown(person, encode(person), [unknown], decode, is_state=False) == {"name": "new", "email": "a"}
+
+
+def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: pytest.LogCaptureFixture) -> None:
+    def decode(payload: bytes) -> Person:
+        plain = decode_plain(payload)
+        return Person(plain.get("former", plain["name"]))
+
+    def sent_on(plain: dict[str, Any]) -> Any:
+        unknown = unknown_fields(person := Person("new"), encode(plain), is_state=False)
+        assert unknown is not None
+        return with_unknown(person, encode(person), [unknown], decode, is_state=False)
+
+    kept = {"name": "new", **{f"field_{number}": number for number in range(TRIALS_MAX - 1)}}
+    many = {**kept, "one_more": 1, "two_more": 2}
+    assert sent_on(many) == many
+    assert sent_on({"former": "old", **kept}) == kept
+    assert not caplog.records
+    assert sent_on({"former": "old", **many}) == sent_on({"former": "old", **many}) == kept
+    (line,) = caplog.messages
+    assert "drops unknown fields" in line
+    assert "Person" in line

@@ -20,14 +20,18 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import cache
 from itertools import chain, islice, repeat
 from typing import Any
 
 from attrs import frozen
 
 from callboard.host.encoding import decode_plain, encode, encode_message
+from callboard.host.logs import library_logger
 from callboard.host.round_trip import Codec
 from callboard.host.shapes import attributes
+
+log = library_logger(__name__)
 
 TRIALS_MAX = 64
 """How many field names the host tests when unknown fields overwrite known fields. It drops the untested fields."""
@@ -75,10 +79,9 @@ class UnknownFields:
     def __bool__(self) -> bool:
         return bool(self._fields)
 
-    def put_back(self, value: Any, plain: Any, *, is_state: bool) -> Iterator[tuple[_Node, str]]:
-        """Add the unknown fields to `plain`, the encoding of a present value. A field is added only as the caller
-        iterates: yields the node and the name of each added field."""
-        root = _node(value, plain)
+    def put_back(self, value: Any, plain: Any, *, is_state: bool) -> list[tuple[_Node, str]]:
+        """Add the unknown fields to `plain`, the encoding of a present value. Returns their nodes and names."""
+        root, added = _node(value, plain), []
         formers = {node: former for node in root.within() if (former := self._former(node)) is not None}
         if is_state and self._root is not None:
             formers.setdefault(root, self._root)
@@ -94,7 +97,8 @@ class UnknownFields:
                 for name, field in self._fields.get(former, {}).items():
                     if name not in node.plain:
                         node.plain[name] = field
-                        yield node, name
+                        added.append((node, name))
+        return added
 
     def _former(self, node: _Node) -> _Node | None:
         """The node of the very same object, or of the one that it is a copy of."""
@@ -118,27 +122,41 @@ def with_unknown(
 ) -> Any:
     """Return the plain form of `payload`, the encoding of `value`, with the unknown fields of its objects. Leaves out
     the fields that would change what `decode` makes of it. Raises what `decode` raises for `payload`."""
-    plain, added = decode_plain(payload), defaultdict(list)
-    for unknown in found:
-        for node, name in unknown.put_back(value, plain, is_state=is_state):
-            added[type(node.value), name].append((node.plain, name, node.plain[name]))
-    if not added or (back := _encoded_again(plain, decode)) == payload:
+    plain = decode_plain(payload)
+    added = [field for unknown in found for field in unknown.put_back(value, plain, is_state=is_state)]
+    # Decoding alone may change `payload`: sets have no order.
+    if not added or (loaded := _encoded_again(plain, decode)) == payload or loaded == encode(decode(payload)):
         return plain
-    wanted = encode(decode(payload))  # may differ from `payload`: sets have no order
-    if back == wanted:
-        return plain
-    one, two = decode_plain(wanted), decode_plain(encode(decode(payload)))
-    if back and _keeps(decode_plain(back), one, two, plain):
-        return plain
-    for fields, name, _ in chain(*added.values()):
-        del fields[name]
-    for of_name in islice(added.values(), TRIALS_MAX):
-        for fields, name, field in of_name:
-            fields[name] = field
-        if not (back := _encoded_again(plain, decode)) or not _keeps(decode_plain(back), one, two, plain):
-            for fields, name, _ in of_name:
-                del fields[name]
+    one, two = (decode_plain(encode(decode(payload))) for _ in range(2))
+
+    def keeps_known_fields() -> bool:
+        back = _encoded_again(plain, decode)
+        return back is not None and _keeps(decode_plain(back), one, two, plain)
+
+    if not keeps_known_fields():
+        _drop_overwriting(added, keeps_known_fields)
     return plain
+
+
+def _drop_overwriting(added: list[tuple[_Node, str]], keeps_known_fields: Callable[[], bool]) -> None:
+    """Remove the added fields from their nodes, then restore each name that leaves the known fields unchanged."""
+    removed: dict[tuple[type, str], dict[_Node, Any]] = defaultdict(dict)
+    for node, name in added:
+        removed[type(node.value), name][node] = node.plain.pop(name)
+    for (_, name), fields in islice(removed.items(), TRIALS_MAX):
+        for node, field in fields.items():
+            node.plain[name] = field
+        if not keeps_known_fields():
+            for node in fields:
+                del node.plain[name]
+    for kind, _ in islice(removed, TRIALS_MAX, None):
+        _warn_of_untested(kind.__qualname__)
+
+
+@cache  # once for each class
+def _warn_of_untested(kind: str) -> None:
+    reason = f"a validator reads unknown fields, and the value has more than {TRIALS_MAX} different ones"
+    log.warning("the host drops unknown fields", of_class=kind, reason=reason)
 
 
 def _keeps(back: Any, one: Any, two: Any, given: Any) -> bool:
