@@ -143,6 +143,7 @@ def callers_logged(path: Path, recorder: Recorder) -> Iterator[None]:
     logging.getLogger().addHandler(handler)
 
     def show(message: Warning | str, category: type[Warning], filename: str, lineno: int, *_: object) -> None:
+        # `logging.captureWarnings` would add the source line, and `bad_lines` would judge that line too.
         logging.getLogger("py.warnings").warning("%s:%d: %s: %s", filename, lineno, category.__name__, message)
 
     try:

@@ -18,7 +18,7 @@ from harness.checking.modelcheck.lint import lint_model, lint_suite, refuse, req
 from harness.checking.modelcheck.manifest import TIERS, load_suite
 from harness.checking.modelcheck.plan import file_task, plan
 from harness.checking.modelcheck.report import as_json, print_table, result_text
-from harness.checking.modelcheck.tools import TlaError, Tools, find_tools
+from harness.checking.modelcheck.tools import TlaError, Tools, find_tools, read_text
 
 _FILE_WIDTH = 180
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -125,7 +125,7 @@ def explain_one(
         for path in (module, config):
             if not path.is_file():
                 raise TlaError(f"--explain {name}: there is no file {path}")
-        cfg = parse_cfg(config.read_text(encoding="utf-8", errors="replace"))
+        cfg = parse_cfg(read_text(config))
         tasks, faults = [file_task(module, cfg, spec)], lint_model(module, cfg, spec)
     else:
         suite = load_suite(spec, modules)

@@ -16,7 +16,7 @@ import attrs
 from harness.checking.modelcheck.messages import parse_output
 from harness.checking.modelcheck.plan import Task
 from harness.checking.modelcheck.tlc import RESULTS, Job, Run, options_of, run_tlc
-from harness.checking.modelcheck.tools import Tools
+from harness.checking.modelcheck.tools import Tools, read_text
 from harness.checking.modelcheck.verdict import Verdict
 
 
@@ -46,7 +46,7 @@ def recall(job: Job, tools: Tools, output_file: Path) -> Run | None:
         kept = json.loads(_record_of(output_file).read_text(encoding="utf-8"))
         if kept["inputs"] != _inputs(job, tools):
             return None
-        output = parse_output(output_file.read_text(encoding="utf-8", errors="replace"))
+        output = parse_output(read_text(output_file))
     except (OSError, ValueError, KeyError, TypeError):
         return None
     return Run(kept["exit_code"], kept["seconds"], output, output_file, repeated=True)

@@ -43,7 +43,7 @@ from harness.checking.modelcheck.modules import (
     whole_text,
 )
 from harness.checking.modelcheck.tlamodule import Definition, TlaModule, blank, misread_lines, parse_module
-from harness.checking.modelcheck.tools import TlaError
+from harness.checking.modelcheck.tools import TlaError, read_text
 
 NETWORK = "network"
 GHOST = "ghost"
@@ -81,7 +81,7 @@ def lint_suite(suite: Suite) -> Iterator[str]:
     for name, source in sorted(names.items()):
         path = source.with_name(f"{name}.tla")
         if path.is_file() and name not in suite.lint_exempt:
-            text = path.read_text(encoding="utf-8", errors="replace")
+            text = read_text(path)
             yield from lint_text(text, path.name, extended_text(text, path.parent))
     yield from _lint_views(suite)
     settable = {file: _settable(file.with_suffix(".tla"), file.parent) for file in {c.file for c in suite.configs}}
@@ -196,7 +196,7 @@ def _lint_views(suite: Suite) -> Iterator[str]:
         for view in config.read().names("VIEW")
     }
     for path, view in sorted(views):
-        text = path.read_text(encoding="utf-8", errors="replace")
+        text = read_text(path)
         yield from (f"{path.name}: {fault}" for fault in lint_view(f"{text}\n{extended_text(text, path.parent)}", view))
 
 
@@ -358,6 +358,6 @@ def _end_of_conjunct(body: str, start: int) -> int:
 if __name__ == "__main__":  # for tla/check
     checked, configuration, modules = (Path(argument).resolve() for argument in sys.argv[1:])
     try:
-        refuse(lint_model(checked, parse_cfg(configuration.read_text(encoding="utf-8", errors="replace")), modules))
+        refuse(lint_model(checked, parse_cfg(read_text(configuration)), modules))
     except TlaError as error:
         sys.exit(f"\nTLC found no error, but this run does not count:\nerror: {error}")

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from harness.checking.modelcheck.tlamodule import blank
-from harness.checking.modelcheck.tools import TlaError
+from harness.checking.modelcheck.tools import TlaError, read_text
 
 
 def whole_text(path: Path) -> str:
@@ -50,7 +50,7 @@ def _named_after(keyword: str, text: str, folders: Sequence[Path]) -> Iterator[P
 
 def read_module(path: Path) -> str:
     """The text of a module up to its end: TLC reads no further."""
-    return re.split(r"(?m)(?<=^====)(=*)$", path.read_text(encoding="utf-8", errors="replace"), maxsplit=1)[0] + "\n"
+    return re.split(r"(?m)(?<=^====)(=*)$", read_text(path), maxsplit=1)[0] + "\n"
 
 
 def replace_once(text: str, find: str, replace: str) -> str:

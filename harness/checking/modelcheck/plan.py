@@ -13,7 +13,7 @@ from harness.checking.modelcheck.cfgfile import Cfg
 from harness.checking.modelcheck.manifest import TIERS, Config, Mutant, Suite
 from harness.checking.modelcheck.modules import replace_once, search_path, used_modules
 from harness.checking.modelcheck.tlc import Job, Run
-from harness.checking.modelcheck.tools import TlaError
+from harness.checking.modelcheck.tools import TlaError, read_text
 from harness.checking.modelcheck.verdict import Verdict, finding, judge, judge_violation
 
 _HEAP_MB = {"quick": 1536, "full": 3072, "simulation": 1536}
@@ -157,7 +157,7 @@ def mutant_task(suite: Suite, mutant: Mutant) -> Task:
         cfg = config.read().checking_only(mutant.killed_by)
     except KeyError:
         raise TlaError(f"{where}: {config.name} does not check {mutant.killed_by!r}") from None
-    changed = mutate(mutant.file.read_text(encoding="utf-8", errors="replace"), mutant, where)
+    changed = mutate(read_text(mutant.file), mutant, where)
     heap_mb = mutant.heap_mb or config.heap_mb or _HEAP_MB[mutant.tier]
     timeout_s = mutant.timeout_s or config.timeout_s or _TIMEOUT_S[mutant.tier]
     job = attrs.evolve(

@@ -16,7 +16,7 @@ import attrs
 
 from harness.checking.modelcheck.cfgfile import Cfg
 from harness.checking.modelcheck.messages import Output, parse_output
-from harness.checking.modelcheck.tools import TlaError, Tools, find_tools
+from harness.checking.modelcheck.tools import TlaError, Tools, find_tools, read_text
 
 _POLL_S = 0.02
 _ARCHIVES = Path(__file__).resolve().parents[3] / ".build" / "classes"
@@ -57,7 +57,7 @@ class Job:
     def files(self) -> dict[str, str]:
         """Read the modules that TLC gets, by file name. A copied folder may have links to nothing: skip them."""
         paths = (path for path in self.folder.glob("*.tla") if path.is_file())
-        return {path.name: path.read_text(encoding="utf-8", errors="replace") for path in paths} | dict(self.overlay)
+        return {path.name: read_text(path) for path in paths} | dict(self.overlay)
 
 
 @attrs.frozen
@@ -138,7 +138,7 @@ def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) ->
             finally:
                 _end(process)
         seconds = time.monotonic() - started
-    return Run(exit_code, seconds, parse_output(output_file.read_text(encoding="utf-8", errors="replace")), output_file)
+    return Run(exit_code, seconds, parse_output(read_text(output_file)), output_file)
 
 
 def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:

@@ -115,3 +115,8 @@ def find_tlc(env: Mapping[str, str]) -> tuple[Path, tuple[str, ...]]:
 
 def _sha256(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def read_text(path: Path) -> str:
+    """Read a file that TLC reads or writes. TLC accepts bytes that are not UTF-8, as in a comment in Latin-1."""
+    return path.read_text(encoding="utf-8", errors="replace")

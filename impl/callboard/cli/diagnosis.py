@@ -395,9 +395,10 @@ def _links(found: Examination) -> Iterator[Finding]:
                 f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
                 "both have the same --initial-cluster. If one of them has just started, ask again."
             )
+            if "has peer set" in reason:
+                advice = f"If `callboard replica replace` was interrupted, repeat it. {advice}"
             yield Finding(
-                f"Replicas {' and '.join(sorted(pair))} both run, but have no link to each other: {reason}.",
-                "If `callboard replica replace` was interrupted, repeat it. " * ("has peer set" in reason) + advice,
+                f"Replicas {' and '.join(sorted(pair))} both run, but have no link to each other: {reason}.", advice
             )
 
 
@@ -598,9 +599,8 @@ def _no_receiver(found: Examination) -> Iterator[Finding]:
         uncordon = f"callboard uncordon {each.hosts[0]}{in_namespace(each.namespace)}"
         unserved = [space.unserved_types for space in _newest(found).namespaces if space.name == each.namespace]
         fails = each.has_slots and not set(each.types).isdisjoint(chain(*unserved))
-        yield Finding(
-            f"{each}." + " Some slots have no owner now, and calls fail." * fails, "Start another host, or:", uncordon
-        )
+        text = f"{each}. Some slots have no owner now, and calls fail." if fails else f"{each}."
+        yield Finding(text, "Start another host, or:", uncordon)
 
 
 def fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]:
