@@ -9,7 +9,7 @@ import pytest
 from harness.checking.modelcheck.cfgfile import parse_cfg
 from harness.checking.modelcheck.lint import lint_model, lint_next, lint_text, lint_view
 from harness.checking.modelcheck.modules import read_module, replace_once, whole_text
-from harness.checking.modelcheck.tlamodule import blank
+from harness.checking.modelcheck.tlamodule import blank, parse_module
 from harness.processes import REPOSITORY
 
 GOOD = r"""
@@ -248,3 +248,12 @@ def test_a_later_list_does_not_hide_what_the_list_of_the_spec_lacks() -> None:
 @pytest.mark.parametrize("hidden", [r"(* (* slow *) \/ C *)", "\\* (*\n", '"(*"', r'"\" \*"', r'(* " \* *)'])
 def test_comments_and_strings_end_where_tlc_ends_them(hidden: str) -> None:
     assert blank(f"A {hidden} B (* *)").split() == ["A", "B"]
+
+
+def test_a_line_in_a_comment_does_not_end_a_module(tmp_path: Path) -> None:
+    assert not faults_of_own(tmp_path, "(*\nMy model\n========\n*)\nCONSTANT N", "CONSTANT N = 1")
+
+
+def test_an_operator_is_used_as_the_domain_of_a_function_but_not_as_a_field() -> None:
+    module = parse_module("Peers == {}\nField == 0\n")
+    assert [name for name, *_ in module.calls(r"[Field |-> [j \in Peers |-> 0]]")] == ["Peers"]

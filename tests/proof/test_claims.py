@@ -432,3 +432,12 @@ def test_a_local_definition_does_not_replace_the_claim(tmp_path: Path) -> None:
     path.write_text(path.read_text().replace("EXTENDS ", "EXTENDS Base, "))
     with pytest.raises(TlaError, match="cannot read a second definition of Claim"):
         prove(toy)
+
+
+@pytest.mark.parametrize(("claim", "is_proved"), [("x >= 0", True), ("x = 0", False)])
+def test_a_step_may_choose_a_function_of_texts(tmp_path: Path, claim: str, is_proved: bool) -> None:
+    step = r"""\E said \in [{"a", "b"} -> Nat] : x' = said["a"]"""
+    text = (
+        f"VARIABLE x\nInit == x = 0\n\\* @actor: host\nSay == {step}\nNext == Say\nBounds == {claim}\nClaim == Bounds"
+    )
+    assert (not list(gaps(obligations(theory(tmp_path, text, {"x": NUMBER}, lemmas=("Bounds",)))))) is is_proved

@@ -40,7 +40,7 @@ def _rewrite(path: Path, name: str, counts: Mapping[str, int]) -> None:
     entry = text[start:end]
     for field, value in counts.items():
         line = f"{field} = {value}"
-        pattern = re.compile(rf"(?m)^{field} = .*$")
+        pattern = re.compile(rf"(?m)^[ \t]*{field}[ \t]*=.*$")
         if pattern.search(entry):
             entry = pattern.sub(line, entry)
         else:

@@ -50,7 +50,9 @@ def _named_after(keyword: str, text: str, folders: Sequence[Path]) -> Iterator[P
 
 def read_module(path: Path) -> str:
     """The text of a module up to its end: TLC reads no further."""
-    return re.split(r"(?m)(?<=^====)(=*)$", read_text(path), maxsplit=1)[0] + "\n"
+    text = read_text(path)
+    end = re.search(r"(?m)^====(?==*$)", blank(text))
+    return text[: end.end() if end else None] + "\n"
 
 
 def replace_once(text: str, find: str, replace: str) -> str:

@@ -92,8 +92,8 @@ class TlaModule:
         for match in self._call_pattern.finditer(text):
             if text[: match.start()].endswith((".", "!")) and not text[: match.start()].endswith(".."):
                 continue
-            if re.match(r"\s*(?:\|->)", text[match.end() :]):
-                continue
+            if text[: match.start()].rstrip().endswith(("[", ",")) and re.match(r"\s*\|->", text[match.end() :]):
+                continue  # a field of a record
             yield match[0], _arguments(text, match.end()), match.start()
 
 

@@ -543,7 +543,8 @@ class Functions(Set):
         sorts = [{term(each).sort() for _, each in whole.any()} for whole in (self.domain, self.values)]
         if any(len(each) != 1 for each in sorts):
             raise Misread("these functions have arguments or values of several sorts, or none")
-        function = Function(self.domain, z3.Function(f"any{next(_fresh)}!", *(each.pop() for each in sorts)))
+        symbol = z3.Function(f"any{next(_fresh)}!", *(each.pop() for each in sorts))
+        function = Function(self.domain, lambda argument: symbol(term(argument)))
         yield self.has(function), function
 
     @property
