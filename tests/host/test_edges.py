@@ -80,9 +80,9 @@ class Pair(msgspec.Struct, array_like=True):
 
 
 def test_an_array_with_more_fields_than_its_class_is_refused() -> None:
-    assert unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), is_state=True) is None
+    assert unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), msgspec.msgpack.decode, is_state=True) is None
     with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
-        unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), is_state=True)
+        unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), msgspec.msgpack.decode, is_state=True)
 
 
 class Plain(Actor):

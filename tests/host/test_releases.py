@@ -6,16 +6,23 @@ Each path of a value is tried: into the state, out of it, and from one actor to 
 from __future__ import annotations
 
 import asyncio
+import re
+import sys
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, field, make_dataclass, replace
-from datetime import UTC, datetime
+from dataclasses import astuple, dataclass, field, make_dataclass, replace
+from datetime import UTC, date, datetime
 from decimal import Decimal
+from http import HTTPStatus
 from types import SimpleNamespace
-from typing import Any, TypedDict, cast
+from typing import Annotated, Any, Literal, TypedDict, cast
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import msgspec
+import pydantic
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
 from callboard.host.actors import Turn
@@ -170,7 +177,7 @@ def test_a_turn_remembers_the_unknown_fields_of_its_last_messages(monkeypatch: p
     monkeypatch.setattr("callboard.host.actors.RECEIVED_MAX", 2)
     turn = cast("Turn", SimpleNamespace(received=[]))
     for _ in range(3):
-        Turn.receive(turn, Person(ANN.name), msgspec.msgpack.encode(ANN))
+        Turn.receive(turn, Person(ANN.name), msgspec.msgpack.encode(ANN), decode_plain)
     assert len(turn.received) == 2
 
 
@@ -302,7 +309,9 @@ def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value(
         return {"id": uuid4(), "name": plain.get("former", plain["name"]), "collected": collected}
 
     person = Person("new")
-    unknown = unknown_fields(person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), is_state=False)
+    unknown = unknown_fields(
+        person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), decode, is_state=False
+    )
     assert unknown is not None
     assert with_unknown(person, encode(person), [unknown], decode, is_state=False) == {"name": "new", "email": "a"}
 
@@ -313,7 +322,7 @@ def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: p
         return Person(plain.get("former", plain["name"]))
 
     def sent_on(plain: dict[str, Any]) -> Any:
-        unknown = unknown_fields(person := Person("new"), encode(plain), is_state=False)
+        unknown = unknown_fields(person := Person("new"), encode(plain), decode, is_state=False)
         assert unknown is not None
         return with_unknown(person, encode(person), [unknown], decode, is_state=False)
 
@@ -326,3 +335,105 @@ def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: p
     (line,) = caplog.messages
     assert "drops unknown fields" in line
     assert "Person" in line
+
+
+def after_turn(kind: Any, plain: Any, change: Callable[[Any], Any] = lambda value: value) -> Any:
+    """Return what a host stores when it has loaded `plain`, and `change` has returned the next state."""
+    declared = Persistent(dict.__class_getitem__((str, kind)), 1, None)
+    state = declared.decode(stored := declared.encode({"state": plain}))
+    unknown = declared.unknown_fields(state, stored)
+    assert unknown is not None
+    state["state"] = change(state["state"])
+    stored, _ = declared.with_fields([unknown], state, declared.encode(state))
+    return Persistent(dict[str, Any], 1, None).decode(stored)["state"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "shared"),
+    [
+        (Literal["active"], "active"),
+        (Literal[5000], 5000),
+        (ZoneInfo, ZoneInfo("UTC")),
+        (re.Pattern, re.compile("a+")),
+        (HTTPStatus, HTTPStatus.GONE),
+        (Annotated[str, pydantic.AfterValidator(sys.intern)], "interned"),
+        (int, 7),
+        (str, "a"),
+    ],
+)
+def test_a_value_that_python_shares_does_not_make_an_object_a_copy(kind: Any, shared: Any) -> None:
+    user = pydantic.create_model("User", name=(str, ...), shared=(kind, ...))
+    stored = [{"name": "Ann", "shared": shared, "admin": True}]
+    after = after_turn(list.__class_getitem__(user), stored, lambda users: [*users, user(name="Bob", shared=shared)])
+    assert [each.get("admin") for each in after] == [True, None]
+
+
+@given(
+    pairs=st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3)), unique=True),
+    hook=st.sampled_from(
+        [
+            lambda tasks: sorted(tasks, key=astuple),
+            lambda tasks: [each for each in tasks if each.tries],
+            lambda tasks: tasks[-2:],
+        ]
+    ),
+)
+def test_a_class_that_sorts_or_filters_at_each_load_leaves_each_item_its_fields(
+    pairs: list[tuple[int, int]], hook: Callable[[list[Task]], list[Task]]
+) -> None:
+    board = pydantic.create_model("Board", tasks=(Annotated[list[Task], pydantic.AfterValidator(hook)], ...))
+    tasks = [{"number": number, "tries": tries, "note": [number, tries]} for number, tries in pairs]
+    for each in after_turn(board, {"tasks": tasks, "title": ""})["tasks"]:
+        assert each["note"] == [each["number"], each["tries"]]
+
+
+def test_a_class_that_sorts_a_dict_at_each_load_leaves_each_item_its_fields() -> None:
+    by_day = pydantic.AfterValidator(lambda days: dict(sorted(days.items())))
+    board = pydantic.create_model("Board", days=(Annotated[dict[date, Person], by_day], ...))
+    stored = {"days": {day: {"name": "Ann", "note": day} for day in ("2000-01-02", "2000-01-01")}}
+    assert after_turn(board, stored) == stored
+
+
+class Ranked(msgspec.Struct, frozen=True, rename="pascal"):
+    rank: int
+    id: int
+
+
+RANKED = [{"Rank": 1, "Id": 1, "Note": "a"}, {"Rank": 2, "Id": 2, "Note": "b"}]
+
+
+def test_tuples_in_a_set_keep_the_unknown_fields_of_their_objects() -> None:
+    stored = [[number, {"Rank": 0, "Id": 0, "Note": number}] for number in range(9)]
+    assert sorted(after_turn(set[tuple[int, Ranked]], stored)) == stored
+
+
+def test_the_id_decides_which_object_a_new_one_replaces() -> None:
+    swapped = after_turn(list[Ranked], RANKED, lambda _: [Ranked(2, 1), Ranked(1, 2)])
+    assert [each.get("Note") for each in swapped] == ["a", "b"]
+    assert "Note" not in after_turn(Ranked, RANKED[0], lambda _: Ranked(1, 3))
+    kept = after_turn(dict[str, Ranked], {"now": RANKED[0]}, lambda it: {"now": Ranked(5, 1), "before": it["now"]})
+    assert [each.get("Note") for each in kept.values()] == ["a", "a"]
+
+
+class Card(Actor):
+    person = persistent(Person)
+
+    @method
+    async def keep(self, person: Person) -> None:
+        self.person = person
+
+    @method
+    async def get(self) -> Person:
+        self.person = Person(self.person.name.upper())
+        return self.person
+
+
+class CardOfNewerRelease(Archive):
+    type_name = "Card"
+
+
+async def test_a_result_has_the_unknown_fields_that_its_turn_saves() -> None:
+    async with ActorTestCluster(actors=[Card]) as cluster:
+        card = cluster.client.actor(CardOfNewerRelease, "a")
+        await card.keep(ANN)
+        assert await card.get() == replace(ANN, name="ANN")

@@ -255,7 +255,7 @@ class Method:
             raise self._result_error(encoding_problem(result, error)) from error
         try:
             if self.result.has_objects:
-                payload = _passed_on(result, own, self.result.decode)
+                payload = _passed_on(result, own, self.result.decode, is_result=True)
             if len(payload) > bytes_max:
                 raise ValueError(f"{len(payload)} bytes; the limit is {bytes_max}")
             if self.result.needs_check:
@@ -435,14 +435,18 @@ def actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorType]:
     return kinds
 
 
-def _passed_on(value: Any, payload: bytes, decode: Callable[[bytes], Any]) -> bytes:
+def _passed_on(value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is_result: bool = False) -> bytes:
     """Return `payload`, the encoding of a value that a turn sends, with the unknown fields that came with its objects
     from a newer release."""
     turn = turn_of_task()
     if turn is None:
         return payload
-    stored = turn.attribute.unknown if turn.attribute is not None else None
-    found = (*turn.received, stored) if stored is not None else turn.received
+    found = turn.received
+    if turn.attribute is not None and turn.attribute.unknown is not None:
+        found = [*found, turn.attribute.unknown]
+        # Only for a result: this costs as much as a save, and a turn may make thousands of calls.
+        if is_result and (unsaved := turn.attribute.unsaved_unknown()):
+            found.append(unsaved)
     return encode(with_unknown(value, payload, found, decode, is_state=False)) if found else payload
 
 
@@ -535,10 +539,10 @@ class Turn:
         path = (*self.chain.path, f"{self.key.actor_type}/{self.key.actor_id}")
         return Chain(self.chain.chain_id, self.chain.depth + 1, path)
 
-    def receive(self, value: Any, payload: bytes) -> None:
+    def receive(self, value: Any, payload: bytes, decode: Callable[[bytes], Any]) -> None:
         """Remember the unknown fields in arguments or in a result: the turn may store them or pass them on."""
         with suppress(ValueError):  # of a Struct that is sent as an array, what is unknown has no name
-            unknown = unknown_fields(value, payload, is_state=False)
+            unknown = unknown_fields(value, payload, decode, is_state=False)
             if unknown is not None:
                 self.received.append(unknown)
                 del self.received[:-RECEIVED_MAX]

@@ -575,7 +575,7 @@ def _decoded(called: Method, result: bytes) -> Any:
     except ResultError as error:
         raise ActorFailedError(type(error).__name__, str(error)) from error
     if called.result.has_objects and (turn := turn_of_task()) is not None:
-        turn.receive(value, result)
+        turn.receive(value, result, called.result.decode)
     return value
 
 

@@ -201,7 +201,7 @@ class Runtime:
         if call.clock_error_ms:
             turn.extend(call.deadline_ms + call.clock_error_ms)
         if called.takes_objects:
-            turn.receive(arguments, call.arguments)
+            turn.receive(arguments, call.arguments, called.decode_arguments)
         if call.results is None:
             turn.result = called.encode_result(await work, call.result_bytes_max)
             return

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, cast
 
 import msgspec
@@ -159,7 +160,7 @@ class Persistent:
         """The fields that this release does not know in the value that was just loaded. None if there are none."""
         if not self.has_present_version(stored):
             return None
-        return unknown_fields(value, stored[len(self._begin) :], is_state=True)
+        return unknown_fields(value, stored[len(self._begin) :], self.codec.decode, is_state=True)
 
     def with_fields(
         self, found: Collection[UnknownFields], value: Any, encoded: bytes
@@ -315,6 +316,15 @@ class PersistentAttribute:
         if self.context._deleted:
             return False
         return self.context._in_doubt or any(self._received.values()) or self._encoded() != self._unchanged
+
+    def unsaved_unknown(self) -> UnknownFields | None:
+        """The unknown fields that the next save gives to the present objects. None if nothing has changed."""
+        with suppress(Exception):  # the save reports a state that cannot be stored
+            if self.unknown is not None and (encoded := self._encoded()) != self._unchanged:
+                value = getattr(self.actor, self.declared.attribute)
+                found: UnknownFields | None = self.declared.with_fields([self.unknown], value, encoded)[1]
+                return found
+        return None
 
     def _encoded(self) -> bytes:
         value = getattr(self.actor, self.declared.attribute)

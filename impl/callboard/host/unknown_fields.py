@@ -7,9 +7,9 @@ a list, or moves the object, and go when it removes the object.
 
 An application may also replace an object instead of changing it. So a new object takes over the unknown fields of a
 former one if one attribute has the same value in both and in no other object, as after
-`dataclasses.replace`. It also takes them over if the former one is gone, and it has that one's place: the same
-attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal field. Neither
-applies if the two objects differ in a field `id`.
+`dataclasses.replace`. It also takes them over if the former one is gone or has the same `id`, and it has that one's
+place: the same attribute, the same key of a dict, or in a list the same neighbour before it and at least one equal
+field. Neither applies if the two objects differ in a field `id`.
 
 The host drops an unknown field if a validator would overwrite a known field with it, as in a rename.
 """
@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from enum import Enum
 from functools import cache
 from itertools import chain, islice, repeat
 from typing import Any
@@ -51,6 +50,13 @@ class _Node:
         for part in self.parts.values():
             yield from part.within()
 
+    @property
+    def id(self) -> str | int | bytes | None:
+        """The encoded field `id`; None if the object has none, or an empty one."""
+        name = (attributes(self.value.__class__) or {}).get("id", "id")  # a Struct may rename it
+        found = self.plain.get(name) if isinstance(self.plain, dict) else None
+        return found if isinstance(found, str | int | bytes) and found != "" else None
+
 
 class UnknownFields:
     """The unknown fields of all objects in `value`, whose encoding is `plain`.
@@ -79,11 +85,18 @@ class UnknownFields:
     def __bool__(self) -> bool:
         return bool(self._fields)
 
+    def forget_shared(self, twin: Any) -> None:
+        """Stop recognising copies by values that `twin`, a second decoding of the same bytes, has too. Unrelated
+        objects share such values: small numbers, the values of a `Literal`, time zones, whatever a class caches."""
+        for node in _node(twin, decode_plain(encode(twin))).within():
+            for name, own in _own_values(node):
+                self._origins.pop((name, id(own)), None)
+
     def put_back(self, value: Any, plain: Any, *, is_state: bool) -> list[tuple[_Node, str]]:
         """Add the unknown fields to `plain`, the encoding of a present value. Returns their nodes and names."""
         root, added = _node(value, plain), []
         formers = {node: former for node in root.within() if (former := self._former(node)) is not None}
-        if is_state and self._root is not None:
+        if is_state and self._root is not None and not _has_another_id(root, self._root):
             formers.setdefault(root, self._root)
         present = set(formers.values())
         for node in root.within():
@@ -91,8 +104,8 @@ class UnknownFields:
             if former is None or type(former.plain) is not type(node.plain):
                 continue
             for part, replaced in _replacements(node, former, formers, present):
-                if part not in formers and replaced not in present and not _has_another_id(part, replaced):
-                    formers[part] = replaced
+                if not _has_another_id(part, replaced) and (replaced not in present or replaced.id is not None):
+                    formers.setdefault(part, replaced)
             if type(former.value) is type(node.value):
                 for name, field in self._fields.get(former, {}).items():
                     if name not in node.plain:
@@ -110,11 +123,15 @@ class UnknownFields:
         return next((each for each in alike if not _has_another_id(node, each)), None)
 
 
-def unknown_fields(value: Any, payload: bytes, *, is_state: bool) -> UnknownFields | None:
-    """The fields in an encoded value that this release does not know. None if there are none."""
+def unknown_fields(
+    value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is_state: bool
+) -> UnknownFields | None:
+    """The fields in `payload` that `value`, which `decode` made of it, does not have. None if there are none."""
     if (encode if is_state else encode_message)(value) == payload:
         return None
-    return UnknownFields(value, decode_plain(payload), is_state=is_state) or None
+    if found := UnknownFields(value, decode_plain(payload), is_state=is_state):
+        found.forget_shared(decode(payload))
+    return found or None
 
 
 def with_unknown(
@@ -185,8 +202,7 @@ def _encoded_again(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
 
 def _has_another_id(node: _Node, former: _Node) -> bool:
     """Whether a former object had a value in a field `id`, and a new object has another one."""
-    now, before = (each.plain.get("id") if isinstance(each.plain, dict) else None for each in (node, former))
-    return isinstance(before, str | int | bytes) and before not in ("", now)
+    return former.id not in (None, node.id)
 
 
 def _replacements(
@@ -220,10 +236,10 @@ def _paired(new: list[_Node], gone: list[_Node]) -> list[tuple[_Node, _Node]]:
     for name in filter(former.__contains__, first) if isinstance(first, dict) and isinstance(former, dict) else ():
         of_new, of_gone = _by_field(new, name), _by_field(gone, name)
         by_name = [(item, of_gone[key]) for key, item in of_new.items() if key in of_gone]
-        pairs = max(pairs, by_name, key=len)
+        pairs = max(pairs, [pair for pair in by_name if not _has_another_id(*pair)], key=len)
     if len(pairs) < len(new) == len(gone):
         in_order = [pair for pair in zip(new, gone, strict=True) if _alike(pair[0].plain, pair[1].plain)]
-        return max(pairs, in_order, key=len)
+        return max(pairs, [pair for pair in in_order if not _has_another_id(*pair)], key=len)
     return pairs
 
 
@@ -248,8 +264,7 @@ def _node(value: Any, plain: Any) -> _Node:
     if isinstance(plain, list):
         parts = [(index, *item) for index, item in enumerate(_items(value, plain))]
     elif isinstance(plain, dict) and isinstance(value, Mapping):
-        of_dict = len(value) == len(plain) and not value.keys() <= plain.keys()  # whose keys are times, for instance
-        names = zip(value.items(), plain if of_dict else value, strict=True)
+        names = zip(value.items(), _stored_keys(value, plain), strict=True)
         parts = [(key, part, plain[name]) for (key, part), name in names if name in plain]
     elif isinstance(plain, dict):
         stored = (attributes(value.__class__) or {}).items()
@@ -259,18 +274,68 @@ def _node(value: Any, plain: Any) -> _Node:
     return _Node(value, plain, {key: _node(part, each) for key, part, each in compound})
 
 
+def _stored_keys(value: Mapping[Any, Any], plain: dict[Any, Any]) -> Iterable[Any]:
+    """The keys of a dict as `plain` has them: a date is text there, and a validator may have changed a key."""
+    if value.keys() <= plain.keys():
+        return value
+    keys: dict[Any, None] = decode_plain(encode(dict.fromkeys(value)))
+    if len(keys) == len(value) and keys.keys() <= plain.keys():
+        return keys
+    return plain if len(plain) == len(value) else value
+
+
 def _items(value: Any, plain: list[Any]) -> Iterable[tuple[Any, Any]]:
     """The items of a list, a tuple or a set with their encodings."""
     if isinstance(value, set | frozenset):  # what is stored has the order of another process
         compound = [each for each in plain if isinstance(each, dict | list)]
         own, codecs = {each: each for each in value}, list(map(Codec, set(map(type, value)))) if compound else []
-        return [(own[made], each) for each in compound for made in _made(each, codecs) if made in own]
+        found = [(own[made], each) for each in compound for made in _made(each, codecs) if made in own]
+        return found or _matched(list(value), plain)  # the class of a tuple does not say how to decode its items
     if hasattr(value, "__struct_fields__"):  # a Struct that is stored as an array
         names, stored = value.__struct_fields__, plain[value.__struct_config__.tag is not None :]
         if len(stored) > len(names):
             raise ValueError(f"{type(value).__qualname__} has {len(stored)} fields; this host knows {len(names)}")
         return zip((getattr(value, name) for name in names), stored, strict=False)
-    return zip(value, plain, strict=False) if isinstance(value, Sequence) and len(value) >= len(plain) else ()
+    return _matched(list(value), plain) if isinstance(value, Sequence) else ()
+
+
+def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
+    """Pair items with the encodings that they were decoded from. A validator may have sorted, filtered or changed them.
+
+    An item keeps its position if no value there contradicts it. The others are paired by `id`, then by their values,
+    and last by their positions.
+    """
+    if not any(isinstance(each, dict | list) for each in stored):
+        return ()
+    if (encoded := decode_plain(encode(items))) == stored:
+        return zip(items, stored, strict=True)
+    new, old = ({at: dict(_leaves(each)) for at, each in enumerate(side)} for side in (encoded, stored))
+    paired = {at: at for at in new.keys() & old.keys() if new[at] | old[at] == old[at] | new[at]}
+    in_new, in_old = ({leaf for each in side.values() for leaf in each.items()} for side in (new, old))
+    common = in_new & in_old
+    keys: list[Callable[[int, dict[Any, bytes]], Any]] = [
+        lambda _, leaves: leaves.get(("id",)),
+        lambda _, leaves: frozenset(common.intersection(leaves.items())) or None,
+        lambda at, _: at if len(new) == len(old) else None,
+    ]
+    for key in keys:
+        waiting = defaultdict(list)
+        for at in sorted(old.keys() - paired.values(), reverse=True):
+            waiting[key(at, old[at])].append(at)
+        waiting.pop(None, None)
+        for at in sorted(new.keys() - paired.keys()):
+            if candidates := waiting[key(at, new[at])]:
+                paired[at] = candidates.pop()
+    return [(items[at], stored[paired[at]]) for at in sorted(paired)]
+
+
+def _leaves(plain: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], bytes]]:
+    """The encoded simple values of an item, by their paths. Leaves out inner lists, which may be sets."""
+    if isinstance(plain, dict) or (isinstance(plain, list) and not path):
+        for key, part in plain.items() if isinstance(plain, dict) else enumerate(plain):
+            yield from _leaves(part, (*path, key))
+    elif not isinstance(plain, list):
+        yield path, encode(plain)
 
 
 def _made(plain: Any, codecs: list[Codec]) -> Iterator[Any]:
@@ -302,17 +367,6 @@ def _own_values(node: _Node) -> list[tuple[Any, Any]]:
     if not isinstance(node.plain, dict):
         return []
     if isinstance(node.value, Mapping):
-        return [(name, part) for name, part in node.value.items() if not _is_shared(part)]
+        return list(node.value.items())
     stored = (attributes(node.value.__class__) or {}).items()
-    parts = [(name, getattr(node.value, own)) for own, name in stored if name in node.plain]
-    return [(name, part) for name, part in parts if not _is_shared(part)]
-
-
-def _is_shared(value: Any) -> bool:
-    """Whether unrelated objects have this very value: Python has only one object for each small number, for short or
-    empty values, and for members of enumerations."""
-    if isinstance(value, int):
-        return -5 <= value <= 1024  # Python 3.15 shares these numbers; earlier versions share those up to 256
-    if isinstance(value, str | bytes | tuple | frozenset):
-        return len(value) < 2
-    return value is None or isinstance(value, Enum)
+    return [(name, getattr(node.value, own)) for own, name in stored if name in node.plain]
