@@ -415,6 +415,26 @@ def test_the_id_decides_which_object_a_new_one_replaces() -> None:
     assert [each.get("Note") for each in kept.values()] == ["a", "a"]
 
 
+def test_a_new_object_with_the_default_id_inherits_nothing_from_one_that_has_moved() -> None:
+    stored = {"now": {"Rank": 1, "Id": 0, "Note": "a"}}
+    after = after_turn(dict[str, Ranked], stored, lambda it: {"now": Ranked(0, 0), "before": it["now"]})
+    assert [each.get("Note") for each in after.values()] == [None, "a"]
+
+
+def test_a_class_that_changes_values_at_each_load_leaves_each_item_its_fields() -> None:
+    limited = Annotated[int, pydantic.AfterValidator(lambda number: min(number, 10))]
+    user = pydantic.create_model("User", name=(Annotated[str, pydantic.AfterValidator(str.lower)], ...), n=(limited, 0))
+    stored = [{"name": "Ann", "n": 15, "note": "a"}, {"name": "Bob", "n": 10, "note": "b"}]
+    assert [each.get("note") for each in after_turn(list.__class_getitem__(user), stored)] == ["a", "b"]
+
+
+@given(st.lists(st.lists(st.integers(0, 3), unique=True, min_size=1), min_size=1))
+def test_sets_in_a_list_keep_their_own_fields(sets: list[list[int]]) -> None:
+    stored = [[{"Rank": 0, "Id": each, "Note": at} for each in ids] for at, ids in enumerate(sets)]
+    for at, members in enumerate(after_turn(list[frozenset[Ranked]], stored)):
+        assert {each.get("Note") for each in members} == {at}
+
+
 class Card(Actor):
     person = persistent(Person)
 

@@ -442,10 +442,10 @@ def _passed_on(value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is
     if turn is None:
         return payload
     found = turn.received
-    if turn.attribute is not None and turn.attribute.unknown is not None:
-        found = [*found, turn.attribute.unknown]
+    if turn.attribute is not None and (stored := turn.attribute.unknown) is not None:
+        found = [*found, stored]
         # Only for a result: this costs as much as a save, and a turn may make thousands of calls.
-        if is_result and (unsaved := turn.attribute.unsaved_unknown()):
+        if is_result and stored.may_inherit(value, payload) and (unsaved := turn.attribute.unsaved_unknown()):
             found.append(unsaved)
     return encode(with_unknown(value, payload, found, decode, is_state=False)) if found else payload
 

@@ -66,11 +66,12 @@ class UnknownFields:
     """
 
     def __init__(self, value: Any, plain: Any, *, is_state: bool, earlier: Collection[UnknownFields] = ()) -> None:
-        root = _node(value, plain)
+        root = _node(value, plain, is_decoded=not earlier)
         self._root = root if is_state else None
         self._nodes = {id(node.value): node for node in root.within()}
         """By the `id` of the value, which stays that value's because the node refers to it."""
         self._fields = {node: fields for node in self._nodes.values() if (fields := _unknown(node))}
+        self._classes = {type(node.value) for node in self._fields}
         nodes = self._nodes.values() if self._fields else ()
         owned = [(name, own, node) for node in nodes for name, own in _own_values(node)]
         owners = Counter((name, id(own)) for name, own, _ in owned)
@@ -96,7 +97,8 @@ class UnknownFields:
         """Add the unknown fields to `plain`, the encoding of a present value. Returns their nodes and names."""
         root, added = _node(value, plain), []
         formers = {node: former for node in root.within() if (former := self._former(node)) is not None}
-        if is_state and self._root is not None and not _has_another_id(root, self._root):
+        # An id of 0 may be a default that stands for none, here and below.
+        if is_state and self._root is not None and not (self._root.id and _has_another_id(root, self._root)):
             formers.setdefault(root, self._root)
         present = set(formers.values())
         for node in root.within():
@@ -104,7 +106,7 @@ class UnknownFields:
             if former is None or type(former.plain) is not type(node.plain):
                 continue
             for part, replaced in _replacements(node, former, formers, present):
-                if not _has_another_id(part, replaced) and (replaced not in present or replaced.id is not None):
+                if not _has_another_id(part, replaced) and (replaced not in present or replaced.id):
                     formers.setdefault(part, replaced)
             if type(former.value) is type(node.value):
                 for name, field in self._fields.get(former, {}).items():
@@ -112,6 +114,11 @@ class UnknownFields:
                         node.plain[name] = field
                         added.append((node, name))
         return added
+
+    def may_inherit(self, value: Any, payload: bytes) -> bool:
+        """Whether a value, whose encoding is `payload`, has a new object of a class that has unknown fields here."""
+        nodes = _node(value, decode_plain(payload)).within()
+        return any(type(node.value) in self._classes and self._former(node) is None for node in nodes)
 
     def _former(self, node: _Node) -> _Node | None:
         """The node of the very same object, or of the one that it is a copy of."""
@@ -257,12 +264,13 @@ def _alike(plain: Any, former: Any) -> bool:
     return not simple or any(encode(plain[name]) == encode(former[name]) for name in simple)
 
 
-def _node(value: Any, plain: Any) -> _Node:
+def _node(value: Any, plain: Any, *, is_decoded: bool = False) -> _Node:
+    """`is_decoded`: `value` was decoded from `plain`. Otherwise `plain` was encoded from `value`."""
     if getattr(value, "__pydantic_root_model__", False):
-        return _node(value.root, plain)
+        return _node(value.root, plain, is_decoded=is_decoded)
     parts: Iterable[tuple[Any, Any, Any]] = ()
     if isinstance(plain, list):
-        parts = [(index, *item) for index, item in enumerate(_items(value, plain))]
+        parts = [(index, *item) for index, item in enumerate(_items(value, plain, is_decoded=is_decoded))]
     elif isinstance(plain, dict) and isinstance(value, Mapping):
         names = zip(value.items(), _stored_keys(value, plain), strict=True)
         parts = [(key, part, plain[name]) for (key, part), name in names if name in plain]
@@ -271,7 +279,7 @@ def _node(value: Any, plain: Any) -> _Node:
         parts = [(name, getattr(value, own), plain[name]) for own, name in stored if name in plain]
     # Empty lists have nothing to keep, and all empty tuples are one object.
     compound = [(key, part, each) for key, part, each in parts if isinstance(each, dict | list) and each != []]
-    return _Node(value, plain, {key: _node(part, each) for key, part, each in compound})
+    return _Node(value, plain, {key: _node(part, each, is_decoded=is_decoded) for key, part, each in compound})
 
 
 def _stored_keys(value: Mapping[Any, Any], plain: dict[Any, Any]) -> Iterable[Any]:
@@ -284,7 +292,7 @@ def _stored_keys(value: Mapping[Any, Any], plain: dict[Any, Any]) -> Iterable[An
     return plain if len(plain) == len(value) else value
 
 
-def _items(value: Any, plain: list[Any]) -> Iterable[tuple[Any, Any]]:
+def _items(value: Any, plain: list[Any], *, is_decoded: bool) -> Iterable[tuple[Any, Any]]:
     """The items of a list, a tuple or a set with their encodings."""
     if isinstance(value, set | frozenset):  # what is stored has the order of another process
         compound = [each for each in plain if isinstance(each, dict | list)]
@@ -296,18 +304,21 @@ def _items(value: Any, plain: list[Any]) -> Iterable[tuple[Any, Any]]:
         if len(stored) > len(names):
             raise ValueError(f"{type(value).__qualname__} has {len(stored)} fields; this host knows {len(names)}")
         return zip((getattr(value, name) for name in names), stored, strict=False)
-    return _matched(list(value), plain) if isinstance(value, Sequence) else ()
+    if not isinstance(value, Sequence):
+        return ()
+    return _matched(list(value), plain) if is_decoded else zip(value, plain, strict=False)
 
 
 def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
     """Pair items with the encodings that they were decoded from. A validator may have sorted, filtered or changed them.
 
     An item keeps its position if no value there contradicts it. The others are paired by `id`, then by their values,
-    and last by their positions.
+    and last by their positions. All items keep their positions if as many values agree that way.
     """
     if not any(isinstance(each, dict | list) for each in stored):
         return ()
-    if (encoded := decode_plain(encode(items))) == stored:
+    encoded, has_sets = decode_plain(encode(items)), any(isinstance(each, set | frozenset) for each in items)
+    if len(items) == len(stored) and (has_sets or all(map(_is_part, encoded, stored))):
         return zip(items, stored, strict=True)
     new, old = ({at: dict(_leaves(each)) for at, each in enumerate(side)} for side in (encoded, stored))
     paired = {at: at for at in new.keys() & old.keys() if new[at] | old[at] == old[at] | new[at]}
@@ -326,7 +337,15 @@ def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
         for at in sorted(new.keys() - paired.keys()):
             if candidates := waiting[key(at, new[at])]:
                 paired[at] = candidates.pop()
+    if len(new) >= len(old):
+        unmoved = {at: at for at in old}
+        paired = max(unmoved, paired, key=lambda each: sum(len(new[at].items() & old[each[at]].items()) for at in each))
     return [(items[at], stored[paired[at]]) for at in sorted(paired)]
+
+
+def _is_part(plain: Any, stored: Any) -> bool:
+    """Whether an encoded item equals a stored one, apart from further fields of the stored item itself."""
+    return bool(plain.items() <= stored.items() if type(plain) is type(stored) is dict else plain == stored)
 
 
 def _leaves(plain: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], bytes]]:
