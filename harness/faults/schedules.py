@@ -118,7 +118,7 @@ ENGINES = ("pysyncobj", "pysyncobj", "etcd")
 SIZES = ((3, 3), (5, 4), (3, 4), (1, 3))
 """Replicas and hosts. The lengths of these cycles have no common divisor, so that all combinations come."""
 OF_LINKS = ("partition", "resets")
-LASTING = ("pause", *OF_LINKS)
+LASTING = ("pause", "full_disk", *OF_LINKS)
 """Kinds that can take seconds to inject, and that last until they are undone: `duration_s` counts from the proof."""
 BY_LANE = ("kill", "pause", "restart")
 """Kinds whose lane says which processes they hit."""

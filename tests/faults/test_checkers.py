@@ -257,6 +257,18 @@ def test_a_replica_that_returns_at_once_shows_no_failover(kind: str, count: int)
     assert check_recovery(run).figures["lost_minorities"] == count
 
 
+@pytest.mark.parametrize(
+    ("kind", "what"), [("full_disk", "exited"), ("full_disk", "started"), ("kill", "started"), ("pause", "stopped")]
+)
+def test_a_replica_that_is_away_for_only_half_of_its_fault_shows_no_failover(kind: str, what: str) -> None:
+    group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
+    served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
+    faults = (Fault(kind, "a (leader)", 10 * S * MS, 30 * S * MS, effect="gone"),)
+    assert check_recovery(History(served, faults, (group,))).figures["lost_minorities"] == 1
+    half = note("process", 20 * S, name="a", what=what)
+    assert check_recovery(History(served, faults, (group, half))).figures["lost_minorities"] == 0
+
+
 def test_a_majority_has_to_serve_without_the_others() -> None:
     def found(*notes: Note, write_s: int = 20, call_s: int = 20, hit: str = "a (leader)", calm_s: int = 1) -> str:
         faults = (Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"), Fault("kill", "x", 0, calm_s * S * MS))

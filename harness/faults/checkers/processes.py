@@ -162,7 +162,11 @@ def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[
                 waited_ms = (until_ns - since_ns) // MS
                 if waited_ms > bound_ms and waited_ms - _stalled_ms(history, since_ns, until_ns) > bound_ms:
                     problem = f"{what} for {waited_ms} ms (the bound is {bound_ms} ms) without {fault.target}"
-        yield fault, problem
+        gone_ns, back_ns = _silence_ns(history, fault)  # success shows a failover only if the minority stayed away
+        if problem or any(
+            (min(end_ns, back_ns) - max(alone_ns, gone_ns)) // MS > bound_ms for alone_ns, end_ns in long
+        ):
+            yield fault, problem
 
 
 def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
@@ -232,11 +236,14 @@ def _takeovers_ns(history: History, host: str) -> Iterator[int]:
 
 
 def _silence_ns(history: History, fault: Fault) -> tuple[int, int]:
-    """Return from when until when a fault silenced its host. A pause takes effect only when the process stops, and a
-    killed host can join as soon as it is started again."""
+    """Return from when until when a fault silenced its process. A pause or a full disk takes effect only when the
+    process stops, and a process can take part as soon as it is started again."""
     during = (note for note in history.notes_of("process") if fault.begun_ns <= note.at_ns <= fault.ended_ns)
-    at_ns = {(fault.kind, note.fields["what"]): note.at_ns for note in during if note.fields["name"] == fault.target}
-    return at_ns.get(("pause", "stopped"), fault.begun_ns), at_ns.get(("kill", "started"), fault.ended_ns)
+    names = fault.target.partition(" ")[0].split(",")
+    at_ns = {note.fields["what"]: note.at_ns for note in during if note.fields["name"] in names}
+    bounds = {"pause": ("stopped", ""), "kill": ("", "started"), "full_disk": ("exited", "started")}
+    gone, back = bounds.get(fault.kind, ("", ""))
+    return at_ns.get(gone, fault.begun_ns), at_ns.get(back, fault.ended_ns)
 
 
 def _next_write_ns(writes: Sequence[Operation], since_ns: int, default_ns: int) -> int:
