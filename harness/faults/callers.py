@@ -126,7 +126,7 @@ class Callers:
             self._routers[source] = await router.__aenter__()
         names = [f"k{number}" for number in range(NAMES)]
         with suppress(TimeoutError):  # if the service assigns no slots, the checkers report that
-            await wait_until(lambda: len(self._by_owner(names)) >= len(self.cluster.hosts), what="a table of all hosts")
+            await wait_until(lambda: len(self._by_owner(names)) >= len(self._hosts()), what="a table of all hosts")
         for kind, count, work in (("list", LISTS, self._call_actor), ("mark", MARKS, self._mark_host)):
             for place, source in itertools.product(range(count), self.cluster.clients):
                 self._tasks.append(asyncio.ensure_future(self._work(kind, place, source, work)))
@@ -151,10 +151,15 @@ class Callers:
         key = self._current.get((kind, place))
         if key is None or key.spent:
             names = [f"k{next(self._numbers)}" for _ in range(NAMES)]
-            host = f"h{place % len(self.cluster.hosts) + 1}"
+            hosts = self._hosts()
+            host = hosts[place % len(hosts)]
             key = Key(f"{kind}/{self._by_owner(names).get(host, names[0])}")
             self._current[kind, place] = self.used[key.name] = key
         return key
+
+    def _hosts(self) -> list[str]:
+        """Return the names of all hosts. A web server has a host in each worker."""
+        return [name for process in self.cluster.hosts.values() for name in sorted(process.members())]
 
     def _by_owner(self, names: list[str]) -> dict[str, str]:
         """Return for each host the first of these actors that it owns, by the table of the first router."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from attrs import evolve, fields_dict
@@ -90,7 +90,7 @@ async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, m
 async def test_the_longest_wait_spans_all_unanswered_calls_of_one_caller(last: Outcome) -> None:
     outcomes = [Outcome.FAIL, Outcome.OK, *[Outcome.INFO] * 5, last]  # so many that the caller takes a fresh actor
     recorder = Recorder(now_ns=lambda: (100 - len(outcomes)) * 1000 * MS)  # each call takes a second
-    callers = Callers(Mock(hosts=["h1"], clients=["c1"]), recorder, Random(1))
+    callers = Callers(Mock(hosts={"h1": Mock(members=lambda: {"h1"})}, clients=["c1"]), recorder, Random(1))
     callers._routers["c1"] = Mock(client=Mock(owner=lambda *_: None))
 
     async def call(*_: object) -> Outcome:
@@ -99,6 +99,13 @@ async def test_the_longest_wait_spans_all_unanswered_calls_of_one_caller(last: O
 
     await callers._work("list", 0, "c1", call)
     assert waited_s(recorder.history()) == 6
+
+
+def test_each_worker_of_a_web_server_gets_actors() -> None:
+    workers = {"h1-10": "a", "h1-11": "b", "h1-12": "c"}
+    callers = Callers(Mock(hosts={"h1": Mock(members=workers.keys)}), Recorder(), Random(1))
+    with patch.object(Callers, "_by_owner", return_value=workers):
+        assert [callers._key("list", place).name for place in range(3)] == ["list/a", "list/b", "list/c"]
 
 
 @pytest.mark.virtual_time
