@@ -136,3 +136,9 @@ def test_a_second_run_adds_certificates_and_changes_none(tmp_path: Path) -> None
 def test_wrong_options_make_nothing(options: tuple[str, ...], text: str, tmp_path: Path) -> None:
     assert text in " ".join(made(tmp_path / "new", *options, code=2).split())
     assert not (tmp_path / "new").exists()
+
+
+def test_a_certificate_whose_key_is_gone_is_not_reported_as_made(tmp_path: Path) -> None:
+    made(tmp_path, "--operator", "ops")
+    next(tmp_path.rglob("ops.operator.key")).unlink()
+    assert "ops.operator.pem is there without" in made(tmp_path, "--operator", "ops", code=1)

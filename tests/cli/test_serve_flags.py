@@ -221,3 +221,21 @@ def test_wrong_flags_are_refused_with_flag_and_value(
     assert message.startswith("Error: ")
     assert words in message
     assert not started
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        ("--id b -initial-cluster a=a:1 --initial-cluster=b=b:1", "--initial-cluster is given 2 times"),
+        ("--raft-dial a=a:1 --raft-dial b=b:1", "--raft-dial is given 2 times"),
+        ("--tls-enabled --tls-ca-file ca.pem --sentry-address a:1 --await-restore", "drop --await-restore"),
+    ],
+)
+def test_flags_that_would_mislead_start_no_replica(flags: str, text: str, started: list[ServerSettings]) -> None:
+    assert text in invoke(*flags.split()).stderr
+    assert not started
+
+
+def test_a_log_level_may_have_capitals_as_in_dapr(started: list[ServerSettings]) -> None:
+    assert invoke("--log-level", "INFO").exit_code == 0
+    assert started

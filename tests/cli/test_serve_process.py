@@ -61,6 +61,7 @@ async def test_a_data_directory_that_a_replica_cannot_have_is_refused(server: Se
     await wait_until(server.ready, what="it is ready")
     assert str(server.data_dir) in await refusal(server, "--port=0", "--healthz-port=0", "--metrics-port=0")
     await server.stop()
-    line = await refusal(server, "--id=b", "--initial-cluster=b=127.0.0.1:1")
+    server.command[server.command.index("--initial-cluster") + 1] = "b=127.0.0.1:1"
+    line = await refusal(server, "--id=b")
     assert str(server.data_dir) in line
     assert "belongs to replica replica-1" in line

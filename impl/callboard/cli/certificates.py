@@ -157,11 +157,12 @@ def _stem(directory: Path, owner: Owner) -> Path:
 
 
 def _is_there(stem: Path, names: set[str]) -> bool:
-    """Whether the certificate exists. Raises click.ClickException if it lacks a name, or only its key exists."""
-    file = Path(f"{stem}.pem")
+    """Whether the certificate exists. Raises click.ClickException if it lacks a name, or one of its files."""
+    file, key = Path(f"{stem}.pem"), Path(f"{stem}.key")
+    for there, missing in ((file, key), (key, file)):
+        if there.exists() and not missing.exists():
+            raise click.ClickException(f"{there} is there without {missing}: remove it to have both made anew")
     if not file.exists():
-        if Path(f"{stem}.key").exists():
-            raise click.ClickException(f"{stem}.key is there without {file}: remove it to have both made anew")
         return False
     try:
         problem = "" if names <= (facts := read_certificate(file.read_bytes())).names else facts.named()

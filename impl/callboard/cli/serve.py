@@ -57,6 +57,10 @@ class GoStyleCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         rewritten = ["-" + arg if re.match(r"-[A-Za-z]{2,}", arg) else arg for arg in args]
+        names = [arg.partition("=")[0] for arg in rewritten]
+        for flag in (each.opts[0] for each in self.params if isinstance(each.type, NamedAddresses)):
+            if names.count(flag) > 1:  # Dapr joins the values, but click would keep only the last one
+                raise click.UsageError(f"{flag} is given {names.count(flag)} times: give it once, with commas", ctx)
         return super().parse_args(ctx, rewritten)
 
 
@@ -215,7 +219,11 @@ SECURITY_FLAGS = stacked(
 
 LOG_FLAGS = stacked(
     click.option(
-        "--log-level", default="info", show_default=True, type=click.Choice(LEVELS), help="Lowest level to log."
+        "--log-level",
+        default="info",
+        show_default=True,
+        type=click.Choice(LEVELS, case_sensitive=False),
+        help="Lowest level to log.",
     ),
     boolean("--log-as-json", default=False, text="Log one JSON object per line; a fatal error is plain text."),
 )
@@ -330,6 +338,8 @@ def _certificate_source(context: click.Context, flags: dict[str, Any]) -> TlsFil
                 log.warning("flag has no effect", flag="--trust-domain", because="it is for --sentry-address")
             return TlsFiles(flags["tls_ca_file"], flags["tls_cert_file"], flags["tls_key_file"])
         if missing == ["--tls-cert-file", "--tls-key-file"] and flags["sentry_address"]:
+            if flags["await_restore"]:
+                raise click.UsageError("drop --await-restore: with --sentry-address, `callboard restore` cannot call")
             return sentry_settings(flags)
         raise click.UsageError(
             f"--tls-enabled needs {', '.join(missing)}, or --trust-anchors-file and --sentry-address"

@@ -118,22 +118,23 @@ class SidecarService:
         message = _message(first)
         refusal = check_message(message, certified) or first_message_problem(message)
         if refusal is not None:
-            raise self._refused(first, refusal.status, refusal.text)
+            raise self._refused(first, refusal.status, refusal.text).error()
         return first
 
-    def _refused(self, host: placement_pb2.Host, status: str, text: str) -> StatusError:
-        """The error that ends the stream. It is logged too: the sidecar tries again for ever."""
+    def _refused(self, host: placement_pb2.Host, status: str, text: str) -> Status:
+        """Return the status that ends the stream. Tell operators too, since the sidecar tries again for ever."""
         name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
+        self._replica.refused.note(f"sidecar {name!r}", text)
         if self._refusals.is_due(name, text, asyncio.get_running_loop().time()):
             log.warning("refused a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
-        return StatusError(status, text)
+        return Status(status, text)
 
     async def _runner(self, leader_epoch: LeaderEpoch, host: placement_pb2.Host) -> SidecarRunner:
         namespace = host.namespace
         try:
             runner = await leader_epoch.runner(namespace)
         except NamespaceRefusedError as error:
-            raise self._refused(host, Code.FAILED_PRECONDITION, str(error)) from None
+            raise self._refused(host, Code.FAILED_PRECONDITION, str(error)).error() from None
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"namespace {namespace} could not be created: {error}") from None
         if leader_epoch.closed:
@@ -177,7 +178,7 @@ class SidecarService:
                 message = _message(host)
                 refusal = check_message(message, certified)
                 if refusal is not None:
-                    return Status(refusal.status, refusal.text)
+                    return self._refused(host, refusal.status, refusal.text)
                 last_payload, last_report = payload, report_of(message)
                 if last_report.operation not in ACKNOWLEDGED_PHASE:
                     stream.report = host

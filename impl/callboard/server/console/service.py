@@ -155,5 +155,5 @@ def _fields(request: bytes) -> Json:
     """Raises StatusError."""
     try:
         return msgspec.json.decode(request or b"{}", type=dict[str, object])
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, RecursionError) as error:
         raise Status(Code.INVALID_ARGUMENT, f"the request is no JSON object: {error}").error() from None
