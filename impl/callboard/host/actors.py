@@ -444,7 +444,7 @@ def _passed_on(value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is
     found = turn.received
     if turn.attribute is not None and (stored := turn.attribute.unknown) is not None:
         found = [*found, stored]
-        # Only for a result: this costs as much as a save, and a turn may make thousands of calls.
+        # Arguments skip `unsaved_unknown`: it costs as much as a save, and a turn may make thousands of calls.
         if is_result and stored.may_inherit(value, payload) and (unsaved := turn.attribute.unsaved_unknown()):
             found.append(unsaved)
     return encode(with_unknown(value, payload, found, decode, is_state=False)) if found else payload

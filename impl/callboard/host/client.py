@@ -350,7 +350,7 @@ class Client:
             return f"no placement server has said yet where actors are: {self.tables.trouble}"
         if actor_type in view.tables and not view.hosts.keys().isdisjoint(view.tables[actor_type].owners):
             return f"no host owns the actor's slot: the hosts of {actor_type} are cordoned or draining"
-        # Each retry comes here, so the hint at other types looks at only one slot of each.
+        # The client builds this text at each retry, so it checks only the first slot of the other types.
         hosted = sorted(kind for kind, table in view.tables.items() if table.owners[0] in view.hosts)
         others = f"its hosts serve {', '.join(hosted)[:200]}" if hosted else "no host serves this namespace"
         return f"no host serves actor type {actor_type} in namespace {self.namespace}: {others}"

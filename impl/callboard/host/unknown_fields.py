@@ -87,8 +87,8 @@ class UnknownFields:
         return bool(self._fields)
 
     def forget_shared(self, twin: Any) -> None:
-        """Stop recognising copies by values that `twin`, a second decoding of the same bytes, has too. Unrelated
-        objects share such values: small numbers, the values of a `Literal`, time zones, whatever a class caches."""
+        """Ignore shared values, such as those of a `Literal`, when recognising copies. `twin` is a second decoding
+        of the same bytes: a value is shared if both decodings hold the identical object."""
         for node in _node(twin, decode_plain(encode(twin))).within():
             for name, own in _own_values(node):
                 self._origins.pop((name, id(own)), None)
@@ -97,7 +97,7 @@ class UnknownFields:
         """Add the unknown fields to `plain`, the encoding of a present value. Returns their nodes and names."""
         root, added = _node(value, plain), []
         formers = {node: former for node in root.within() if (former := self._former(node)) is not None}
-        # An id of 0 may be a default that stands for none, here and below.
+        # An id of 0 may mean "no id yet", so the outermost object keeps its fields when it gets a real id.
         if is_state and self._root is not None and not (self._root.id and _has_another_id(root, self._root)):
             formers.setdefault(root, self._root)
         present = set(formers.values())
@@ -116,7 +116,7 @@ class UnknownFields:
         return added
 
     def may_inherit(self, value: Any, payload: bytes) -> bool:
-        """Whether a value, whose encoding is `payload`, has a new object of a class that has unknown fields here."""
+        """Whether `value` holds a new object that may replace one with unknown fields. `payload` encodes `value`."""
         nodes = _node(value, decode_plain(payload)).within()
         return any(type(node.value) in self._classes and self._former(node) is None for node in nodes)
 
@@ -133,7 +133,8 @@ class UnknownFields:
 def unknown_fields(
     value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is_state: bool
 ) -> UnknownFields | None:
-    """The fields in `payload` that `value`, which `decode` made of it, does not have. None if there are none."""
+    """Return the fields of `payload` that the decoded `value` lacks, or None. Raises what `decode` raises, and
+    ValueError if a Struct that is stored as an array has more fields than its class."""
     if (encode if is_state else encode_message)(value) == payload:
         return None
     if found := UnknownFields(value, decode_plain(payload), is_state=is_state):
@@ -265,7 +266,7 @@ def _alike(plain: Any, former: Any) -> bool:
 
 
 def _node(value: Any, plain: Any, *, is_decoded: bool = False) -> _Node:
-    """`is_decoded`: `value` was decoded from `plain`. Otherwise `plain` was encoded from `value`."""
+    """Build the nodes of a value. `is_decoded`: `value` was decoded from `plain`, so items may have moved."""
     if getattr(value, "__pydantic_root_model__", False):
         return _node(value.root, plain, is_decoded=is_decoded)
     parts: Iterable[tuple[Any, Any, Any]] = ()
@@ -313,7 +314,7 @@ def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
     """Pair items with the encodings that they were decoded from. A validator may have sorted, filtered or changed them.
 
     An item keeps its position if no value there contradicts it. The others are paired by `id`, then by their values,
-    and last by their positions. All items keep their positions if as many values agree that way.
+    and last by their positions. The stored order wins if it makes at least as many values agree.
     """
     if not any(isinstance(each, dict | list) for each in stored):
         return ()
@@ -321,6 +322,7 @@ def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
     if len(items) == len(stored) and (has_sets or all(map(_is_part, encoded, stored))):
         return zip(items, stored, strict=True)
     new, old = ({at: dict(_leaves(each)) for at, each in enumerate(side)} for side in (encoded, stored))
+    # The two unions are equal only if the items agree in each field that both have.
     paired = {at: at for at in new.keys() & old.keys() if new[at] | old[at] == old[at] | new[at]}
     in_new, in_old = ({leaf for each in side.values() for leaf in each.items()} for side in (new, old))
     common = in_new & in_old

@@ -122,7 +122,7 @@ class SidecarService:
         return first
 
     def _refused(self, host: placement_pb2.Host, status: str, text: str) -> Status:
-        """Return the status that ends the stream. Tell operators too, since the sidecar tries again for ever."""
+        """Record and log the refusal of a sidecar, which retries for ever. Returns the status that ends its stream."""
         name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
         self._replica.refused.note(f"sidecar {name!r}", text)
         if self._refusals.is_due(name, text, asyncio.get_running_loop().time()):
