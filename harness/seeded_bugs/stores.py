@@ -61,7 +61,7 @@ def generations_end(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(
         store_owners,
         "generation_after",
-        lambda found, *rest: found if found == (1 << 31) - 1 else original(found, *rest),
+        lambda found, *rest, **named: found if found == (1 << 31) - 1 else original(found, *rest, **named),
     )
 
 

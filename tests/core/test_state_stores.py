@@ -7,10 +7,18 @@ keep state in one store, because fences are compared there.
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import CommitNativeBatch, CreateNativeNamespace, RemoveTombstones, TakeStore
+from callboard.core.log.commands import (
+    CommitNativeBatch,
+    CreateNativeNamespace,
+    RemoveTombstones,
+    StartEpoch,
+    TakeStore,
+)
 from callboard.core.log.records import AnswerCode
 from callboard.core.log.slot_records import FORMER_LIFE, LEASE_MS_MAX, NativeHostRecord, OwnedStore, StoreFloor
 from callboard.core.log.store_owners import (
@@ -243,15 +251,35 @@ def test_a_cluster_takes_its_store_anew_after_each_failover(is_set: bool) -> Non
     log.batch(host("a", NONE), host("b", NONE))
     stored = ours(log)
     for number in (1, 2):
-        found = evolve(stored, owner=f"{stored.owner}{FAILOVER}{number}")
+        found, before = evolve(stored, owner=f"{stored.owner}{FAILOVER}{number}"), ours(log).fence
         assert log.batch(host("a", found, process=f"q{number}")).code is AnswerCode.OK
         assert list(log.namespace.members) == ["a"], "the others load their actors again, too"
+        assert (fence := ours(log).fence) > before
         assert log.batch(host("b", found, process=f"q{number}")).code is AnswerCode.OK
         assert log.batch(host("late", stored, process=f"q{number}")).succeeded, "it read the floor before the failover"
-        assert (ours(log).fence, list(log.namespace.members)) == (number << 32, ["a", "b", "late"])
+        assert (ours(log).fence, list(log.namespace.members)) == (fence, ["a", "b", "late"])
         stored = ours(log) if is_set else stored
     assert "store db has failed over" in {each.reason for each in log.namespace.tombstones.values()}
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is AnswerCode.CONFLICT
+
+
+def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
+    """Tries each order of five steps. A store would serve two clusters that have the same generation."""
+    for steps in product(("first takes", "second takes", "replicate", "fail over"), repeat=5):
+        logs = {"first takes": NativeLog(), "second takes": NativeLog()}
+        logs["second takes"].add(StartEpoch("r2", "n2"))
+        stored = standby = NONE
+        takers: dict[int, str] = {}
+        for number, step in enumerate(steps):
+            if step == "replicate":
+                standby = stored
+            elif step == "fail over":
+                stored = evolve(standby, owner=f"{standby.owner.partition(FAILOVER)[0]}{FAILOVER}{number}")
+            else:
+                logs[step].add(TakeStore("shop"))
+                assert logs[step].batch(host("a", stored, process=f"p{number}")).succeeded
+                stored = ours(logs[step])
+                assert takers.setdefault(stored.fence, step) == step, steps
 
 
 # ---- OneStore

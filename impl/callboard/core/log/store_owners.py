@@ -40,6 +40,8 @@ FENCE_MAX = (1 << 63) - 1
 """The highest fence that a store can keep."""
 DRAWN_GENERATIONS = range(1 << 29, 1 << 30)
 """No generation that is counted from 0, or is a time in seconds since 1970, lies here."""
+FAILOVER_STEPS = range(1 << 10, 1 << 14)
+"""How far the generation rises after a failover of the database."""
 FAILOVER = " before failover "
 """A store whose database has failed over adds this, and a name of the failover, to the owner in its floors. It accepts
 no fence until a host sets another floor."""
@@ -88,17 +90,21 @@ def floor_problem(floor: StoreFloor | None) -> str | None:
     return None
 
 
-def generation_after(found: int, own: int, owner: str) -> int:
+def generation_after(found: int, own: int, owner: str, *, has_failed_over: bool = False) -> int:
     """The generation in which a namespace takes a store that it found in generation `found`, so that the store refuses
     all hosts of before. `own`: the generation of the namespace's fences; `owner`: the token that the store gets.
+
+    A database that has failed over may have forgotten that another cluster took the store in the next generation.
+    So the namespace then skips generations. It draws their number from its token, because the other cluster may have
+    skipped some too. The two can still reach the same generation by chance, with one of the FAILOVER_STEPS.
 
     Nothing follows the last generation. So a namespace then draws one from its token, and so does each later owner of
     the store: nobody knows any more which generations the store has seen. Only if somebody then writes one of them into
     the store by hand, its hosts may get in again."""
-    newest = max(found, own)
-    if newest < MAX_NEW_GENERATION and found not in DRAWN_GENERATIONS and own not in DRAWN_GENERATIONS:
-        return newest + 1
     drawn = int.from_bytes(hashlib.blake2b(owner.encode(), digest_size=8).digest())
+    following = max(found, own) + (FAILOVER_STEPS[drawn % len(FAILOVER_STEPS)] if has_failed_over else 1)
+    if following <= MAX_NEW_GENERATION and found not in DRAWN_GENERATIONS and own not in DRAWN_GENERATIONS:
+        return following
     return DRAWN_GENERATIONS[drawn % len(DRAWN_GENERATIONS)]
 
 
@@ -165,9 +171,12 @@ def _taking(
     settings, present = namespace.settings, (store_id, found.owner)
     owned = next((each for each in namespace.stores if (each.store_id, each.floor.owner) == present), None)
     if owned is None and (found.owner or found.fence > namespace.fence):
-        cause = "has failed over" if FAILOVER in found.owner else "was another cluster's"
+        has_failed_over = FAILOVER in found.owner
+        cause = "has failed over" if has_failed_over else "was another cluster's"
         reason, lease_ms = f"store {store_id} {cause}", max(found.lease_ms, settings.lease_ms)
-        generation = generation_after(found.fence >> COUNTER_BITS, namespace.fence >> COUNTER_BITS, owner)
+        generation = generation_after(
+            found.fence >> COUNTER_BITS, namespace.fence >> COUNTER_BITS, owner, has_failed_over=has_failed_over
+        )
         tombstone = Tombstone(FORMER_LIFE, reason, lease_ms)
         namespace = evolve(
             namespace,
