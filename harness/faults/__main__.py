@@ -32,10 +32,15 @@ def main(arguments: list[str]) -> int:
             print(f"{directory}: failed: the run did not finish, and left no {HISTORY}")
             continue
         try:
-            results = RunReport.of(directory).write()
+            report = RunReport.of(directory)
+            results = report.write()
         except ValueError as error:
             print(f"{directory} was not checked: {error}", file=sys.stderr)
             return 2
+        was_repeated = report.schedule.expect and directory.parent / f"run-{report.schedule.seed + 1}" in runs
+        if was_repeated and not results["passed"]:
+            print(f"{directory}: the control did not find its bug; its next run counts")
+            continue
         failed += not results["passed"]
         print(f"{directory}:", "passed" if results["passed"] else f"failed: {explained(directory, results)}")
     return int(failed > 0)

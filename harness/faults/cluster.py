@@ -160,7 +160,8 @@ class FaultCluster:
         begun_s = time.monotonic()
 
         async def joined() -> bool:
-            assert all(host.pid for host in self.hosts.values())
+            if not all(host.wanted and host.pid for host in self.hosts.values()):
+                return False  # another fault has ended a host, and will start it again
             with suppress(Exception):
                 waited_ms = 1000 * (time.monotonic() - begun_s)
                 members = await (await self.group.leader(deadline_s=2)).members(NAMESPACE)

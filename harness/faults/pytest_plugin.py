@@ -37,7 +37,7 @@ def pytest_configure(config: pytest.Config) -> None:
     worker: dict[str, Any] | None = getattr(config, "workerinput", None)
     chosen = worker["fault_dir"] if worker else config.option.fault_dir or FOLDER / time.strftime("%Y%m%d-%H%M%S")
     config.option.fault_dir = str(config.rootpath / chosen)
-    if not worker and any(Path(config.option.fault_dir).glob("*/schedule.json")):
+    if not worker and any(Path(config.option.fault_dir).glob("*/**/schedule.json")):
         raise pytest.UsageError(f"--fault-dir {chosen} has earlier runs: remove them, or choose another folder")
 
 

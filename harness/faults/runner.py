@@ -271,12 +271,12 @@ class _Run:
         await self._faults(world, callers)
         self.say("healing")
         await cluster.heal()
+        self.recorder.note("whole", writes_within_ms=writes_within_ms)
         self.say("waiting until everything works again")
         waits_for = "not all replicas were ready"
         try:
             async with asyncio.timeout(self.schedule.settle_s):
                 await cluster.group.wait_ready()
-                self.recorder.note("whole", writes_within_ms=writes_within_ms)
                 waits_for = "not all hosts were members"
                 await cluster.wait_members()
                 waits_for = "not all actors answered"

@@ -186,6 +186,8 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
         where = f"{schedule.name}: {fault.kind} at {fault.at_s:g} s in lane {fault.lane!r}"
         if min(fault.at_s, fault.duration_s) < 0:
             raise ValueError(f"{where}: at_s and duration_s ({fault.duration_s:g}) must not be negative")
+        if len(set(targets := fault.target.split(","))) < len(targets):
+            raise ValueError(f"{where}: target {fault.target!r} has a name twice")
         if fault.kind in OF_WORKERS and not schedule.web_server:
             raise ValueError(f"{where}: this fault needs a web_server")
         if fault.kind in ON_OWN_DISK and schedule.engine == "etcd":

@@ -33,7 +33,7 @@ from harness.faults.pages.run import PAGE, waited_s
 from harness.faults.pages.terminal import picture, told
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
-from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, _Run, gates_of, run
+from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, UnsettledError, _Run, gates_of, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, SHORT, FaultSpec, Schedule, check, draw, load
 from harness.faults.schedules import save as save_schedule
@@ -274,6 +274,7 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"times": {"lease_ms": 2500}}, "times: lease 2500 ms is not above"),
         ({"kind": "clock_rate", "parameters": {"ppm": -20}}, "ppm -20 is too small to be measured"),
         ({"kind": "clock_rate", "parameters": {"ppm": -2_000_000}}, "ppm -2000000 would stop the clock"),
+        ({"target": "h1,h1"}, "target 'h1,h1' has a name twice"),
         ({"duration_s": -2}, "must not be negative"),
         ({"lane": "etcd", "target": "one"}, "target 'one' is none of"),
         ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' is none of: style, from"),
@@ -543,10 +544,18 @@ def test_an_unfinished_run_is_named(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert "killed: failed: the run did not finish" in capsys.readouterr().out
 
 
-def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path) -> None:
+def test_only_the_last_run_of_a_control_has_to_find_its_bug(tmp_path: Path) -> None:
+    for seed, exit_code in ((1, 1), (2, 0)):
+        leave_run(run := tmp_path / f"run-{seed}", stale=seed == 2)
+        save_schedule(Schedule("stale", seed, 9.0, (), expect=("single_activation",)), run / SCHEDULE)
+        assert main([str(tmp_path)]) == exit_code
+
+
+@pytest.mark.parametrize("earlier", ["earlier", "controls/stale/run-1"])
+def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path, earlier: str) -> None:
     config: Any = SimpleNamespace(rootpath=tmp_path, option=SimpleNamespace(fault_dir="."))
     pytest_plugin.pytest_configure(config)
-    leave_run(tmp_path / "earlier", stale=False)
+    leave_run(tmp_path / earlier, stale=False)
     with pytest.raises(pytest.UsageError, match="has earlier runs"):
         pytest_plugin.pytest_configure(config)
 
@@ -604,3 +613,11 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(_Run, "_phases", lambda *_: asyncio.sleep(0))
     with pytest.raises(KeyError, match="voted_for"):
         await _Run(tmp_path, draw(1), Recorder(), print).go()
+
+
+async def test_the_bound_of_a_whole_cluster_includes_the_election_after_the_heal(tmp_path: Path) -> None:
+    cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
+    cluster.group.wait_ready.side_effect = TimeoutError
+    with patch.multiple(_Run, _run_for=AsyncMock(), _faults=AsyncMock()), pytest.raises(UnsettledError):
+        await _Run(tmp_path, draw(1), recorder, print)._phases(cluster, Mock(), AsyncMock())
+    assert [call.args for call in recorder.note.call_args_list].count(("whole",)) == 2
