@@ -435,6 +435,35 @@ def test_sets_in_a_list_keep_their_own_fields(sets: list[list[int]]) -> None:
         assert {each.get("Note") for each in members} == {at}
 
 
+def test_sorted_items_keep_their_fields_when_decoding_changes_their_inner_lists() -> None:
+    class Tagged(pydantic.BaseModel):
+        name: str
+        tags: list[Annotated[str, pydantic.AfterValidator(str.lower)]]
+
+    by_name = pydantic.AfterValidator(lambda items: sorted(items, key=lambda each: each.name))
+    board = pydantic.create_model("Board", items=(Annotated[list[Tagged], by_name], ...))
+    stored = [{"name": name, "tags": [tag], "note": name} for name, tag in zip("bac", "XxX", strict=True)]
+    assert [each.get("note") for each in after_turn(board, {"items": stored})["items"]] == ["a", "b", "c"]
+
+
+def test_a_renamed_id_pairs_items_that_their_class_filters_and_changes() -> None:
+    class Board(msgspec.Struct):
+        items: list[Ranked]
+
+        def __post_init__(self) -> None:
+            self.items = [Ranked(1, self.items[-1].id)]
+
+    assert after_turn(Board, {"items": RANKED})["items"] == [{"Rank": 1, "Id": 2, "Note": "b"}]
+
+
+@pytest.mark.parametrize(("former_id", "note"), [(0, "a"), (1, None), (2, "a")])
+def test_a_new_state_inherits_unless_the_former_state_had_another_id(former_id: int, note: str | None) -> None:
+    stored, decode = encode({"Rank": 1, "Id": former_id, "Note": "a"}), msgspec.msgpack.Decoder(Ranked).decode
+    unknown, new = unknown_fields(decode(stored), stored, decode, is_state=True), Ranked(5, 2)
+    assert unknown is not None
+    assert with_unknown(new, encode(new), [unknown], decode, is_state=True).get("Note") == note
+
+
 class Card(Actor):
     person = persistent(Person)
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from typing import ClassVar
 
 import pytest
 
 from callboard.host import (
+    ActivationFailedError,
     Actor,
     ActorFailedError,
     BadCallError,
@@ -307,3 +309,45 @@ async def test_a_task_does_not_belong_to_a_stream_whose_method_has_returned() ->
         async for _ in survey.begin():
             await asyncio.sleep(1)
         assert await survey.step() == 4
+
+
+class Hall(Actor):
+    mailbox_max = 5
+
+    async def on_activate(self) -> None:
+        await asyncio.sleep(0.1)
+
+    @method(interleave=True)
+    async def stay(self) -> int:
+        self.guests = guests = getattr(self, "guests", 0) + 1
+        await asyncio.sleep(1)
+        self.guests -= 1
+        return int(guests)
+
+
+async def test_interleaving_calls_that_waited_for_the_activation_are_bounded_too() -> None:
+    async with ActorTestCluster(actors=[Hall]) as cluster:
+        calls = [cluster.client.actor(Hall, "a").stay() for _ in range(20)]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        assert max(each for each in results if isinstance(each, int)) == Hall.mailbox_max
+
+
+async def test_a_frozen_exception_of_on_activate_reaches_the_caller() -> None:
+    @dataclass(frozen=True)
+    class ClosedError(Exception):
+        pass
+
+    class ClosedHall(Hall):
+        async def on_activate(self) -> None:
+            raise ClosedError
+
+    async with ActorTestCluster(actors=[ClosedHall]) as cluster:
+        with pytest.raises(ActivationFailedError, match="ClosedError") as failed:
+            await cluster.client.actor(ClosedHall, "a").stay()
+        assert failed.value.error_type.endswith("ClosedError")
+
+
+async def test_a_new_host_does_not_get_a_name_that_the_test_has_used() -> None:
+    async with ActorTestCluster(actors=[Hall], hosts=1) as cluster:
+        await cluster.add_host("host-2")
+        assert await cluster.add_host() == "host-3"

@@ -7,6 +7,7 @@ import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import Annotated, Any
 
 import msgspec
@@ -187,3 +188,24 @@ def test_drawn_arguments_keep_the_rules_of_pydantic() -> None:
         async def tag(self, key: pydantic.UUID4, name: Annotated[str, pydantic.AfterValidator(str.lower)]) -> None: ...
 
     check_values(Tagged)
+
+
+def test_numbers_are_drawn_between_close_or_inexact_limits() -> None:
+    rate = Annotated[Decimal, pydantic.Field(gt=Decimal("0.001"), lt=Decimal("0.002"))]
+
+    class Fee(Actor):
+        state = persistent(pydantic.create_model("State", rate=(rate, Decimal("0.0015"))))
+
+        @method
+        async def charge(self, amount: Annotated[float, pydantic.Field(ge=0, le=2**63 - 1)]) -> None: ...
+
+    check_values(Fee)
+
+
+def test_a_pattern_that_python_cannot_read_needs_a_strategy() -> None:
+    class Badge(Actor):
+        state = persistent(pydantic.create_model("State", name=(str, pydantic.Field("a", pattern=r"^\p{L}+$"))))
+
+    with pytest.raises(ValueError, match=r"\\p\{L\}.*give `strategies`"):
+        check_values(Badge)
+    check_values(Badge, strategies={str: st.just("é")})

@@ -58,6 +58,19 @@ def test_a_week_with_ordinary_leases_takes_few_events_too() -> None:
     assert run(timers_of(7 * DAY_MS, HandoffSettings())) < 10_000, "of ten million, if nothing were skipped"
 
 
+@pytest.mark.parametrize("hosts", [1, 2, 5])
+@pytest.mark.parametrize("latency_ms", [(0, 2), (1, 1), (50, 200)])
+async def test_periodic_messages_on_their_way_do_not_prevent_each_skip(hosts: int, latency_ms: tuple[int, int]) -> None:
+    async with ActorTestCluster(actors=[Worker], hosts=hosts, latency_ms=latency_ms) as cluster:
+        loop, worker = virtual_time_of_running_loop("this test"), cluster.client.actor(Worker, "a")
+        before = loop._last_timer
+        await cluster.advance(MINUTE_MS // 2)
+        of_a_minute = 2 * (loop._last_timer - before)
+        await cluster.advance(30 * MINUTE_MS)
+        assert loop._last_timer - before < 6 * of_a_minute
+        assert await worker.work(1) == 1
+
+
 async def test_timers_of_postgres_connections_do_not_end_the_quiet_time(database_server: PostgresServer) -> None:
     async with ActorTestCluster(actors=[Sleeper], store=PostgresStore(database_server.new_database())) as cluster:
         await cluster.advance(DAY_MS // 8)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from contextlib import aclosing
 from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
@@ -324,9 +324,8 @@ class Runtime:
 
     async def _activated(self, activation: Activation, call: Invocation, called: Method) -> None:
         """Wait until the actor is activated, so that an interleaving method may begin. Activate it if no other call
-        does. Raises ActivationEndedError if the activation ends first: the caller has to make another one."""
-        if len(activation.beside) >= activation.kind.actor_class.mailbox_max:
-            raise BusyError(f"{len(activation.beside)} calls run beside the turns of {activation.name}")
+        does. Raises BusyError if `mailbox_max` such calls run by then, and ActivationEndedError if the activation ends
+        first: the caller has to make another one."""
         while not activation.activated or activation.defers(called, call.chain):
             if not activation.activated and activation.is_waited_for_by(call.chain):
                 raise ReentrancyError(f"{activation.name} is called by a chain of calls that its on_activate waits for")
@@ -344,6 +343,8 @@ class Runtime:
                 raise NotServedError(f"{activation.name} {why} the deadline") from None
             if activation.closed.is_set():
                 raise ActivationEndedError(f"{activation.key} was deactivated")
+        if len(activation.beside) >= activation.kind.actor_class.mailbox_max:
+            raise BusyError(f"{len(activation.beside)} calls run beside the turns of {activation.name}")
 
     def _may_begin(self, activation: Activation) -> bool:
         """Whether this activation may begin a turn now: its host still has the right under which it was made."""
@@ -501,9 +502,7 @@ class Runtime:
                         self._begin_closing(activation, DeactivationReason.IDLE)
                         return
                     await activation.attribute.load(rewrite=activation.key in self._late_writers)
-            async with _limited(turn, "on_activate", HOOK_MS):
-                hook = activation.keeping(turn, activation.actor.on_activate())
-                await watched(hook, turn, self.clock.now_ms(), self.clock, self._limit)
+            await self._run_hook(turn, "on_activate", activation.keeping(turn, activation.actor.on_activate()), HOOK_MS)
         except BaseException as error:  # noqa: BLE001  # as above
             self._begin_closing(activation, DeactivationReason.IDLE)
             failed = self._failure(ActivationFailedError, turn, error)
@@ -801,11 +800,20 @@ class Runtime:
             return
         ends_ms = activation.last_turn_ends_ms
         try:
-            async with _limited(turn, "on_deactivate", HOOK_MS if ends_ms is None else ends_ms - turn.since_ms):
-                last = activation.keeping(turn, activation.actor.on_deactivate(activation.closing))
-                await watched(last, turn, self.clock.now_ms(), self.clock, self._limit)
+            last = activation.keeping(turn, activation.actor.on_deactivate(activation.closing))
+            await self._run_hook(turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - turn.since_ms)
         except BaseException as error:  # noqa: BLE001  # an actor does not end its host
             self._raised(turn, error)
+
+    async def _run_hook(self, turn: Turn, name: str, hook: Awaitable[None], limit_ms: int) -> None:
+        """Run a hook of an actor. Cancel it after `limit_ms`, and raise a TimeoutError that says so."""
+        try:
+            async with TimeLimit(limit_ms / 1000) as limit:
+                await watched(hook, turn, self.clock.now_ms(), self.clock, self._limit)
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            raise TimeoutError(f"{turn.key}.{name} still ran after {limit_ms} ms, and was cancelled") from error
 
     def _forget(self, activation: Activation) -> None:
         if activation.closed.is_set():
@@ -888,18 +896,6 @@ class Runtime:
             _, running = await asyncio.wait(tasks, timeout=CLOSE_GRACE_MS / 1000)
             for task in running:
                 log.warning("a turn did not end when it was cancelled", turn=repr(task))
-
-
-@asynccontextmanager
-async def _limited(turn: Turn, hook: str, limit_ms: int) -> AsyncIterator[None]:
-    """Cancel a hook of an actor after `limit_ms`, and raise a TimeoutError that says so."""
-    try:
-        async with TimeLimit(limit_ms / 1000) as limit:
-            yield
-    except TimeoutError as error:
-        if not limit.expired():
-            raise
-        raise TimeoutError(f"{turn.key}.{hook} still ran after {limit_ms} ms, and was cancelled") from error
 
 
 async def _nothing() -> None:

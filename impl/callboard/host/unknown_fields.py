@@ -53,8 +53,7 @@ class _Node:
     @property
     def id(self) -> str | int | bytes | None:
         """The encoded field `id`; None if the object has none, or an empty one."""
-        name = (attributes(self.value.__class__) or {}).get("id", "id")  # a Struct may rename it
-        found = self.plain.get(name) if isinstance(self.plain, dict) else None
+        found = self.plain.get(_id_name(self.value)) if isinstance(self.plain, dict) else None
         return found if isinstance(found, str | int | bytes) and found != "" else None
 
 
@@ -149,10 +148,11 @@ def with_unknown(
     the fields that would change what `decode` makes of it. Raises what `decode` raises for `payload`."""
     plain = decode_plain(payload)
     added = [field for unknown in found for field in unknown.put_back(value, plain, is_state=is_state)]
-    # Decoding alone may change `payload`: sets have no order.
-    if not added or (loaded := _encoded_again(plain, decode)) == payload or loaded == encode(decode(payload)):
+    if not added or (loaded := _encoded_again(plain, decode)) == payload:
         return plain
-    one, two = (decode_plain(encode(decode(payload))) for _ in range(2))
+    if loaded == (without := encode(decode(payload))):  # decoding alone may change `payload`: sets have no order
+        return plain
+    one, two = decode_plain(without), decode_plain(encode(decode(payload)))
 
     def keeps_known_fields() -> bool:
         back = _encoded_again(plain, decode)
@@ -206,6 +206,11 @@ def _encoded_again(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
         return encode(decode(encode(plain)))
     except Exception:  # noqa: BLE001  # whatever a class raises
         return None
+
+
+def _id_name(value: Any) -> str:
+    """The name of the field `id` in an object's encoding. A Struct may rename the field."""
+    return (attributes(value.__class__) or {}).get("id", "id")
 
 
 def _has_another_id(node: _Node, former: _Node) -> bool:
@@ -325,9 +330,9 @@ def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
     # The two unions are equal only if the items agree in each field that both have.
     paired = {at: at for at in new.keys() & old.keys() if new[at] | old[at] == old[at] | new[at]}
     in_new, in_old = ({leaf for each in side.values() for leaf in each.items()} for side in (new, old))
-    common = in_new & in_old
+    common, id_paths = in_new & in_old, {(_id_name(each),) for each in items}
     keys: list[Callable[[int, dict[Any, bytes]], Any]] = [
-        lambda _, leaves: leaves.get(("id",)),
+        lambda _, leaves: next((leaves[path] for path in leaves if path in id_paths), None),
         lambda _, leaves: frozenset(common.intersection(leaves.items())) or None,
         lambda at, _: at if len(new) == len(old) else None,
     ]

@@ -377,6 +377,8 @@ class ActorTestCluster:
 
     def _next_name(self) -> str:
         self._names += 1
+        while f"host-{self._names}" in self.processes:
+            self._names += 1
         return f"host-{self._names}"
 
     async def _start_hosts(self, names: Sequence[str]) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -286,7 +287,7 @@ def _made_of(shape: Shape, parts: dict[Any, st.SearchStrategy[Any]], depth: int)
         return st.lists(*parts.values(), **sizes).map(made)
     if kind is str:
         texts = st.text(min_size=least, max_size=limits.get("max_length", least + 8))
-        return st.from_regex(limits["pattern"], fullmatch=True) if "pattern" in limits else texts
+        return _matching(limits["pattern"]) if "pattern" in limits else texts
     if kind in (int, float, Decimal):
         return _numbers(kind, limits)
     if kind is Literal or is_a(kind, enum.Enum):
@@ -301,11 +302,24 @@ def _limits(shape: Shape) -> dict[str, Any]:
     return {name: limit for mark in marks for name in names if (limit := getattr(mark, name, None)) is not None}
 
 
+def _matching(pattern: str) -> st.SearchStrategy[str]:
+    """Texts that match a pattern. Raises ValueError for syntax that pydantic knows, but Python does not."""
+    try:
+        return st.from_regex(re.compile(pattern), fullmatch=True)
+    except re.error as error:
+        raise ValueError(f"cannot draw texts for {pattern} ({error}): give `strategies` for their type") from None
+
+
 def _numbers(kind: Any, limits: dict[str, Any]) -> st.SearchStrategy[Any]:
     low, high = limits.get("ge", limits.get("gt")), limits.get("le", limits.get("lt"))
+    if kind is not int:  # Hypothesis refuses limits that the type cannot represent exactly, as the float 0.01
+        low, high = (None if each is None else kind(str(each)) for each in (low, high))
     numbers: st.SearchStrategy[Any]
     if kind is Decimal:
-        numbers = st.decimals(low, high, allow_nan=False, allow_infinity=False, places=limits.get("decimal_places", 2))
+        # Limits that are closer than 0.1 need more than two places.
+        needed = 0 if low is None or high is None else 1 - (high - low).adjusted()
+        places = limits.get("decimal_places", max(2, needed))
+        numbers = st.decimals(low, high, allow_nan=False, allow_infinity=False, places=places)
     else:
         numbers = st.integers(low, high) if kind is int else st.floats(low, high)
     return numbers.filter(lambda number: number not in (limits.get("gt"), limits.get("lt")))

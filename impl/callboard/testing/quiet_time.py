@@ -25,13 +25,15 @@ if TYPE_CHECKING:
 
 QUIET_MS_MIN = 60_000
 """A cluster is quiet once it has not changed for so long, and for two failure timeouts."""
+OUT_OF_STEP_MS = 377
+"""A message on its way prevents a skip. Attempts that are whole minutes apart could each meet a periodic message."""
 
 
 async def skip_quiet_time(cluster: ActorTestCluster, failure_timeout_ms: int) -> None:
     """Skip the quiet time of a cluster, until this task is cancelled."""
     while True:
         before = _situation(cluster)
-        await advance(max(QUIET_MS_MIN, 2 * failure_timeout_ms))
+        await advance(max(QUIET_MS_MIN, 2 * failure_timeout_ms) + OUT_OF_STEP_MS)
         if before is None or not cluster.settled():
             continue
         while _situation(cluster) == before and (left_s := _skip(cluster, 2 * failure_timeout_ms / 1000)) is not None:
