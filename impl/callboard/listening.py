@@ -80,7 +80,8 @@ def bind(flag: str, host: str, port: int) -> list[socket.socket]:
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
-                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                # `::` includes IPv4, as in gRPC's servers. An empty host gets a second socket for IPv4 instead.
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
             # Port 0: the first address gets a free port, and the others the same.
             listener.bind((address[0], port or bound[0].getsockname()[1], *address[2:]))
         except OSError as error:

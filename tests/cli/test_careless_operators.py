@@ -59,6 +59,8 @@ WRONG_USAGE: list[tuple[tuple[str, ...], str]] = [
     (("drain", "--wait"), "give either HOST or --label KEY=VALUE"),
     (("drain", "h1", "--wait-timeout=-1s"), "'-1s' is not a duration"),
     (("namespace", "create", "n", "--drain=0"), "0 is out of range: 1ms to 1000h is allowed"),
+    (("lookup", "Cart", "\udcff"), "is not UTF-8"),
+    (("namespace", "create", "n", "--max-isolation=1m"), "--max-isolation is for --policy eventual"),
     (("namespace", "create", "n", "--max-isolation=2000h"), "2000h is out of range"),
     (("drain", "--label=zone"), "zone is no KEY=VALUE"),
     (("cordon", "--label=zone=a", "--label=zone=b"), "no host has both zone=a and zone=b"),
@@ -404,3 +406,9 @@ def test_a_pipe_of_the_shell_gets_a_backup() -> None:
     assert os.read(reading, 100) == b"backup"
     os.close(reading)
     os.close(writing)
+
+
+def test_a_backup_replaces_a_link_that_names_itself(tmp_path: Path) -> None:
+    (loop := tmp_path / "loop").symlink_to("loop")
+    write_durably(loop, b"new")
+    assert loop.read_bytes() == b"new"

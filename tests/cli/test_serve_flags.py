@@ -236,6 +236,9 @@ def test_flags_that_would_mislead_start_no_replica(flags: str, text: str, starte
     assert not started
 
 
-def test_a_log_level_may_have_capitals_as_in_dapr(started: list[ServerSettings]) -> None:
-    assert invoke("--log-level", "INFO").exit_code == 0
-    assert started
+@pytest.mark.usefixtures("started")
+def test_a_log_level_may_have_capitals_as_in_dapr(monkeypatch: pytest.MonkeyPatch) -> None:
+    levels: list[str] = []
+    monkeypatch.setattr(serve_module, "configure_logging", lambda level, **_: levels.append(level))
+    assert invoke("--log-level", "DEBUG").exit_code == 0
+    assert levels == ["debug"]

@@ -156,3 +156,11 @@ async def test_every_replica_asks_the_leader_in_the_name_of_the_browsers_certifi
         assert (await asked(address, "state", {}, tls=authority.context(tmp_path)))[0] == 403
         async with aiohttp.request("GET", f"{address}healthz", ssl=authority.context(tmp_path)) as probe:
             assert probe.status == 200, "the probes of an orchestrator have no certificate"
+
+
+async def test_the_console_refuses_json_that_is_nested_too_deeply() -> None:
+    async with serving() as replica:
+        address, body = console_of(replica), b'{"a":' + b"[" * 5000
+        headers = {"Origin": address.rstrip("/"), "Content-Type": "application/json"}
+        async with aiohttp.request("POST", f"{address}console/state", data=body, headers=headers) as answer:
+            assert "the request is no JSON object" in await answer.text()

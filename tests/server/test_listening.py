@@ -8,7 +8,7 @@ import os
 import resource
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from attrs import evolve
@@ -132,3 +132,11 @@ async def test_a_port_without_permission_ends_a_process_and_one_in_use_does_not(
     with pytest.raises(AddressError, match=r"^--port: cannot listen on 127\.0\.0\.1:80: Permission denied$") as caught:
         await start_when_possible(evolve(memory_settings(), port=80), None)
     assert not isinstance(caught.value, AddressNotYetError)
+
+
+@pytest.mark.parametrize("host", ["", "::"] if socket.has_dualstack_ipv6() else [""])
+def test_a_listener_on_all_interfaces_accepts_ipv4(host: str) -> None:
+    with ExitStack() as opened:
+        for listener in bind("--port", host, 0):
+            opened.enter_context(listener).listen()
+        socket.create_connection(("127.0.0.1", listener.getsockname()[1])).close()

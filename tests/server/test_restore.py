@@ -34,7 +34,7 @@ from callboard.server.leader_epoch import RESTORE_COMMAND
 from callboard.server.replica import Replica
 from callboard.server.restore import RestoreRefusedError, restore
 from callboard.sidecars.core.records import SidecarRecord
-from harness.processes import DEADLINE_S
+from harness.processes import DEADLINE_S, wait_until
 from tests.cart import Cart
 from tests.server.support import (
     PATIENT,
@@ -131,6 +131,19 @@ async def test_a_backup_moves_from_engine_to_engine_into_a_new_generation(tmp_pa
         async with sidecar(target.grpc_port, report) as hand:
             pushed = await hand.complete_round(report)
             assert pushed.version == namespace.version.wire, "an unchanged host caused a round after the restore"
+
+
+async def test_a_new_leader_warns_of_the_sidecars_that_did_not_come_back() -> None:
+    async with serving() as source:
+        await fill(source)
+        content = encode_state(source.state)
+    with capture_logs() as lines:
+        async with serving(memory_settings(member_grace_ms=1)) as target:
+            await restore(target, content, 0)
+            await wait_until(lambda: not target.state.namespaces["default"].members, what="sidecars are removed")
+    warned = [each for each in lines if each["log_level"] == "warning" and each.get("namespace") == "default"]
+    assert sum(each["count"] for each in warned) == len(HOSTS)
+    assert min(each.name for each in HOSTS) in warned[0]["hosts"]
 
 
 async def test_the_same_restore_can_be_repeated_and_another_is_refused(tmp_path: Path) -> None:

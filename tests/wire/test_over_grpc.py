@@ -151,3 +151,19 @@ async def test_a_channel_keeps_no_connection_that_its_server_has_refused(tmp_pat
     assert not channel._open
     await channel.close()
     await server.stop(0)
+
+
+async def test_a_connection_that_ends_during_the_handshake_has_a_reason(tmp_path: Path) -> None:
+    """A proxy ends connections so when the replica behind it is dead."""
+
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1 << 16)
+        writer.close()
+
+    certificates = RenewedCertificates(Authority().write(tmp_path, replica("r")))
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as proxy:
+        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        channel = GrpcWire().dial(address, message_bytes=1000, certificates=certificates)
+        with pytest.raises(StatusError, match="the connection ended during the TLS handshake"):
+            await channel.unary("/test.Echo/Say", b"hello", timeout_ms=60_000)
+        await channel.close()

@@ -37,7 +37,8 @@ def write_durably(file: Path, content: bytes) -> None:
     """
     try:
         if keeps_content(file):
-            _replace(file.resolve(), content)
+            # `Path.resolve` would raise RuntimeError for a loop of links.
+            _replace(Path(os.path.realpath(file)), content)
         else:
             file.write_bytes(content)
     except OSError as error:

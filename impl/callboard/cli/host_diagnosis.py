@@ -97,7 +97,7 @@ def _remedy_without_cause(host: HostReport) -> str:
     if losses and losses[-1].cause == Cause.REPLACED:
         return (
             "See in the log of its service manager whether its process crashes or is killed, as for lack of memory. "
-            "If not, two processes use the same name."
+            "If not, two processes use the same name, or the host's database has failed over."
         )
     return "Its log, or that of its service manager, may say why."
 

@@ -95,6 +95,8 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
 
     Times that are not given, and the clocks' rate error, are those of the leader's `callboard serve`.
     """
+    if options["max_isolation_ms"] and policy != Policy.EVENTUAL:
+        raise click.UsageError(f"--max-isolation is for --policy eventual, not {policy}")
     times = {field.name: options.pop(field.name) or 0 for field in host_pb2.Settings.DESCRIPTOR.fields}
     request = admin_pb2.CreateNamespaceRequest(
         name=name,

@@ -339,7 +339,7 @@ def _certificate_source(context: click.Context, flags: dict[str, Any]) -> TlsFil
             return TlsFiles(flags["tls_ca_file"], flags["tls_cert_file"], flags["tls_key_file"])
         if missing == ["--tls-cert-file", "--tls-key-file"] and flags["sentry_address"]:
             if flags["await_restore"]:
-                raise click.UsageError("drop --await-restore: with --sentry-address, `callboard restore` cannot call")
+                raise click.UsageError("drop --await-restore: a replica with --sentry-address accepts no restore")
             return sentry_settings(flags)
         raise click.UsageError(
             f"--tls-enabled needs {', '.join(missing)}, or --trust-anchors-file and --sentry-address"

@@ -119,6 +119,8 @@ class Name(click.ParamType[str]):
         text = str(value)
         if not text.strip():
             self.fail(f"{text!r} is no name", param, ctx)
+        if text.encode(errors="ignore").decode() != text:
+            self.fail(f"{text!r} is not UTF-8", param, ctx)
         return text
 
 

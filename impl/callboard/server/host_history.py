@@ -19,7 +19,7 @@ REASONS = {
     Cause.SILENT: "it stopped renewing its lease",
     Cause.OVERDUE: "it renewed its lease, but did not install tables or release slots in time",
     Cause.CRASHED: "its process crashed or was killed",
-    Cause.REPLACED: "its process sent no farewell, and a new process took its name",
+    Cause.REPLACED: "it sent no farewell, and a host of the same name joined",
 }
 
 

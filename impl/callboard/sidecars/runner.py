@@ -47,6 +47,8 @@ log = server_logger(__name__)
 
 SIDECAR_TAKES_BYTES = 4 * 1024 * 1024
 """The largest message that sidecars take: the default limit of gRPC."""
+NAMED_MAX = 20
+"""Sidecars that one line of the log names."""
 
 
 class SidecarRunner:
@@ -75,6 +77,8 @@ class SidecarRunner:
         self._orders = OrderCache(settings.replication_factor)
         self._gathered_log = GatheredLog(log)
         self._streams: dict[int, SidecarStream] = {}
+        self._absent = set(namespace.members)
+        """Members from before this epoch that have not connected yet."""
         self._timer = TickTimer(lambda: self._dispatch(BarrierTick()))
         self._proposal: asyncio.Task[None] | None = None
         self._proposed = 0
@@ -95,6 +99,7 @@ class SidecarRunner:
     def open(self, stream: SidecarStream, report: SidecarReport) -> None:
         """Add a stream. `report`: its first message."""
         self._streams[stream.stream_id] = stream
+        self._absent.discard(report.name)
         stream.opened_after_batch = self._proposed
         self._dispatch(StreamOpened(stream.stream_id, report))
 
@@ -220,6 +225,7 @@ class SidecarRunner:
                 return
             self._committed = batch.batch_id
             if answer.succeeded:
+                self._warn_of_absent(batch)
                 namespace = self._current()
                 event = BatchCommitted(batch.batch_id, namespace.version, namespace.members)
             else:
@@ -227,6 +233,17 @@ class SidecarRunner:
                 event = BatchFailed(batch.batch_id, retry=False, text=answer.detail)
         self._proposal = None
         self._dispatch(event)
+
+    def _warn_of_absent(self, batch: ProposeBatch) -> None:
+        """Log the sidecars that a batch has removed because they never connected to this leader."""
+        if names := sorted(each.name for each in batch.removals if each.name in self._absent):
+            log.warning(
+                "removed sidecars that did not connect to this leader",
+                namespace=self.name,
+                count=len(names),
+                hosts=",".join(names[:NAMED_MAX]),
+                advice="restart those that still run: their actors can be active twice",
+            )
 
     def _record_round(self, finished: RoundFinished) -> None:
         metrics = self._metrics
