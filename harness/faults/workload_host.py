@@ -41,7 +41,7 @@ from callboard.system import ComputerClock
 
 NAMESPACE = "actors"
 LEAVE_TIMED_OUT = 3
-"""The exit code of a host that no leader let go in time, as during another fault."""
+"""The exit code of a host whose turns or handover did not end within `leave_timeout_ms`."""
 LOCK_S = 10.0
 CLOCK_PERIOD_S = 0.3
 RIGHTS_PERIOD_S = 0.5

@@ -313,6 +313,8 @@ class Module:
         return bool(node.value == "TRUE")
 
     def _integral_numeral(self, node: Node, _scope: Scope) -> int:
+        if not node.value.isdecimal():
+            raise Misread(f"the proof cannot read the number {node.value}: write it in decimal")
         return int(node.value)
 
     def _string_literal(self, node: Node, _scope: Scope) -> str:

@@ -96,7 +96,7 @@ def generation_after(found: int, own: int, owner: str, *, has_failed_over: bool 
 
     A database that has failed over may have forgotten that another cluster took the store in the next generation.
     So the namespace then skips generations. It draws their number from its token, because the other cluster may have
-    skipped some too. The two can still reach the same generation by chance, with one of the FAILOVER_STEPS.
+    skipped some too. The two clusters can still reach the same generation by chance.
 
     Nothing follows the last generation. So a namespace then draws one from its token, and so does each later owner of
     the store: nobody knows any more which generations the store has seen. Only if somebody then writes one of them into
