@@ -441,3 +441,9 @@ def test_a_step_may_choose_a_function_of_texts(tmp_path: Path, claim: str, is_pr
         f"VARIABLE x\nInit == x = 0\n\\* @actor: host\nSay == {step}\nNext == Say\nBounds == {claim}\nClaim == Bounds"
     )
     assert (not list(gaps(obligations(theory(tmp_path, text, {"x": NUMBER}, lemmas=("Bounds",)))))) is is_proved
+
+
+def test_the_proof_names_a_number_that_is_not_decimal(tmp_path: Path) -> None:
+    text = "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == x < \\h10"
+    with pytest.raises(TlaError, match=r"Toy\.tla:.*cannot read the number \\h10"):
+        prove(theory(tmp_path, text, NUMBERS))
