@@ -22,6 +22,7 @@ from callboard.core.log.commands import (
 from callboard.core.log.records import AnswerCode
 from callboard.core.log.slot_records import FORMER_LIFE, LEASE_MS_MAX, NativeHostRecord, OwnedStore, StoreFloor
 from callboard.core.log.store_owners import (
+    DRAWN_GENERATIONS,
     FAILOVER,
     FENCE_MAX,
     STORES_KEPT,
@@ -30,7 +31,7 @@ from callboard.core.log.store_owners import (
     generation_after,
     lost_store_problem,
 )
-from callboard.core.log.versions import Policy
+from callboard.core.log.versions import MAX_NEW_GENERATION, Policy
 from callboard.core.native.leader_events import CloseStream, LeaderLimits, SendGone, SendWelcome
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
 from tests.core.log_driver import NativeLog
@@ -211,6 +212,11 @@ def test_no_generation_is_the_last() -> None:
 @pytest.mark.parametrize(("found", "own"), [(1 << 29, 0), (0, 1 << 29)])
 def test_after_a_drawn_generation_replicas_of_all_releases_draw_the_same_next_one(found: int, own: int) -> None:
     assert generation_after(found, own, "r1/n1/7") == 1_057_981_188
+
+
+def test_generations_are_drawn_only_beyond_the_last_one() -> None:
+    assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7") == MAX_NEW_GENERATION
+    assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7", has_failed_over=True) in DRAWN_GENERATIONS
 
 
 def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> None:
