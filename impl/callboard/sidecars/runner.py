@@ -48,7 +48,7 @@ log = server_logger(__name__)
 SIDECAR_TAKES_BYTES = 4 * 1024 * 1024
 """The largest message that sidecars take: the default limit of gRPC."""
 NAMED_MAX = 20
-"""Sidecars that one line of the log names."""
+"""One warning names at most this many sidecars."""
 
 
 class SidecarRunner:

@@ -316,7 +316,7 @@ def _numbers(kind: Any, limits: dict[str, Any]) -> st.SearchStrategy[Any]:
         low, high = (None if each is None else kind(str(each)) for each in (low, high))
     numbers: st.SearchStrategy[Any]
     if kind is Decimal:
-        # Limits that are closer than 0.1 need more than two places.
+        # If the limits are less than 0.1 apart, few or no numbers with two decimal places lie between them.
         needed = 0 if low is None or high is None else 1 - (high - low).adjusted()
         places = limits.get("decimal_places", max(2, needed))
         numbers = st.decimals(low, high, allow_nan=False, allow_infinity=False, places=places)

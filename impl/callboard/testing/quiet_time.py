@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 QUIET_MS_MIN = 60_000
 """A cluster is quiet once it has not changed for so long, and for two failure timeouts."""
 OUT_OF_STEP_MS = 377
-"""A message on its way prevents a skip. Attempts that are whole minutes apart could each meet a periodic message."""
+"""The cluster waits this much longer between attempts to skip time. A message in flight prevents a skip, and attempts
+at whole minutes could each coincide with a periodic message."""
 
 
 async def skip_quiet_time(cluster: ActorTestCluster, failure_timeout_ms: int) -> None:

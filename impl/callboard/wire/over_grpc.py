@@ -443,7 +443,7 @@ class GrpcChannel:
             reason = NO_HANDSHAKE
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-            reason = reason or "the connection ended during the TLS handshake"  # asyncio gives no text then
+            reason = reason or "the connection ended during the TLS handshake"  # asyncio's error has no text
         except ValueError as error:  # of the address
             reason = str(error)
         raise StatusError(Code.UNAVAILABLE, reason, sent=False)

@@ -41,7 +41,7 @@ FENCE_MAX = (1 << 63) - 1
 DRAWN_GENERATIONS = range(1 << 29, 1 << 30)
 """No generation that is counted from 0, or is a time in seconds since 1970, lies here."""
 FAILOVER_STEPS = range(1 << 10, 1 << 14)
-"""How far the generation rises after a failover of the database."""
+"""After a failover of the database, a namespace raises its generation by one of these numbers."""
 FAILOVER = " before failover "
 """A store whose database has failed over adds this, and a name of the failover, to the owner in its floors. It accepts
 no fence until a host sets another floor."""
@@ -95,7 +95,7 @@ def generation_after(found: int, own: int, owner: str, *, has_failed_over: bool 
     all hosts of before. `own`: the generation of the namespace's fences; `owner`: the token that the store gets.
 
     A database that has failed over may have forgotten that another cluster took the store in the next generation.
-    So the namespace then skips generations. It draws their number from its token, because the other cluster may have
+    So the namespace then skips generations. A hash of `owner` decides how many, because the other cluster may have
     skipped some too. The two clusters can still reach the same generation by chance.
 
     Nothing follows the last generation. So a namespace then draws one from its token, and so does each later owner of
