@@ -24,7 +24,7 @@
 (* its epoch.                                                              *)
 (*                                                                         *)
 (* The server's actions are the barrier round of the core and its stream   *)
-(* handling; the host's actions stand for Dapr's sidecars.                 *)
+(* handling; the host compares versions more strictly than Dapr's sidecar. *)
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets, Sequences
 
