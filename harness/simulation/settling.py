@@ -110,12 +110,20 @@ def find_problem(world: World) -> Problem | None:
         view = None if host.protocol is None else host.host.view
         if view is None or view.version != namespace.version.wire:
             return Problem("Convergence", f"{host.name} has not the newest table, {namespace.version.wire}")
+        if host.incarnation in members and not _is_welcomed(host, world.book.state.epoch):
+            return Problem("Convergence", f"{host.name} has no stream to the present leader")
     if members != hosts.keys():
         return Problem("Convergence", f"members {sorted(members - hosts.keys())} do not live")
     for router in world.routers:
         if router.router.view is None or router.router.view.version != namespace.version.wire:
             return Problem("Convergence", f"{router.name} has not the newest table, {namespace.version.wire}")
     return _problem_of_slots(namespace, hosts) or _problem_of_sidecars(world)
+
+
+def _is_welcomed(host: HostProcess, epoch: int) -> bool:
+    """Return whether the leader of this epoch has welcomed the host on the host's present stream. Under policy
+    `eventual` a host also serves without such a stream, while the leader is about to remove the host."""
+    return host.protocol is not None and host.protocol.epoch == epoch and host.protocol._welcomed  # noqa: SLF001
 
 
 def _problem_of_slots(namespace: NativeNamespace, hosts: dict[int, HostProcess]) -> Problem | None:

@@ -9,7 +9,7 @@ from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from harness.faults.checkers.verdict import Verdict
 from harness.faults.history import History, Note
 from harness.simulation.judge import judge
-from harness.simulation.plan import Fault, Plan
+from harness.simulation.plan import Fault, Plan, draw
 from harness.simulation.run import run_plan
 from tests.simulation.test_simulator import SMALL
 
@@ -27,6 +27,11 @@ def test_a_replica_that_could_not_read_its_disk_is_started_again() -> None:
     without_disk = (Fault(1885, "cut_peers", 221, 36746, 7349), Fault(2648, "replace_disk", 786, 8988, 494))
     stopped = (Fault(6877, "break_disk", 872, 18324, 1818), Fault(7413, "stop_replica", 902, 25020, 430))
     holds(evolve(SMALL, seed=1367, embedded=engine, duration_ms=8000, faults=(*without_disk, *stopped)))
+
+
+def test_a_cluster_has_not_settled_while_a_host_still_looks_for_the_leader() -> None:
+    """The host had the newest table, but waited at a lost replica. The simulator took its removal for a violation."""
+    holds(draw(1048, embedded=True))
 
 
 def test_a_namespace_begins_anew_with_a_host_that_may_own_nothing() -> None:
