@@ -333,8 +333,9 @@ class HostStreams(Group):
     async def end(self) -> None:
         leader = await self.calm_down()
         await advance(1000)  # the longest pause of a relay
-        if any(host.stream is not None and host.namespace not in self.state.native for host in self.hosts):
-            await advance(ProposalLimits().attempt_timeout_ms)  # an election may have lost the proposal to create it
+        if any(host.stream is not None and host.welcome is None and host.namespace != "first" for host in self.hosts):
+            # An election may have lost a proposal to create the namespace, even if another leader has created it.
+            await advance(ProposalLimits().attempt_timeout_ms)
         for host in self.hosts:
             if host.stream is not None and not host.incarnation:
                 await host.say_hello()  # only the host's own hello lets it join
