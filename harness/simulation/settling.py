@@ -107,11 +107,11 @@ def find_problem(world: World) -> Problem | None:
             return Problem("Convergence", f"{host.name} is no member")
         if host.incarnation in members:
             hosts[host.incarnation] = host  # otherwise another process has its name
+            if not _is_welcomed(host, world.book.state.epoch):
+                return Problem("Convergence", f"{host.name} has no stream to the present leader")
         view = None if host.protocol is None else host.host.view
         if view is None or view.version != namespace.version.wire:
             return Problem("Convergence", f"{host.name} has not the newest table, {namespace.version.wire}")
-        if host.incarnation in members and not _is_welcomed(host, world.book.state.epoch):
-            return Problem("Convergence", f"{host.name} has no stream to the present leader")
     if members != hosts.keys():
         return Problem("Convergence", f"members {sorted(members - hosts.keys())} do not live")
     for router in world.routers:
@@ -122,7 +122,7 @@ def find_problem(world: World) -> Problem | None:
 
 def _is_welcomed(host: HostProcess, epoch: int) -> bool:
     """Return whether the leader of this epoch has welcomed the host on the host's present stream. Under policy
-    `eventual` a host also serves without such a stream, while the leader is about to remove the host."""
+    `eventual` a host serves even without a stream, so serving does not show that the host will stay a member."""
     return host.protocol is not None and host.protocol.epoch == epoch and host.protocol._welcomed  # noqa: SLF001
 
 
