@@ -1,0 +1,46 @@
+"""`MinimalMovement` for a join among hosts of unequal weights, which the model's function of that name leaves out."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import product
+from math import ceil
+
+import pytest
+
+from callboard.core.log import slot_assignment
+from callboard.core.log.slot_assignment import Candidate, assign, empty_table
+from callboard.core.log.slot_records import SlotTable
+
+
+def checked_join(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
+    """Return the table after the last of `hosts` has joined."""
+    after, newcomer = assign(before, hosts, 1, {}, joined=True), hosts[-1]
+    received = Counter(new for old, new in zip(before.owners, after.owners, strict=True) if old != new)
+    share = ceil(len(after.owners) * newcomer.weight / sum(host.weight for host in hosts))
+    assert received.pop(newcomer.incarnation, 0) <= share, f"the newcomer gets more than its share: {hosts}"
+    assert received.total() <= len(hosts) - 1, f"more than one further slot moves for each host: {hosts}"
+    return after
+
+
+def test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_host() -> None:
+    """Five hosts join in turn; then the first host leaves and joins again."""
+    for slots, weights in product((7, 64), product((1, 3, 20), repeat=5)):
+        hosts = [
+            Candidate(incarnation, weight, cordoned=False, draining=False)
+            for incarnation, weight in enumerate((*weights, weights[0]), start=1)
+        ]
+        table = empty_table(slots)
+        for count in range(1, len(hosts)):
+            table = checked_join(table, hosts[:count])
+        checked_join(assign(table, hosts[1:-1], 1, {}, joined=False), hosts[1:])
+
+
+def test_a_join_that_assigns_all_slots_anew_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def keep_nothing(_receivers: Sequence[Candidate], keeps: dict[int, int], _slots: int) -> None:
+        keeps.update(dict.fromkeys(keeps, 0))
+
+    monkeypatch.setattr(slot_assignment, "_make_room", keep_nothing)
+    with pytest.raises(AssertionError, match="more than one further slot moves"):
+        test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_host()
