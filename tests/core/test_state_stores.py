@@ -285,7 +285,13 @@ def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
                 logs[step].add(TakeStore("shop"))
                 assert logs[step].batch(host("a", stored, process=f"p{number}")).succeeded
                 stored = ours(logs[step])
-                assert takers.setdefault(stored.fence, step) == step, steps
+                assert takers.setdefault(stored.fence, step) == step, f"two clusters have one generation: {steps}"
+
+
+def test_a_cluster_that_skips_no_generation_after_a_failover_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("callboard.core.log.store_owners.FAILOVER_STEPS", (1,))
+    with pytest.raises(AssertionError, match="two clusters have one generation"):
+        test_a_cluster_skips_the_generations_that_a_standby_has_missed()
 
 
 # ---- OneStore
