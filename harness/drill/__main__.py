@@ -119,8 +119,10 @@ def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed:
     if "rolling-restart" in faults and len(faults) > 1:
         raise click.UsageError("rolling-restart needs a healthy cluster: name no other fault beside it")
     chance = random.Random(seed)
-    possible = [name for name in FAULTS if name != "disk-full" or os.getuid() == 0]  # it mounts a small file system
-    if len(possible) < len(FAULTS):
+    possible = [name for name in FAULTS if name != "disk-full" or os.getuid() == 0]
+    if "disk-full" in faults and "disk-full" not in possible:
+        raise click.UsageError("disk-full needs root, because it mounts a small file system")
+    if len(possible) < len(FAULTS) and (each or not faults):
         click.echo("Without root, disk-full is left out.")
     drawn = chance.sample([name for name in possible if FAULTS[name].finding], 2 if two else 1)
     wrong = 0

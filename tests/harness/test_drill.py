@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from click.testing import CliRunner
 
-from harness.drill.__main__ import mistakes_of
+from harness.drill.__main__ import main, mistakes_of
 from harness.drill.faults import FAULTS
 
 SLOW = "1. The disk of replica replica-2\n   is slow.\n   -> Move it.\n"
@@ -22,3 +23,10 @@ CLOCK = "2. The clock of host h1 is 3,600 s ahead.\n   -> Set it.\n"
 )
 def test_findings_are_compared_with_the_faults(doctor: str, victim: str, mistakes: int) -> None:
     assert len(mistakes_of(doctor, [(FAULTS["disk-slow"], victim)], {})) == mistakes
+
+
+def test_a_drill_refuses_to_fill_a_disk_without_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.getuid", lambda: 1000)
+    result = CliRunner().invoke(main, ["disk-full"])
+    assert result.exit_code == 2
+    assert "disk-full needs root" in result.output
