@@ -53,7 +53,7 @@ def test_a_member_may_not_be_told_that_its_process_was_removed_either() -> None:
         network.is_true(gone, host)
 
 
-def test_a_slot_that_is_served_in_two_places_after_the_heal_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeded_bug_two_hosts_serve_a_slot_after_the_heal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody calls meanwhile: only the end shows it."""
     bug = next(bug for bug in BUGS if bug.name == "lost_slots_are_kept")
     bug.prepare(monkeypatch)

@@ -102,7 +102,7 @@ def test_a_stall_ends_no_turn_and_within_the_lease_no_membership(policy: Policy)
     assert sum(stall_at_any_step(seed, policy) for seed in range(4)) > 0
 
 
-def test_a_host_that_counts_the_time_of_a_stall_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeded_bug_a_host_counts_the_time_of_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     next(bug for bug in BUGS if bug.name == "stalls_count_for_turns").prepare(monkeypatch)
     with pytest.raises(PropertyViolation, match="DrainIsGiven"):
         sum(stall_at_any_step(seed, Policy.EXCLUSIVE) for seed in range(50))

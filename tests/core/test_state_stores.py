@@ -288,7 +288,7 @@ def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
                 assert takers.setdefault(stored.fence, step) == step, f"two clusters have one generation: {steps}"
 
 
-def test_a_cluster_that_skips_no_generation_after_a_failover_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeded_bug_a_cluster_skips_no_generation_after_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.log.store_owners.FAILOVER_STEPS", (1,))
     with pytest.raises(AssertionError, match="two clusters have one generation"):
         test_a_cluster_skips_the_generations_that_a_standby_has_missed()

@@ -37,7 +37,17 @@ def test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_ho
         checked_join(assign(table, hosts[1:-1], 1, {}, joined=False), hosts[1:])
 
 
-def test_a_join_that_assigns_all_slots_anew_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_host_can_receive_several_of_the_further_slots() -> None:
+    """The bound limits only the sum. Hosts without slots leave, so the heavy host's share grows but nothing moves."""
+    *hosts, newcomer = (Candidate(n, 20 if n == 21 else 1, cordoned=False, draining=False) for n in range(1, 23))
+    before = empty_table(16)
+    for count in range(len(hosts)):
+        before = checked_join(before, hosts[: count + 1])
+    after = checked_join(before, [*(host for host in hosts if host.incarnation in before.owners), newcomer])
+    assert after.owners.count(21) - before.owners.count(21) == 3
+
+
+def test_seeded_bug_a_join_assigns_all_slots_anew(monkeypatch: pytest.MonkeyPatch) -> None:
     def keep_nothing(_receivers: Sequence[Candidate], keeps: dict[int, int], _slots: int) -> None:
         keeps.update(dict.fromkeys(keeps, 0))
 
