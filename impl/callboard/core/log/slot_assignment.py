@@ -8,7 +8,7 @@ Bounds, for hosts that are neither cordoned nor draining (share = slots x weight
 - `Balance`: no host owns more than its share rounded up, so max/mean is at most 1 + 1/share: below 1.04 from 32 slots
   per host on.
 - `MinimalMovement`: when a host leaves, only its slots move. A join moves what the newcomer gets, at most its share
-  rounded up; with unequal weights other hosts may each give one more slot for rounding.
+  rounded up; with unequal weights, rounding moves at most as many further slots as there are other hosts.
 
 Labels do not steer the assignment; they travel with the table for those who route.
 """
