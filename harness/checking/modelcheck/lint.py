@@ -50,6 +50,8 @@ GHOST = "ghost"
 ENVIRONMENT = "environment"
 EVERYBODY = "everybody"
 _TOGETHER_REFUSED = {"server", "host"}
+_TEMPORAL = re.compile(r"\[\]|(?<!<)<>|~>|-\+->|\b[WS]F_")
+_CASE_ARMS = re.compile(r"\bCASE\b.*?->(?:(?:(?!\[\]).)*\[\](?:(?!\[\]).)*?(?<!\|)->)*", re.DOTALL)
 
 
 @attrs.frozen
@@ -98,8 +100,10 @@ def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
     of `library`, and copies of them, have to take every action: a user's own model may leave out steps on purpose.
     """
     folders = search_path(module, library)
+    texts = used_modules(module, *folders)
     yield from _lint_constants(cfg, _settable(module, *folders))
-    for path, text in used_modules(module, *folders).items():
+    yield from _lint_checks(cfg, list(texts.values()))
+    for path, text in texts.items():
         extended = extended_text(text, *folders)
         if "@actor:" in text:
             yield from lint_text(text, path.name, extended)
@@ -123,6 +127,26 @@ def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
     for name, value in re.findall(r"(\w+) ?= ?(\w*)", text):
         if name not in settable and name != value:
             yield f"TLC ignores {name} in the configuration: the model has no such constant or definition"
+
+
+def _lint_checks(cfg: Cfg, texts: list[str]) -> Iterator[str]:
+    """Refuse a configuration that checks nothing, or that has an invariant among its properties.
+
+    A configuration of a manifest needs no such rule: a mutant or a run without fairness has to break its properties.
+    """
+    if not (cfg.invariants or cfg.properties or cfg.deadlock):
+        yield "the configuration checks nothing: it has no INVARIANT, no PROPERTY, and CHECK_DEADLOCK FALSE"
+    if any(any(misread_lines(text)) for text in texts):
+        return  # a definition that the lint cannot read may be temporal
+    bodies = re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT")))
+    bodies += [(each.name, each.body) for text in texts for each in parse_module(text).definitions.values()]
+    for name in cfg.properties:
+        used, words = set[str](), {name}
+        while new := {body for defined, body in bodies if defined in words} - used:
+            used |= new
+            words = set(re.findall(r"\w+", " ".join(new)))
+        if used and not any(_TEMPORAL.search(_CASE_ARMS.sub("", body)) for body in used):
+            yield f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT"
 
 
 def _lint_layout(text: str) -> Iterator[str]:
