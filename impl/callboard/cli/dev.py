@@ -40,7 +40,8 @@ def dev(
 
     A host may stop in a debugger for a minute without losing its actors. With another --port or --data-dir, the
     server is another cluster, and so is `callboard serve`. Actors of a state store that another cluster has used wait
-    until this server has run for two minutes, once.
+    until this server has run for two minutes. To go back to the former cluster, run `callboard namespace take-store`
+    there; the actors then wait again.
 
     With a COMMAND, the server runs beside it, ends with it, and exits as COMMAND did. COMMAND finds the server by the
     variable CALLBOARD_ADDRESS.
