@@ -225,25 +225,16 @@ def test_an_unrelated_model_need_not_follow_the_conventions(tmp_path: Path) -> N
     assert not faults_of_own(tmp_path, "VARIABLE x\nSpec == x = 0 /\\ [][x' = 1]_x\nView == 0", "VIEW View")
 
 
-@pytest.mark.parametrize(
-    ("definitions", "is_refused"),
-    [
-        ("P == x = 0 \\* not []P", True),
-        ("Q == x = <<>>\nP == Q", True),
-        ("P == CASE x = 0 -> TRUE [] x = 1 -> TRUE\n  [] OTHER -> FALSE", True),
-        ("I == INSTANCE Placement\nP == I!OneOwner", True),
-        ("I == INSTANCE Placement\nP == I!Spec", False),
-        ("Q == [](x = 0)\nP == x = 0 => Q", False),
-        ("P == (CASE x = 0 -> TRUE [] OTHER -> FALSE) => [](x = [a |-> 1])", False),
-        ("P == x = 0 ~> x = 1", False),
-        ("P == <><<x' = 1>>_x", False),
-        ("P == WF_x(x' = 1)", False),
-        ("  Q == [](x = 0)\nP == Q", False),
-    ],
-)
-def test_an_invariant_does_not_pass_as_a_property(tmp_path: Path, definitions: str, *, is_refused: bool) -> None:
-    faults = faults_of_own(tmp_path, f"VARIABLE x\n{definitions}", "PROPERTY P")
-    assert faults == ["TLC checks PROPERTY P only in initial states: list it under INVARIANT"] * is_refused
+def test_an_invariant_does_not_pass_as_a_property(tmp_path: Path) -> None:
+    case = "(CASE granted = {} -> TRUE [] OTHER -> FALSE)"
+    invariants = ("granted = <<>> \\* not []P", case, "I!OneOwner", "granted.Spec", "TRUE")
+    temporal = ("I!Spec", f"{case} ~> {case}", f"{case} => [](granted \\in [Hosts -> Hosts])", "WF_vars(Next)")
+    bodies = {f"P{number}": body for number, body in enumerate((*invariants, *temporal))}
+    text = "EXTENDS Placement\nI == INSTANCE Placement\nSet == TRUE\n"
+    text += "\n".join(f"{name} == {body}" for name, body in bodies.items())
+    faults = faults_of_own(tmp_path, text, f"CONSTANT Set <- Spec PROPERTY Set Served OneOwner {' '.join(bodies)}")
+    refused = ["OneOwner", *list(bodies)[: len(invariants)]]
+    assert faults == [f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT" for name in refused]
 
 
 def test_a_configuration_has_to_check_something(tmp_path: Path) -> None:

@@ -43,6 +43,7 @@ from harness.checking.modelcheck.modules import (
     whole_text,
 )
 from harness.checking.modelcheck.tlamodule import Definition, TlaModule, blank, misread_lines, parse_module
+from harness.checking.modelcheck.tlc import state_functions
 from harness.checking.modelcheck.tools import TlaError, read_text
 
 NETWORK = "network"
@@ -50,8 +51,6 @@ GHOST = "ghost"
 ENVIRONMENT = "environment"
 EVERYBODY = "everybody"
 _TOGETHER_REFUSED = {"server", "host"}
-_TEMPORAL = re.compile(r"\[\]|(?<!<)<>|~>|-\+->|\b[WS]F_")
-_CASE_ARMS = re.compile(r"\bCASE\b.*?->(?:(?:(?!\[\]).)*\[\](?:(?!\[\]).)*?(?<!\|)->)*", re.DOTALL)
 
 
 @attrs.frozen
@@ -102,7 +101,7 @@ def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
     folders = search_path(module, library)
     texts = used_modules(module, *folders)
     yield from _lint_constants(cfg, _settable(module, *folders))
-    yield from _lint_checks(cfg, list(texts.values()))
+    yield from _lint_checks(cfg, module, folders)
     for path, text in texts.items():
         extended = extended_text(text, *folders)
         if "@actor:" in text:
@@ -129,23 +128,17 @@ def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
             yield f"TLC ignores {name} in the configuration: the model has no such constant or definition"
 
 
-def _lint_checks(cfg: Cfg, texts: list[str]) -> Iterator[str]:
+def _lint_checks(cfg: Cfg, module: Path, folders: list[Path]) -> Iterator[str]:
     """Refuse a configuration that checks nothing, or that has an invariant among its properties.
 
     A configuration of a manifest needs no such rule: a mutant or a run without fairness has to break its properties.
     """
     if not (cfg.invariants or cfg.properties or cfg.deadlock):
         yield "the configuration checks nothing: it has no INVARIANT, no PROPERTY, and CHECK_DEADLOCK FALSE"
-    if any(any(misread_lines(text)) for text in texts):
-        return  # a definition that the lint cannot read may be temporal
-    bodies = re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT")))
-    bodies += [(each.name, each.body) for text in texts for each in parse_module(text).definitions.values()]
+    predicates = state_functions(module, folders) if cfg.properties else set()
+    replaced = dict(re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT"))))
     for name in cfg.properties:
-        used, words = set[str](), {name}
-        while new := {body for defined, body in bodies if defined in words} - used:
-            used |= new
-            words = set(re.findall(r"\w+", " ".join(new)))
-        if used and not any(_TEMPORAL.search(_CASE_ARMS.sub("", body)) for body in used):
+        if replaced.get(name, name) in predicates:
             yield f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT"
 
 

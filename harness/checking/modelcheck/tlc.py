@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from xml.etree import ElementTree as ET
 
 import attrs
 
@@ -101,15 +102,37 @@ def check_syntax(module: Path) -> None:
     Raises:
         TlaError: the parser refuses one of them.
     """
-    tools = find_tools()
-    with tempfile.TemporaryDirectory(prefix="callboard-") as name:
-        java = [str(tools.java), "-XX:+UseSerialGC", *_short_options(tools), f"-Djava.io.tmpdir={name}"]
-        command = [*java, "-cp", str(tools.jar), "tla2sany.SANY", module.name]
-        done = subprocess.run(command, cwd=module.parent, capture_output=True, text=True, check=False)
+    done = _parse(module, "tla2sany.SANY")
     if done.returncode != EXIT_OK or "*** Errors" in done.stdout:  # SANY exits with 0 after semantic errors
         said = [line.strip() for line in done.stdout.splitlines() if line.strip()]
         start = next((at for at, line in enumerate(said) if line.startswith("***") and "SANY" not in line), 0)
         raise TlaError(f"TLC refuses {module.name}: {' '.join(said[start : start + 4])}")
+
+
+def state_functions(module: Path, folders: list[Path]) -> set[str]:
+    """Return the names of a module, inherited ones too, that TLC's parser finds to be neither actions nor temporal.
+
+    `folders`: where the modules are that it uses. Raises TlaError if the parser fails.
+    """
+    paths = (word for folder in folders for word in ("-I", str(folder.absolute())))
+    done = _parse(module, "tla2sany.xml.XMLExporter", "-o", *paths)  # -o: fetch no schema
+    try:
+        root = ET.fromstring(done.stdout[done.stdout.find("<?xml") :])  # noqa: S314 - written by the parser
+    except ET.ParseError:
+        raise TlaError(f"TLC's parser cannot list the definitions of {module.name}: {done.stderr[-500:]}") from None
+    nodes = {uid.text: node for uid, node in root.iterfind("context/entry")}
+    own = root.iterfind(f".//ModuleNode[uniquename='{module.stem}']/UserDefinedOpKindRef/UID")
+    definitions = (nodes[uid.text] for uid in own)
+    return {each.findtext("uniquename", "") for each in definitions if each.findtext("level") in {"0", "1"}}
+
+
+def _parse(module: Path, *program: str) -> subprocess.CompletedProcess[str]:
+    """Run a program of TLC's parser on a module."""
+    tools = find_tools()
+    with tempfile.TemporaryDirectory(prefix="callboard-") as name:
+        java = [str(tools.java), "-XX:+UseSerialGC", *_short_options(tools), f"-Djava.io.tmpdir={name}"]
+        command = [*java, "-cp", str(tools.jar), *program, module.name]
+        return subprocess.run(command, cwd=module.parent, capture_output=True, errors="replace", check=False)
 
 
 def run_once(job: Job) -> Run:
