@@ -97,7 +97,7 @@ LIVE += $(if $(JOBS),-v -n $(JOBS) --maxschedchunk 1,-q -s)
 
 faults: setup-faults
 	@$(LIVE) -m live $(if $(TIME)$(SEED)$(JOBS),--fault-time $(or $(TIME),10m) \
-	--fault-seeds $(or $(SEED),$(shell echo $$RANDOM))- -k "$(ONLY)",-k "$(or $(ONLY),starrocks)")
+	--fault-seeds $(or $(SEED),$(shell echo $$RANDOM))- -k "$(ONLY)",-k "$(or $(ONLY),leaders-and-hosts-fail)")
 
 fault-controls: setup-faults
 	@$(LIVE) -m control -k "$(ONLY)"

@@ -22,7 +22,8 @@ def main(arguments: list[str]) -> int:
     runs: list[Path] = []
     for name in arguments:
         if not (found := sorted(Path(name).rglob(HISTORY))):
-            print(f"nothing was checked: {name} has no {HISTORY}", file=sys.stderr)
+            why = "is a file: name the directory of its run" if Path(name).is_file() else f"has no {HISTORY}"
+            print(f"nothing was checked: {name} {why}", file=sys.stderr)
             return 2
         runs += sorted({path.parent for path in (*found, *Path(name).rglob(SCHEDULE))})
     failed = 0
@@ -34,8 +35,9 @@ def main(arguments: list[str]) -> int:
         try:
             report = RunReport.of(directory)
             results = report.write()
-        except ValueError as error:
-            print(f"{directory} was not checked: {error}", file=sys.stderr)
+        except (ValueError, KeyError) as error:
+            why = f"{HISTORY} lacks {error}" if isinstance(error, KeyError) else str(error)
+            print(f"{directory} was not checked, and any verdict in it is an earlier one: {why}", file=sys.stderr)
             return 2
         was_repeated = report.schedule.expect and directory.parent / f"run-{report.schedule.seed + 1}" in runs
         if was_repeated and not results["passed"]:

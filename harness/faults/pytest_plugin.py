@@ -6,6 +6,7 @@ Every session of the project loads it, so it imports the suite only after a live
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import textwrap
 import time
@@ -33,7 +34,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Choose the folder of this session's live runs, the same for all workers of pytest-xdist. Raises UsageError
-    for a folder with earlier runs, which would count for the summary and the time of this campaign."""
+    for a folder with earlier runs, which would count for the summary and the time of this campaign, and for an
+    option that the session would ignore."""
+    for name in ("seeds", "time", "schedule"):
+        if getattr(config.option, f"fault_{name}") and not re.search(r"(?<!not )\blive\b", config.option.markexpr):
+            raise pytest.UsageError(f"--fault-{name} needs -m live, also for the schedule of a control")
     worker: dict[str, Any] | None = getattr(config, "workerinput", None)
     chosen = worker["fault_dir"] if worker else config.option.fault_dir or FOLDER / time.strftime("%Y%m%d-%H%M%S")
     config.option.fault_dir = str(config.rootpath / chosen)

@@ -14,7 +14,7 @@ import shutil
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import aclosing, nullcontext
 from itertools import pairwise
 from pathlib import Path
@@ -74,7 +74,7 @@ class RunReport:
     def of(cls, directory: Path) -> Self:
         """Check what a run has left in a directory. Raises ValueError."""
         schedule, history = load_schedule(directory / SCHEDULE), load(directory / HISTORY)
-        return cls(directory, schedule, history, judge(history), gates_of(history))
+        return cls(directory, schedule, history, judge(history), [*gates_of(history), *gaps_of(history, schedule)])
 
     @property
     def passed(self) -> bool:
@@ -146,6 +146,16 @@ def gates_of(history: History) -> list[str]:
     return gates
 
 
+def gaps_of(history: History, schedule: Schedule) -> Iterator[str]:
+    """Name what a whole run of the schedule records, and the history lacks. The checkers would not miss it."""
+    lacking = Counter(each.kind for each in schedule.faults) - Counter(each.kind for each in history.faults)
+    if lacking:
+        yield f"the history lacks faults of the schedule: {', '.join(sorted(lacking.elements()))}"
+    read = {note.fields["key"] for note in history.notes_of("final")}
+    if unread := history.by_key(["append"], "list/").keys() - read:
+        yield f"the history lacks the last read of {len(unread)} of the lists, first {min(unread)}"
+
+
 def moves_of(history: History) -> int:
     """Count how often the next turn of an actor ran in another incarnation."""
     return sum(a.place != b.place for turns in turns_of(history).values() for a, b in pairwise(turns))
@@ -178,7 +188,7 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     save_schedule(schedule, directory / SCHEDULE)
     about = (
         f"{schedule.name}: {cluster_of(asdict(schedule))}",
-        schedule.about and f"the case: {schedule.about}",
+        schedule.about and f"the idea: {schedule.about}",
         f"again: {again(directory / SCHEDULE)}",
     )
     say("\n  ".join(filter(None, about)))

@@ -133,7 +133,7 @@ SCENARIOS = (
     ),
     REMOVED,
     Schedule(
-        "starrocks-12136-new-leader-and-zombie",
+        "leaders-and-hosts-fail",
         20,
         49,
         (
@@ -146,7 +146,7 @@ SCENARIOS = (
             on("hosts", "kill", "h2", 30, 3),
             on("network", "partition", "h3", 40, 9, style="refuse"),
         ),
-        "StarRocks #12136: fences failed on a new leader",
+        "Leaders and hosts are frozen, killed and cut off, alone and together",
     ),
     *(
         Schedule(

@@ -33,7 +33,7 @@ from harness.faults.pages.run import PAGE, waited_s
 from harness.faults.pages.terminal import picture, told
 from harness.faults.pages.timeline import states
 from harness.faults.pages.view import View
-from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, UnsettledError, _Run, gates_of, run
+from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, UnsettledError, _Run, gaps_of, gates_of, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, SHORT, FaultSpec, Schedule, check, draw, load
 from harness.faults.schedules import save as save_schedule
@@ -551,9 +551,34 @@ def test_only_the_last_run_of_a_control_has_to_find_its_bug(tmp_path: Path) -> N
         assert main([str(tmp_path)]) == exit_code
 
 
+def session_in(folder: Path, **options: str) -> Any:
+    usual: dict[str, Any] = {"fault_dir": ".", "fault_seeds": "", "fault_time": None, "fault_schedule": []}
+    return SimpleNamespace(rootpath=folder, option=SimpleNamespace(**usual | options))
+
+
+@pytest.mark.parametrize("name", ["seeds", "time", "schedule"])
+def test_a_session_ignores_no_option_of_live_runs(tmp_path: Path, name: str, pytestconfig: pytest.Config) -> None:
+    usual = pytestconfig.getini("addopts")
+    pytest_plugin.pytest_configure(session_in(tmp_path, markexpr="live", **{f"fault_{name}": "1"}))
+    for markexpr in ("control", usual[usual.index("-m") + 1]):
+        with pytest.raises(pytest.UsageError, match=f"--fault-{name} needs -m live"):
+            pytest_plugin.pytest_configure(session_in(tmp_path, markexpr=markexpr, **{f"fault_{name}": "1"}))
+
+
+def test_a_history_without_its_faults_or_last_reads_does_not_count() -> None:
+    schedule = Schedule("s", 1, 9, (FaultSpec("pause", 1, 1, "hosts", "h1"),) * 2)
+    appended = (operation("append", 0, 5, key="list/k1"),)
+    whole = evolve(history(note("final", key="list/k1", value=[]), operations=appended), faults=(PAUSE, PAUSE))
+    assert not list(gaps_of(whole, schedule))
+    assert list(gaps_of(evolve(whole, faults=(PAUSE,), notes=()), schedule)) == [
+        "the history lacks faults of the schedule: pause",
+        "the history lacks the last read of 1 of the lists, first list/k1",
+    ]
+
+
 @pytest.mark.parametrize("earlier", ["earlier", "controls/stale/run-1"])
 def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path, earlier: str) -> None:
-    config: Any = SimpleNamespace(rootpath=tmp_path, option=SimpleNamespace(fault_dir="."))
+    config = session_in(tmp_path)
     pytest_plugin.pytest_configure(config)
     leave_run(tmp_path / earlier, stale=False)
     with pytest.raises(pytest.UsageError, match="has earlier runs"):

@@ -93,7 +93,7 @@ def _head(results: dict[str, Any], history: History) -> str:
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
         *((str(figures[name]), name) for name in ("moves of actors", "new leader epochs", "stale accesses refused")),
     ]
-    about = f"<p>The case that this run tries: {escape(schedule['about'])}</p>" if schedule["about"] else ""
+    about = f"<p>The idea of this run: {escape(schedule['about'])}</p>" if schedule["about"] else ""
     return f'<h1>{verdict}{schedule["name"]}</h1>{about}<p class="soft">{cluster_of(schedule)}</p>{cards(entries)}'
 
 
