@@ -142,7 +142,7 @@ class Rehearsal(Tour):
             cost.warned = await self._lose_quorum()
             await self._restore()
         async with self.step("lose 3 disks, restore", OF_AN_OUTAGE):
-            await self._operate("backup", self.file, self.addresses)
+            await self._operate("backup", self._unused_file(), self.addresses)
             await self._operate("inspect", self.file)
             await self._restore()
 
@@ -180,6 +180,11 @@ class Rehearsal(Tour):
     def file(self) -> str:
         """Of backups."""
         return str(self.directory / "callboard.backup")
+
+    def _unused_file(self) -> str:
+        """Delete the backup of an earlier step, and return its name."""
+        Path(self.file).unlink(missing_ok=True)
+        return self.file
 
     @property
     def program(self) -> tuple[str, ...]:
@@ -246,7 +251,7 @@ class Rehearsal(Tour):
             self.cluster.servers = servers
             self.cluster.start()
             to = f"--to={','.join(self.cluster.addresses)}"
-            await self._operate("resize", self.file, "--yes", f"--address={asked.address}", to)
+            await self._operate("resize", self._unused_file(), "--yes", f"--address={asked.address}", to)
             for server in self.former:
                 await server.stop()
         finally:
@@ -336,7 +341,7 @@ class Rehearsal(Tour):
         await wait_until(paged, what="the alert CallboardNoLeader")
         await self._doctor_says(f"stop {survivor.name}, save its state with `callboard backup FILE --data-dir")
         await survivor.stop()
-        return "may be lost" in await self._operate("backup", self.file, f"--data-dir={survivor.data_dir}")
+        return "may be lost" in await self._operate("backup", self._unused_file(), f"--data-dir={survivor.data_dir}")
 
     async def _rotate(self) -> None:
         """First everybody trusts both authorities, then shows a certificate of the new one, then trusts only that. The

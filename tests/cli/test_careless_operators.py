@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
 import click
@@ -34,6 +35,7 @@ from callboard.server.admin_service import SERVICE
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.wire import OK, Code, ServerCall, Service, Status, StatusError
+from harness.processes import REPOSITORY
 from tests.core.log_driver import two_namespaces
 from tests.server.support import PATIENT, callboard, join, memory_settings, serving
 from tests.wire.worlds import served
@@ -382,6 +384,26 @@ async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tm
             assert (
                 replica.metrics.registry.get_sample_value("callboard_last_backup_timestamp_seconds") == made_ms / 1000
             )
+
+
+async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> None:
+    """Each command that writes a file is tried with an earlier backup, and with a file of another kind."""
+    file = tmp_path / "precious"
+    async with serving(PATIENTLY) as replica, serving(evolve(PATIENTLY, await_restore=True)) as new:
+        await two_hosts(replica)
+        commands = {
+            "operate": ("backup",),
+            "resize": ("resize", "--yes", f"--to=127.0.0.1:{new.grpc_port}"),
+            "replace_replica": ("replica", "replace", "r2"),
+        }
+        modules = (REPOSITORY / "impl/callboard/cli").glob("*.py")
+        assert {each.stem for each in modules if "write_durably(" in each.read_text()} == {"files", *commands}
+        for command, content in product(commands.values(), (encode_state(replica.state), b"a journal")):
+            file.write_bytes(content)
+            result = await callboard(replica, *command, str(file))
+            assert (result.exit_code, file.read_bytes()) == (1, content), command
+            assert f"{file} exists" in result.stderr, command
+        assert (replica.state.successor, replica.state.last_backup_ms) == (None, 0)
 
 
 async def test_long_names_are_whole_in_a_pipe() -> None:

@@ -149,6 +149,7 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
     assert decode_state(file.read_bytes()).native == left.state.native
     assert before == {path: path.read_bytes() for path in directory.iterdir()}
     (directory / "journal").write_bytes(before[directory / "journal"][:-1])
+    file.unlink()
     assert "the journal breaks off after" in (await asyncio.to_thread(CliRunner().invoke, main, salvage)).stderr
 
     again = [Replica(each.settings) for each in replicas]

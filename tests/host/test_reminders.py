@@ -232,7 +232,7 @@ async def test_a_reminder_that_ends_its_host_each_time_costs_few_hosts(
     assert host.runtime.reminders.troubles() == []
 
 
-async def test_a_host_that_does_not_count_lost_attempts_is_noticed(
+async def test_the_seeded_bug_of_uncounted_lost_attempts_is_noticed(
     hosts: Hosts, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The seeded bug: the store does not learn that an attempt has begun."""

@@ -87,10 +87,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             assert "This group of replicas has ended" in examined.output
             stale = await callboard(former, "backup", str(tmp_path / "hourly"))
             assert (stale.exit_code, f"use --address {address}" in stale.output) == (1, True)
-            assert (await callboard(new, "backup", str(tmp_path / "hourly"))).exit_code == 0
-            newest = (tmp_path / "hourly").read_bytes()
-            assert (await callboard(former, "backup", str(tmp_path / "hourly"))).exit_code == 1
-            assert (tmp_path / "hourly").read_bytes() == newest
+            assert (await callboard(new, "backup", str(tmp_path / "next"))).exit_code == 0
             code, text = await resized(former, new, tmp_path / "state")
             assert code == 1
             assert "is in use. If this command has moved the cluster there before, all is done" in text

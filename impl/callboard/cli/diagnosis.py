@@ -477,7 +477,9 @@ def _restore(found: Examination) -> Iterator[Finding]:
     elif reason.startswith(WAITS_FOR_RESTORE):
         yield Finding(
             "This group is empty and waits for its data.",
-            "To move a cluster here, or to finish an interrupted move, use `callboard resize`. After a disaster:",
+            "To move a cluster here, or to finish an interrupted move, use `callboard resize`. To begin a new "
+            "cluster, start all replicas without --await-restore and with empty directories, on etcd also with a new "
+            "--etcd-prefix. After a disaster:",
             "callboard restore FILE",
         )
     elif reason:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -25,6 +26,13 @@ def is_standard_output(file: Path) -> bool:
         return os.path.samestat(file.stat(), os.fstat(1))
     except OSError:
         return False
+
+
+def require_unused(file: Path) -> None:
+    """Raise click.ClickException if writing `file` would destroy its content, which may be the last good backup."""
+    with contextlib.suppress(OSError):  # writing fails, and says why
+        if file.is_file() and file.stat().st_size:
+            raise click.ClickException(f"nothing was changed: {file} exists. Choose another name, or move that file")
 
 
 def write_durably(file: Path, content: bytes) -> None:

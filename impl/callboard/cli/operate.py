@@ -12,7 +12,7 @@ from typing import Any
 import click
 from attrs import asdict, evolve
 
-from callboard.cli.files import is_standard_output, write_durably
+from callboard.cli.files import is_standard_output, require_unused, write_durably
 from callboard.cli.printing import console, json_names, listed, moment, print_facts, table_of, warn
 from callboard.cli.query import (
     RefusedError,
@@ -54,19 +54,18 @@ def _data_dir(text: str = "Data directory of a stopped replica.") -> Decorator:
 )
 @query_options
 def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> None:
-    """Write the replicated state to FILE, replacing it. `callboard restore` reads it into a cluster of any engine.
+    """Write the replicated state to a new FILE. `callboard restore` reads it into a cluster of any engine.
 
     `-` stands for standard output.
     """
+    if file != STANDARD_STREAM:
+        require_unused(file)
     if data_dir is None:
         require_one_cluster(options, f"{file} was not written")
     content, state = fetch_backup(options) if data_dir is None else _salvaged(data_dir)
     if not state.namespaces and not state.native:
         source = data_dir or "the cluster"
         raise RefusedError(f"{source} has no namespaces: there is nothing to back up, and {file} was not written")
-    moved = state.successor and f"The cluster has moved: use --address {','.join(state.successor.addresses)}"
-    if moved and data_dir is None and file.is_file():
-        raise RefusedError(f"this group has ended, and its last state does not replace {file}. {moved}")
     if file == STANDARD_STREAM:
         sys.stdout.buffer.write(content)
         sys.stdout.flush()
@@ -80,8 +79,9 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
             "If several replicas are left, restore the backup with the highest epoch, and\n"
             "of those the one with the highest applied index."
         )
-    elif moved:
+    elif state.successor:
         # A job that still has the former addresses has to fail, or it replaces all useful backups by this state.
+        moved = f"The cluster has moved: use --address {','.join(state.successor.addresses)}"
         raise RefusedError(f"{file} has only the last state of a group that has ended. {moved}")
     else:
         _record(state, options)

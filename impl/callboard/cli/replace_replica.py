@@ -9,9 +9,11 @@ from typing import Any
 
 import click
 
-from callboard.cli.files import write_durably
+from callboard.cli.files import require_unused, write_durably
 from callboard.cli.query import RefusedError, UnknownError, ask, connection_options, unary
 from callboard.cli.types import ReplicaId
+from callboard.consensus.interface import EngineError
+from callboard.consensus.pysyncobj_engine.replace import decode_ticket
 from callboard.protos.generated import admin_pb2
 
 
@@ -32,6 +34,8 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
 
     The replica catches up, and then votes again. Repeat this command if it was interrupted.
     """
+    if not _is_ticket(ticket):
+        require_unused(ticket)
     survivors = _survivors(replica_id, options)
     decided = _decide(replica_id, survivors, options)
     write_durably(ticket, decided + b"\n")
@@ -52,6 +56,14 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
         f"Move {ticket} to the computer of {replica_id}. Stop {replica_id} if it runs, and run there:\n"
         f"callboard replica create --data-dir NEW {ticket}\nThen start {replica_id} with NEW."
     )
+
+
+def _is_ticket(file: Path) -> bool:
+    """Whether `file` has a ticket, such as an interrupted run of the command leaves."""
+    try:
+        return file.is_file() and bool(decode_ticket(file.read_text()))
+    except (OSError, UnicodeDecodeError, EngineError):
+        return False
 
 
 def _survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
