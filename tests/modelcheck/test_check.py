@@ -77,6 +77,17 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
 
 
 @pytest.mark.sampled
+def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
+    model = "Spec == x = TRUE /\\ [][x' = ~x]_x /\\ WF_x(x' = ~x)\nC == x\nP == <>[]~x"
+    write_model(tmp_path / "SIMPLE", model, "SPECIFICATION Spec CONSTRAINT C PROPERTY P")
+    said = check(tmp_path, "SIMPLE.tla").stdout
+    assert ("bound the model by guards" in said, "random behaviours" in said) == (True, False)
+    model = "INSTANCE TLC\nInit == x = TRUE\nNext == Assert(x, 0) /\\ x' = ~x"
+    write_model(tmp_path / "Own", model, "INIT Init NEXT Next")
+    assert "make its condition an INVARIANT" in check(tmp_path, "Own.tla").stdout
+
+
+@pytest.mark.sampled
 def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violation(tmp_path: Path) -> None:
     write_model(
         tmp_path / "Own", "Init == x = TRUE\nNext == x' = ~x\nEnds == <>[]x", "INIT Init NEXT Next PROPERTY Ends"

@@ -227,14 +227,15 @@ def test_an_unrelated_model_need_not_follow_the_conventions(tmp_path: Path) -> N
 
 def test_an_invariant_does_not_pass_as_a_property(tmp_path: Path) -> None:
     case = "(CASE granted = {} -> TRUE [] OTHER -> FALSE)"
-    invariants = ("granted = <<>> \\* not []P", case, "I!OneOwner", "granted.Spec", "TRUE")
+    invariants = ("granted = <<>> \\* not []P", case, "I!OneOwner", "granted.Spec", r'"\f" = ""', "Set")
     temporal = ("I!Spec", f"{case} ~> {case}", f"{case} => [](granted \\in [Hosts -> Hosts])", "WF_vars(Next)")
     bodies = {f"P{number}": body for number, body in enumerate((*invariants, *temporal))}
     text = "EXTENDS Placement\nI == INSTANCE Placement\nSet == TRUE\n"
     text += "\n".join(f"{name} == {body}" for name, body in bodies.items())
-    faults = faults_of_own(tmp_path, text, f"CONSTANT Set <- Spec PROPERTY Set Served OneOwner {' '.join(bodies)}")
+    faults = faults_of_own(tmp_path, text, f"PROPERTY Served OneOwner {' '.join(bodies)}")
     refused = ["OneOwner", *list(bodies)[: len(invariants)]]
     assert faults == [f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT" for name in refused]
+    assert not faults_of_own(tmp_path, text, f"CONSTANT Set <- Spec PROPERTY {refused[-1]}")
 
 
 def test_a_configuration_has_to_check_something(tmp_path: Path) -> None:

@@ -69,6 +69,10 @@ def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run
     change(specs, "counter/Counter.tla", "count' = count + 1", "count' = <<1>>[count + 1]")
     explained = run("--explain", "MCCounter")
     assert (explained.exit_code, "MCCounter has no counterexample" in explained.output) == (2, True)
+    assert ("leads to an error of TLC" in " ".join(explained.output.split()), "@!@" in explained.output) == (
+        True,
+        False,
+    )
     assert "has no manifest Cuonter.toml" in run("--module", "Counter", "--module", "Cuonter").output
 
 

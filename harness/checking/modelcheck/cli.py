@@ -136,10 +136,18 @@ def explain_one(
     (outcome,) = execute(tasks, tools, build, available_cores())
     if outcome.verdict.result == "pass":
         refuse(faults)  # a fault can hide a counterexample, but makes none wrong
-    if not outcome.run.output.trace or not outcome.verdict.violated:  # TLC prints a trace of evaluation errors too
+    output, violated = outcome.run.output, outcome.verdict.violated
+    if output.trace:
+        result = f"violates {violated}" if violated else "leads to an error of TLC"
+        print_steps(f"{outcome.task.module}: {outcome.task.name} {result}", output, console)
+    if not output.trace or not violated:
         reason = "; ".join(outcome.verdict.surprises) or (
             "no property is violated" if outcome.verdict.finished else "it did not finish in time"
         )
-        raise TlaError(f"{name} has no counterexample to print: {reason} (see {outcome.run.output_file})")
-    title = f"{outcome.task.module}: {outcome.task.name} violates {outcome.verdict.violated}"
-    print_steps(title, outcome.verdict.violated, outcome.run.output, console)
+        reason += f" (see {outcome.run.output_file})"
+        if not output.trace and any("argument of Assert" in error for error in output.errors):
+            reason += "\nThis TLC prints no states for a failed Assert: make its condition an INVARIANT."
+        raise TlaError(f"{name} has no counterexample: {reason}")
+    console.print(f"violated: {violated}", markup=False)
+    if violated == "(temporal)":
+        console.print("TLC does not say which property: check one PROPERTY at a time.")

@@ -77,8 +77,8 @@ def steps_of(trace: Sequence[TraceState]) -> list[Step]:
     return steps
 
 
-def print_steps(title: str, violated: str, output: Output, console: Console) -> None:
-    """Print a counterexample; of the first state only what is not empty."""
+def print_steps(title: str, output: Output, console: Console) -> None:
+    """Print the trace of a run; of the first state only what is not empty."""
     table = Table("state", "action", "what changed", title=title, title_justify="left", show_lines=True)
     for step in steps_of(output.trace):
         if step.number == 1:
@@ -89,7 +89,6 @@ def print_steps(title: str, violated: str, output: Output, console: Console) -> 
     console.print(table)
     if output.loop:
         console.print(f"and then: {output.loop}")
-    console.print(f"violated: {violated}", markup=False)
 
 
 def _is_empty(value: Value) -> bool:

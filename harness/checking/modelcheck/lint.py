@@ -43,7 +43,7 @@ from harness.checking.modelcheck.modules import (
     whole_text,
 )
 from harness.checking.modelcheck.tlamodule import Definition, TlaModule, blank, misread_lines, parse_module
-from harness.checking.modelcheck.tlc import state_functions
+from harness.checking.modelcheck.tlc import temporal_by_name
 from harness.checking.modelcheck.tools import TlaError, read_text
 
 NETWORK = "network"
@@ -135,10 +135,12 @@ def _lint_checks(cfg: Cfg, module: Path, folders: list[Path]) -> Iterator[str]:
     """
     if not (cfg.invariants or cfg.properties or cfg.deadlock):
         yield "the configuration checks nothing: it has no INVARIANT, no PROPERTY, and CHECK_DEADLOCK FALSE"
-    predicates = state_functions(module, folders) if cfg.properties else set()
+    temporal = temporal_by_name(module, folders) if cfg.properties else {}
     replaced = dict(re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT"))))
+    if any(temporal.get(new) and not temporal.get(old) for old, new in replaced.items()):
+        return  # the replacement may make any property temporal, and the parser does not know of it
     for name in cfg.properties:
-        if replaced.get(name, name) in predicates:
+        if temporal.get(replaced.get(name, name)) is False:
             yield f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT"
 
 

@@ -31,6 +31,7 @@ COVERAGE_ACTION = 2772
 CLASS_ERROR = 1
 CLASS_BUG = 2
 
+_INNER_MARK = re.compile(r"@!@!@(?:START|END)MSG \S+ @!@!@")
 _VIOLATED = re.compile(r"^(?:Invariant|Action property|Property) (.+?) is (?:violated|false)")
 _COVERED = re.compile(r"^<(\w+) (line .+?)>: (\d+):(\d+)")
 _STATE_HEAD = re.compile(r"^(\d+): (?:<(.*?)(?: line .*)?>|(Stuttering)|Back to state.*)$")
@@ -84,7 +85,7 @@ def messages(text: str) -> Iterator[Message]:
     for match in found:
         end = text.find(f"@!@!@ENDMSG {match[1]} @!@!@", match.end())
         body = text[match.end() : end if end >= 0 else len(text)]
-        yield Message(int(match[1]), int(match[2]), body.strip("\n"))
+        yield Message(int(match[1]), int(match[2]), _INNER_MARK.sub("", body).strip("\n"))
 
 
 def parse_output(text: str) -> Output:

@@ -109,21 +109,22 @@ def check_syntax(module: Path) -> None:
         raise TlaError(f"TLC refuses {module.name}: {' '.join(said[start : start + 4])}")
 
 
-def state_functions(module: Path, folders: list[Path]) -> set[str]:
-    """Return the names of a module, inherited ones too, that TLC's parser finds to be neither actions nor temporal.
+def temporal_by_name(module: Path, folders: list[Path]) -> dict[str, bool]:
+    """Ask TLC's parser for each definition of a module, inherited ones too, whether it is a temporal formula.
 
     `folders`: where the modules are that it uses. Raises TlaError if the parser fails.
     """
     paths = (word for folder in folders for word in ("-I", str(folder.absolute())))
     done = _parse(module, "tla2sany.xml.XMLExporter", "-o", *paths)  # -o: fetch no schema
+    text = done.stdout[done.stdout.find("<?xml") :].replace("&#", "")  # strings may have characters that XML forbids
     try:
-        root = ET.fromstring(done.stdout[done.stdout.find("<?xml") :])  # noqa: S314 - written by the parser
+        root = ET.fromstring(text)  # noqa: S314 - written by the parser
     except ET.ParseError:
         raise TlaError(f"TLC's parser cannot list the definitions of {module.name}: {done.stderr[-500:]}") from None
     nodes = {uid.text: node for uid, node in root.iterfind("context/entry")}
     own = root.iterfind(f".//ModuleNode[uniquename='{module.stem}']/UserDefinedOpKindRef/UID")
     definitions = (nodes[uid.text] for uid in own)
-    return {each.findtext("uniquename", "") for each in definitions if each.findtext("level") in {"0", "1"}}
+    return {each.findtext("uniquename", ""): each.findtext("level") == "3" for each in definitions}
 
 
 def _parse(module: Path, *program: str) -> subprocess.CompletedProcess[str]:
