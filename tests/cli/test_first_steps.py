@@ -183,6 +183,9 @@ def test_no_host_waits_for_the_lease_of_another(tmp_path: Path) -> None:
         for shop, count in ((one, 1), (two, 1), (one, 2), (one, 3), (one, 4), (one, 5)):
             host = finished(shop, *adds)
             assert host.stdout == f"alice has {count}\n", host.stderr
+        second = finished(one, sys.executable, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--", "true")
+        assert second.returncode == 1, "another port must not make another cluster, which would take the stores"
+        assert "needs its own --data-dir" in second.stderr
     lease.release()
 
 

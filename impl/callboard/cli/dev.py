@@ -29,7 +29,7 @@ CONSOLE_PORT = 8080
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path),
-    help="Directory of the server's data.  [default: ~/.local/state/callboard/dev-PORT]",
+    help="Directory of the server's data.  [default: ~/.local/state/callboard/dev]",
 )
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
@@ -38,10 +38,10 @@ def dev(
 ) -> None:
     """Run a server for development. It is one replica without TLS, for programs on this computer.
 
-    A host may stop in a debugger for a minute without losing its actors. With another --port or --data-dir, the
-    server is another cluster, and so is `callboard serve`. Actors of a state store that another cluster has used wait
-    until this server has run for two minutes. To go back to the former cluster, run `callboard namespace take-store`
-    there; the actors then wait again.
+    A host may stop in a debugger for a minute without losing its actors. With another --data-dir, the server is
+    another cluster, and so is `callboard serve`. Actors of a state store that another cluster has used wait until this
+    server has run for two minutes. To go back to the former cluster, run `callboard namespace take-store` there; the
+    actors then wait again.
 
     With a COMMAND, the server runs beside it, ends with it, and exits as COMMAND did. COMMAND finds the server by the
     variable CALLBOARD_ADDRESS.
@@ -55,7 +55,7 @@ def dev(
         hint = "If a callboard server runs there, start your program without callboard dev. Else choose another port."
         raise click.ClickException(f"{error}. {hint}") from None
     console_port = _free_console_port() if console_port is None else console_port
-    data_dir = data_dir or _state_home() / "callboard" / f"dev-{port}"
+    data_dir = data_dir or _state_home() / "callboard" / "dev"
     where = f"at {LOOPBACK}:{port}" if port else "at a free port"
     then = f", then {shlex.join(command)}" if command else ""
     click.echo(f"callboard {__version__} starts a server {where}{then}", err=bool(command))

@@ -4,8 +4,8 @@ Leases last for minutes there, so that a debugger may stop a host. Actors of a h
 of its lease: all hosts are on this computer, so the server finds out that nobody listens at a dead host's address.
 Before that, the server knows it of its own COMMAND, as whose parent it runs (`callboard run`).
 
-All servers that a user starts at one port, in any directory, have the same data. So they are one placement cluster, and
-state stores never change their cluster, which would cost a wait for leases.
+All servers that a user starts, at any port and in any directory, have the same data. So they are one placement cluster,
+and state stores never change their cluster, which would cost a wait for leases.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from callboard.addresses import LOOPBACK, REPLICA_DEFAULT, parse_host_port
 from callboard.cli.logs import configure_logging
 from callboard.cli.run import Parent
 from callboard.cli.serve import forever, run
-from callboard.consensus.interface import Peer
+from callboard.consensus.disk import DirectoryLock
+from callboard.consensus.interface import EngineStartError, Peer
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.log.records import ReplicatedState
 from callboard.core.log.slot_records import HandoffSettings
@@ -56,7 +57,7 @@ WAIT_BEGINS = """\
 Actors of namespace {namespace} wait about {wait_s:g} s: a state store that a host has
 brought to this namespace, now or in an earlier run of any project, was used
 with another server, whose hosts may still run them. That happens after
-`callboard serve`, or `callboard dev` with another --port or --data-dir.
+`callboard serve`, or `callboard dev` with another --data-dir.
 The wait begins anew with each start of this server. If your program ends
 sooner, run this command without the program until the wait is over.
 """
@@ -71,6 +72,7 @@ Programs and commands find the server at this port with:
 def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]) -> int:
     """Serve until a signal, or until the command has ended, if there is one. Returns the exit code."""
     configure_logging("warn", as_json=False)
+    _require_first(data_dir)
     settings = ServerSettings(
         replica_id="dev",
         port=port,
@@ -98,6 +100,20 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
             looking.cancel()
 
     return run(settings, beside)
+
+
+def _require_first(data_dir: Path) -> None:
+    """Raise click.ClickException if another server has the directory. The engine would refuse it without advice."""
+    lock = DirectoryLock(data_dir)
+    try:
+        if os.access(data_dir, os.W_OK):
+            lock.acquire()
+    except EngineStartError as error:
+        raise click.ClickException(
+            f"{error}. If callboard dev runs already, start your program without it. "
+            "A second server needs its own --data-dir, and its programs need their own state stores."
+        ) from None
+    lock.release()
 
 
 async def _look_for_the_dead(replica: Replica, address: str, seen: dict[int, Hello]) -> None:
