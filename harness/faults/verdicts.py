@@ -14,7 +14,7 @@ MEANING = {
     "acknowledged_once": "what was acknowledged happened once, what surely failed did not",
     "one_turn": "a call runs at most once, and never if its error is definite",
     "exactly_one": "after the faults every actor runs, in one host",
-    "single_activation": "no actor runs in two hosts at once",
+    "single_activation": "no two hosts with leases run one actor at once",
     "fence_monotonic": "the state store takes nothing from a former owner",
     "saves": "each change was in the state store before its answer",
     "grants": "no right to actors is given to two hosts",

@@ -101,7 +101,7 @@ def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_i
     found = Examination(reports, "no quorum")
     assert "not counting r3" in verdict(found)
     assert "callboard backup FILE --data-dir r2" in verdict(found)
-    assert [each.remedy.endswith("restore a backup.") for each in diagnose(found)] == [True]
+    assert [each.remedy.endswith("or else your last backup.") for each in diagnose(found)] == [True]
     assert "--data-dir r3" not in verdict(Examination(reports[2:], "no quorum"))
 
 
@@ -169,7 +169,7 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
         request = admin_pb2.StatusRequest(health=True)
         found = Examination([ReplicaReport("h:1", await AdminService(each).status(request)) for each in again], "no")
         assert f"stop {survivor}, save its state with `callboard backup FILE --data-dir {directory}`" in verdict(found)
-        assert [each.remedy.endswith("restore a backup.") for each in diagnose(found)].count(True) == 2
+        assert [each.remedy.endswith("or else your last backup.") for each in diagnose(found)].count(True) == 2
 
         everybody = f"--address={','.join(f'127.0.0.1:{each.grpc_port}' for each in again)}"
         first, second = (each.settings.replica_id for each in lost)

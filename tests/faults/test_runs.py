@@ -596,7 +596,7 @@ def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     assert "no proof that kill on replica-2" in " ".join(" ".join(lines).split()).partition("The run FAILED: ")[2]
     assert max(map(len, lines[:-1])) <= 80
     assert "What callers saw: 1 of 3 calls of actors were answered." in lines
-    assert "  invalid single_activation: no actor runs in two hosts at once" in lines
+    assert "  invalid single_activation: no two hosts with leases run one actor at once" in lines
     first, second = (line for line in lines if line[:21].endswith((" h1 ", " h2 ")))
     assert first.index("█") < second.index("█") < first.rindex("█"), "when each host served calls"
 

@@ -436,7 +436,8 @@ def _lost_directory(found: Examination, name: str, *, lost: int, replaced: bool)
     wrong_flag = "If only --data-dir was wrong, start it with the former directory."
     empty = {each for each, reply in found.replies.items() if reply.health.never_met} | _without_vote(found)
     if len(empty) > _group_size(found) // 2:
-        return Finding(what, f"{wrong_flag} A majority of the replicas cannot be replaced: restore a backup.")
+        restore = "restore the state of a replica that is left, or else your last backup"
+        return Finding(what, f"{wrong_flag} A majority of the replicas cannot be replaced: {restore}.")
     if lost > 1:  # `replica replace` needs all other replicas
         return Finding(what, f"{wrong_flag} If several disks are lost, move the cluster:", "callboard resize --help")
     replace = f"callboard replica replace {name} ticket"
@@ -484,7 +485,9 @@ def _restore(found: Examination) -> Iterator[Finding]:
         )
     elif reason:
         what = "A restore into this group is not complete, and no host may join."
-        yield Finding(what, "If it was interrupted, repeat it:", "callboard restore FILE")
+        yield Finding(
+            what, "If `callboard resize` was interrupted, repeat that. Else repeat:", "callboard restore FILE"
+        )
 
 
 def _backups(found: Examination) -> Iterator[Finding]:

@@ -100,7 +100,7 @@ class LateTimers:
         log.warning(
             "the event loop stood still",
             host=host,
-            seconds=round(late_ms / 1000, 1),
+            at_least_seconds=round(late_ms / 1000, 1),  # the stall may have begun before the timer was due
             processor_seconds=round(used_ms / 1000, 1),
             times_in_10_minutes=len(recent_stalls(now_ms)),
             cause=CAUSES[cause],

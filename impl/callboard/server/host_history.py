@@ -18,7 +18,7 @@ REASONS = {
     Cause.REMOVED: "an operator removed it",
     Cause.SILENT: "it stopped renewing its lease",
     Cause.OVERDUE: "it renewed its lease, but did not install tables or release slots in time",
-    Cause.CRASHED: "its process crashed or was killed",
+    Cause.CRASHED: "its process ended before it had left, as by a crash or a kill",
     Cause.REPLACED: "it sent no farewell, and a host of the same name joined",
 }
 
