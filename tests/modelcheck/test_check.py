@@ -79,9 +79,10 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
 @pytest.mark.sampled
 def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
     model = "Spec == x = TRUE /\\ [][x' = ~x]_x /\\ WF_x(x' = ~x)\nC == x\nP == <>[]~x"
-    write_model(tmp_path / "SIMPLE", model, "SPECIFICATION Spec CONSTRAINT C PROPERTY P")
+    write_model(tmp_path / "SIMPLE", model, "SPECIFICATION Spec CONSTRAINT C PROPERTY P CHECK_DEADLOCK FALSE")
     said = check(tmp_path, "SIMPLE.tla").stdout
     assert ("bound the model by guards" in said, "random behaviours" in said) == (True, False)
+    assert "CHECK_DEADLOCK FALSE" in said
     model = "INSTANCE TLC\nInit == x = TRUE\nNext == Assert(x, 0) /\\ x' = ~x"
     write_model(tmp_path / "Own", model, "INIT Init NEXT Next")
     assert "make its condition an INVARIANT" in check(tmp_path, "Own.tla").stdout

@@ -68,11 +68,8 @@ def test_a_module_with_an_unknown_name_is_refused_with_the_line_and_the_name(tmp
 def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count' = count + 1", "count' = <<1>>[count + 1]")
     explained = run("--explain", "MCCounter")
-    assert (explained.exit_code, "MCCounter has no counterexample" in explained.output) == (2, True)
-    assert ("leads to an error of TLC" in " ".join(explained.output.split()), "@!@" in explained.output) == (
-        True,
-        False,
-    )
+    assert (explained.exit_code, "MCCounter could not be explained" in explained.output) == (2, True)
+    assert ("stops TLC" in " ".join(explained.output.split()), "@!@" in explained.output) == (True, False)
     assert "has no manifest Cuonter.toml" in run("--module", "Counter", "--module", "Cuonter").output
 
 

@@ -254,7 +254,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
         await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
         target._on_deposed("an election")
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
-        await nobody_is_let_in(target, host, "a restore is not complete; if it was interrupted, repeat it")
+        await nobody_is_let_in(target, host, "a restore is not complete; if it was interrupted, repeat")
         assert not target.state.native["carts"].members
 
         assert (await restore(target, content, 0)).generation == backup.generation + 5

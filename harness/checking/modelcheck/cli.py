@@ -20,6 +20,10 @@ from harness.checking.modelcheck.plan import file_task, plan
 from harness.checking.modelcheck.report import as_json, print_table, result_text
 from harness.checking.modelcheck.tools import TlaError, Tools, find_tools, read_text
 
+_LAST_WORDS = {
+    "Deadlock": "No action is enabled in the last state. If the model may end there, set CHECK_DEADLOCK FALSE.",
+    "(temporal)": "violated: a temporal property. TLC does not say which: check one PROPERTY at a time.",
+}
 _FILE_WIDTH = 180
 REPOSITORY = Path(__file__).resolve().parents[3]
 
@@ -134,20 +138,17 @@ def explain_one(
     if len(tasks) > 1:
         raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")
     (outcome,) = execute(tasks, tools, build, available_cores())
+    output, violated, see = outcome.run.output, outcome.verdict.violated, f"(see {outcome.run.output_file})"
+    if output.trace:
+        result = "has a deadlock" if violated == "Deadlock" else f"violates {violated}" if violated else "stops TLC"
+        print_steps(f"{outcome.task.module}: {outcome.task.name} {result}", output, console)
+    if output.trace and violated:
+        console.print(_LAST_WORDS.get(violated, f"violated: {violated}"), markup=False)
+        return
+    surprises = "; ".join(outcome.verdict.surprises)
     if outcome.verdict.result == "pass":
         refuse(faults)  # a fault can hide a counterexample, but makes none wrong
-    output, violated = outcome.run.output, outcome.verdict.violated
-    if output.trace:
-        result = f"violates {violated}" if violated else "leads to an error of TLC"
-        print_steps(f"{outcome.task.module}: {outcome.task.name} {result}", output, console)
-    if not output.trace or not violated:
-        reason = "; ".join(outcome.verdict.surprises) or (
-            "no property is violated" if outcome.verdict.finished else "it did not finish in time"
-        )
-        reason += f" (see {outcome.run.output_file})"
-        if not output.trace and any("argument of Assert" in error for error in output.errors):
-            reason += "\nThis TLC prints no states for a failed Assert: make its condition an INVARIANT."
-        raise TlaError(f"{name} has no counterexample: {reason}")
-    console.print(f"violated: {violated}", markup=False)
-    if violated == "(temporal)":
-        console.print("TLC does not say which property: check one PROPERTY at a time.")
+        raise TlaError(f"TLC found no counterexample in {name}: {surprises or 'no property is violated'} {see}")
+    if not output.trace and any("argument of Assert" in error for error in output.errors):
+        see += "\nThis TLC prints no states for a failed Assert: make its condition an INVARIANT."
+    raise TlaError(f"{name} could not be explained: {surprises or outcome.verdict.result} {see}")
