@@ -148,7 +148,8 @@ def explain_one(
     surprises = "; ".join(outcome.verdict.surprises)
     if outcome.verdict.result == "pass":
         refuse(faults)  # a fault can hide a counterexample, but makes none wrong
-        raise TlaError(f"TLC found no counterexample in {name}: {surprises or 'no property is violated'} {see}")
+        why = "the model has no initial state" if output.distinct == 0 else surprises or "no property is violated"
+        raise TlaError(f"TLC found no counterexample in {name}: {why} {see}")
     if not output.trace and any("argument of Assert" in error for error in output.errors):
         see += "\nThis TLC prints no states for a failed Assert: make its condition an INVARIANT."
     raise TlaError(f"{name} could not be explained: {surprises or outcome.verdict.result} {see}")

@@ -580,7 +580,8 @@ def _without_hosts(found: Examination) -> Iterator[Finding]:
         if namespace.policy != Policy.BARRIER and not namespace.members and namespace.name not in joined:
             yield Finding(
                 f"Namespace {namespace.name} has no host: calls to its actors fail.",
-                "Start its hosts. If they run, see in their logs why they reach no replica. Only if nobody needs it:",
+                "Start its hosts. If they run, ask again in a few seconds, and then see in their logs why they reach "
+                "no replica. Only if nobody needs it:",
                 f"callboard namespace delete {namespace.name}",
             )
 
