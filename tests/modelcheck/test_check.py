@@ -89,6 +89,22 @@ def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.sampled
+def test_an_error_in_a_configuration_has_the_line_of_the_users_file(tmp_path: Path) -> None:
+    config = "(* one\ntwo *) CHECK_DEADLOCK\nFALSE INIT Init NEXT Next \\* three\nINVARIANTT Init"
+    write_model(tmp_path / "Own", "Init == x = 0\nNext == x' = x", config)
+    assert "configuration file at line 4" in check(tmp_path, "Own.tla").stdout
+
+
+@pytest.mark.sampled
+def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: Path) -> None:
+    algorithm = "(* --algorithm Own\nvariables x = 0;\nbegin A: x := 1;\nend algorithm; *)"
+    begin, end = f"\\* BEGIN TRANSLATION PCal-{'0' * 32}", f"\\* END TRANSLATION TLA-{'0' * 32}"
+    write_model(tmp_path / "Own", f"{algorithm}\n{begin}\nInit == x = 0\nNext == x' = x\n{end}", "INIT Init NEXT Next")
+    done = check(tmp_path, "Own.tla")
+    assert (done.returncode, "differs from its translation" in done.stderr) == (1, True)
+
+
+@pytest.mark.sampled
 def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violation(tmp_path: Path) -> None:
     write_model(
         tmp_path / "Own", "Init == x = TRUE\nNext == x' = ~x\nEnds == <>[]x", "INIT Init NEXT Next PROPERTY Ends"

@@ -139,6 +139,8 @@ def explain_one(
         raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")
     (outcome,) = execute(tasks, tools, build, available_cores())
     output, violated, see = outcome.run.output, outcome.verdict.violated, f"(see {outcome.run.output_file})"
+    if "!! WARNING: Either the PlusCal" in read_text(outcome.run.output_file):
+        raise TlaError(f"the PlusCal algorithm of {name} differs from its translation: run pcal.trans again {see}")
     if output.trace:
         result = "has a deadlock" if violated == "Deadlock" else f"violates {violated}" if violated else "stops TLC"
         print_steps(f"{outcome.task.module}: {outcome.task.name} {result}", output, console)
@@ -152,4 +154,6 @@ def explain_one(
         raise TlaError(f"TLC found no counterexample in {name}: {why} {see}")
     if not output.trace and any("argument of Assert" in error for error in output.errors):
         see += "\nThis TLC prints no states for a failed Assert: make its condition an INVARIANT."
+    if "configuration file at line" in surprises:
+        see += "\nTLC has read a rewritten configuration: tla/check names the line in your file."
     raise TlaError(f"{name} could not be explained: {surprises or outcome.verdict.result} {see}")
