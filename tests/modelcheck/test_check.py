@@ -102,6 +102,7 @@ def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: 
     write_model(tmp_path / "Own", f"{algorithm}\n{begin}\nInit == x = 0\nNext == x' = x\n{end}", "INIT Init NEXT Next")
     done = check(tmp_path, "Own.tla")
     assert (done.returncode, "differs from its translation" in done.stderr) == (1, True)
+    assert done.stderr.endswith(f"pcal.trans -nocfg {tmp_path}/Own.tla\n")
 
 
 @pytest.mark.sampled
