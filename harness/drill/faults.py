@@ -137,7 +137,7 @@ _CLOCK = r"^The clock of \w+ VICTIM (of namespace \w+ )?is 3,(59\d|600) s ahead"
 # fmt: off
 FAULTS = {each.name: each for each in (
     _of_host("host-killed", _kill, _HOST + "vanished .* does not run now", "is killed"),
-    _of_host("host-crashes", _crash, _HOST + "vanished .* its process crashed", "crashes under `callboard run`"),
+    _of_host("host-crashes", _crash, _HOST + "vanished .* its process ended", "crashes under `callboard run`"),
     _of_host("host-flaps", _flap, _HOST + "comes and goes", "is killed and started again, three times"),
     _of_host("host-frozen", _freeze, _HOST + "says nothing: it is frozen", "is stopped by SIGSTOP"),
     _of_host("host-paused", _pause, _HOST + "the process was frozen", "is stopped for three seconds, again and again"),

@@ -71,7 +71,7 @@ async def test_the_console_names_each_change_once_and_keeps_a_view_for_a_moment(
     assert await history() == first
     await advance(VIEW_MS)
     assert "4 hosts (d, e, f, ...)" in (await history())[0]
-    for name, cause, line in (("a", Cause.LEFT, "it left in order"), ("b", Cause.CRASHED, "its process crashed")):
+    for name, cause, line in (("a", Cause.LEFT, "it left in order"), ("b", Cause.CRASHED, "its process ended")):
         incarnation = leader.state.native["first"].members[name].incarnation
         await change(leader, removals=(Removal(name, incarnation, cause),), at_s=1)
         await advance(VIEW_MS)
