@@ -147,7 +147,7 @@ def gates_of(history: History) -> list[str]:
 
 
 def gaps_of(history: History, schedule: Schedule) -> Iterator[str]:
-    """Name what a whole run of the schedule records, and the history lacks. The checkers would not miss it."""
+    """Name the scheduled faults and the last reads that the history lacks. No checker notices their absence."""
     lacking = Counter(each.kind for each in schedule.faults) - Counter(each.kind for each in history.faults)
     if lacking:
         yield f"the history lacks faults of the schedule: {', '.join(sorted(lacking.elements()))}"

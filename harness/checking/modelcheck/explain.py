@@ -78,7 +78,7 @@ def steps_of(trace: Sequence[TraceState]) -> list[Step]:
 
 
 def print_steps(title: str, output: Output, console: Console) -> None:
-    """Print the trace of a run; of the first state only what is not empty."""
+    """Print the trace of a run as a table. The first state leaves out empty variables."""
     table = Table("state", "action", "what changed", title=title, title_justify="left", show_lines=True)
     for step in steps_of(output.trace):
         if step.number == 1:

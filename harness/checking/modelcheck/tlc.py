@@ -112,7 +112,7 @@ def check_syntax(module: Path) -> None:
 def temporal_by_name(module: Path, folders: list[Path]) -> dict[str, bool]:
     """Ask TLC's parser for each definition of a module, inherited ones too, whether it is a temporal formula.
 
-    `folders`: where the modules are that it uses. Raises TlaError if the parser fails.
+    `folders`: the search path for other modules. Raises TlaError if the parser fails.
     """
     paths = (word for folder in folders for word in ("-I", str(folder.absolute())))
     done = _parse(module, "tla2sany.xml.XMLExporter", "-o", *paths)  # -o: fetch no schema

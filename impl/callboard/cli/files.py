@@ -30,7 +30,7 @@ def is_standard_output(file: Path) -> bool:
 
 def require_unused(file: Path) -> None:
     """Raise click.ClickException if writing `file` would destroy its content, which may be the last good backup."""
-    with contextlib.suppress(OSError):  # writing fails, and says why
+    with contextlib.suppress(OSError):  # `write_durably` reports a file that cannot be reached
         if file.is_file() and file.stat().st_size:
             raise click.ClickException(f"nothing was changed: {file} exists. Choose another name, or move that file")
 
