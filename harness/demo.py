@@ -425,7 +425,7 @@ def show(tour: Tour, figures: Mapping[str, int]) -> None:
     for failure in tour.failures:
         console.print(f"DID NOT HOLD: {failure}", style="bold red")
     if not tour.failures:
-        console.print("held: nothing acknowledged was lost or run twice, and no actor ran in two places at once")
+        console.print("held: no acknowledged call was lost or run twice, and no actor ran in two places at once")
 
 
 def main(what: str = "demo", run: Callable[[Path, Console], Coroutine[Any, Any, Outcome]] = tour_of) -> int:
