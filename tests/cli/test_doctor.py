@@ -138,8 +138,9 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         ticket, everybody = str(tmp_path / "ticket"), f"--address={','.join(cluster.addresses)}"
         unwritten = await run("replica", "replace", "replica-3", str(tmp_path / "nowhere" / "ticket"), everybody)
         assert (unwritten.exit_code, "cannot write" in unwritten.output) == (1, True)
-        replaced = await run("replica", "replace", "replica-3", ticket, everybody)
-        assert "replica-1, replica-2 refuse the former directory of replica-3" in replaced.output
+        for _ in range(2):  # an operator may repeat the command, with the same file
+            replaced = await run("replica", "replace", "replica-3", ticket, everybody)
+            assert "replica-1, replica-2 refuse the former directory of replica-3" in replaced.output
         created = await run("replica", "create", f"--data-dir={third.data_dir}", ticket)
         assert created.exit_code == 0, created.output
         third.start()

@@ -480,6 +480,17 @@ async def test_a_reminder_comes_in_time_if_nobody_knows_whether_it_is_stored(hos
     assert [name for _, name, _ in Sleeper.woken] == ["wake"]
 
 
+async def test_a_delivery_counts_against_the_limit_while_it_runs_but_not_while_it_waits(hosts: Hosts) -> None:
+    host = hosts.add()
+    await host.actor(Sleeper).remind("again", 1000)  # its handler takes a second
+    work = await host.begin(host.actor(Sleeper).work(2000))
+    await advance(1500)
+    assert host.runtime.reminders.running() == (0, 1)
+    await work
+    await advance(500)
+    assert host.runtime.reminders.running() == (1, 0)
+
+
 async def test_a_busy_actor_is_no_failure_and_delays_no_other(hosts: Hosts) -> None:
     host = hosts.add(deliveries_max=2)
     minutes = 3  # longer than an idle activation lives

@@ -17,6 +17,12 @@ def check(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([CHECK, *arguments], cwd=folder, capture_output=True, text=True, check=False)
 
 
+def explain(model: Path) -> str:
+    """Return the complaint of `--explain` about a model."""
+    command = [sys.executable, "-m", "harness.checking.modelcheck", "--explain", str(model)]
+    return subprocess.run(command, cwd=CHECK.parents[1], capture_output=True, text=True, check=False).stderr
+
+
 def write_model(path: Path, definitions: str, config: str) -> None:
     path.with_suffix(".tla").write_text(f"---- MODULE {path.name} ----\nVARIABLE x\n{definitions}\n====\n")
     path.with_suffix(".cfg").write_text(f"{config}\n")
@@ -86,6 +92,7 @@ def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
     model = "INSTANCE TLC\nInit == x = TRUE\nNext == Assert(x, 0) /\\ x' = ~x"
     write_model(tmp_path / "Own", model, "INIT Init NEXT Next")
     assert "make its condition an INVARIANT" in check(tmp_path, "Own.tla").stdout
+    assert "make its condition an INVARIANT" in explain(tmp_path / "Own.tla")
 
 
 @pytest.mark.sampled
@@ -103,6 +110,7 @@ def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: 
     done = check(tmp_path, "Own.tla")
     assert (done.returncode, "differs from its translation" in done.stderr) == (1, True)
     assert done.stderr.endswith(f"pcal.trans -nocfg {tmp_path}/Own.tla\n")
+    assert "differs from its translation" in explain(tmp_path / "Own.tla")
 
 
 @pytest.mark.sampled
