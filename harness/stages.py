@@ -57,6 +57,7 @@ def rounds() -> list[list[Stage]]:
     python, ruff, tlc = sys.executable, str(BIN / "ruff"), "harness.checking.modelcheck"
     # Four workers for two cores: many tests wait for processes.
     pytest = (python, "-m", "pytest", "-q", "-n", "4", "--dist=worksteal")
+    collect = (python, "-m", "pytest", "-qq", "--collect-only", "-k", "test_stages")  # -k only shortens the output
     chosen = (f"--hypothesis-seed={seed()}", f"--sample={seed()}")
     return [
         [
@@ -64,13 +65,15 @@ def rounds() -> list[list[Stage]]:
             Stage("layers", "import-linter", 3, ((str(BIN / "lint-imports"), "--no-cache"),)),
             Stage("protos", "generated code matches spec/protos", 5, ((python, "-m", "harness.protos", "--check"),)),
             Stage("archive", "TLC's classes, for a quick start", 8, ((python, "-m", f"{tlc}.archive"),)),
+            Stage("types", "mypy --strict", 45, ((str(BIN / "mypy"),),)),
+            # Otherwise each worker compiles all modules, and Hypothesis reads their constants, at the same time.
+            Stage("compile", "the tests, once for all workers", 30, (collect,)),
         ],
         [
-            Stage("types", "mypy --strict", 45, ((str(BIN / "mypy"),),)),
             Stage("proofs", "safety for any number of hosts", 30, ((python, "-m", "harness.proofs"),)),
             Stage("model", "TLC, quick tier", 170, ((python, "-m", tlc, "--tier", "quick"),)),
             # Last: its summary names the tests that were not run.
-            Stage("tests", "pytest, four workers", 780, ((*pytest, *chosen),)),
+            Stage("tests", "pytest, four workers", 750, ((*pytest, *chosen),)),
         ],
     ]
 
