@@ -66,7 +66,7 @@ def rounds() -> list[list[Stage]]:
             Stage("protos", "generated code matches spec/protos", 5, ((python, "-m", "harness.protos", "--check"),)),
             Stage("archive", "TLC's classes, for a quick start", 8, ((python, "-m", f"{tlc}.archive"),)),
             Stage("types", "mypy --strict", 45, ((str(BIN / "mypy"),),)),
-            # Otherwise each worker compiles all modules, and Hypothesis reads their constants, at the same time.
+            # Collecting the tests fills the caches of Python and Hypothesis, which each worker would otherwise fill.
             Stage("compile", "the tests, once for all workers", 30, (collect,)),
         ],
         [

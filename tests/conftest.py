@@ -77,7 +77,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        gc.set_threshold(20_000)  # the default of 700 makes tests look through all these modules again and again
+        gc.set_threshold(20_000)  # with the default threshold, the garbage collector scans all modules too often
         gc.enable()
 
 

@@ -18,7 +18,7 @@ def check(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def explain(model: Path) -> str:
-    """Return the complaint of `--explain` about a model."""
+    """Run `--explain` on a model, and return its standard error."""
     command = [sys.executable, "-m", "harness.checking.modelcheck", "--explain", str(model)]
     return subprocess.run(command, cwd=CHECK.parents[1], capture_output=True, text=True, check=False).stderr
 
