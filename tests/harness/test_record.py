@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import pickle
+import shutil
 import subprocess
 from collections.abc import Callable
 from functools import partial
@@ -14,10 +15,11 @@ import pytest
 from click.testing import CliRunner
 
 import harness.record.__main__ as command
-from harness.record import page
+from harness.quick_tier import is_recorded
+from harness.record import model, page
 from harness.record.inputs import Tree, bare_python
 from harness.record.parts import PARTS, Part
-from harness.record.pieces import REPOSITORY, Piece, Result, read
+from harness.record.pieces import REPOSITORY, Piece, Result, keep, read
 
 FILES = {
     ".gitignore": ".build/\n",
@@ -129,3 +131,22 @@ def test_the_command_goes_on_in_a_clone_with_what_is_not_shown(root: Path, monke
     code, said = record()
     assert (code, "differ: tests/core/test_a.py" in said) == (2, True)
     assert (record("p/good", "--list")[0], record("p/bad")[0]) == (1, 0)
+
+
+def test_the_quick_tier_is_sampled_only_while_every_model_is_recorded(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.rmtree(root / "tla")
+    shutil.copytree(REPOSITORY / "tla" / "leases", root / "tla" / "leases")
+    monkeypatch.setattr(model, "REPOSITORY", root)
+    tree = Tree(root)
+    digests = {each.name: tree.digest(each) for each in model.pieces()}
+    for name, digest in digests.items():
+        for problems in (["violated"], []):
+            assert not is_recorded(root)
+            keep("model", list(digests), name, Result(inputs=digest, problems=problems), root)
+    assert is_recorded(root)
+    module = root / "tla" / "leases" / "Leases.tla"
+    module.write_text(module.read_text().replace("\nInit ==", "\nASSUME FALSE\nInit =="))
+    model._modules.cache_clear()
+    assert not is_recorded(root)
