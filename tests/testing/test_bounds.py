@@ -154,9 +154,9 @@ async def test_early_calls_are_bounded_and_give_their_place_back_however_they_en
             call.cancel()
         if end == "grant":
             host.grant()
-        await asyncio.wait(calls)
+        results = await asyncio.gather(*calls, return_exceptions=True)
         assert host.runtime._early.count == 0
-    assert [call.result() for call in calls] == [1, 1]
+    assert results == [1, 1]
     await host.runtime.close()
 
 
