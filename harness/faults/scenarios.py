@@ -107,8 +107,9 @@ SCENARIOS = (
         Schedule(
             f"leader-stays-away-on-{engine}",
             22,
-            44,
-            (on("replicas", "kill", "leader", 1, 18), on(lane, "pause", target, 25, 18)),
+            50,
+            # `recovery` judges the freeze only after the killed replica is back and the cluster had time to recover.
+            (on("replicas", "kill", "leader", 1, 18), on(lane, "pause", target, 31, 18)),
             f"The leader crashes, and later {frozen} freezes: each stays away, and the others have to serve meanwhile",
             engine=engine,
         )

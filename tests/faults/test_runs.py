@@ -367,6 +367,14 @@ def test_scenarios_judge_the_wait_for_a_lease_and_the_takeover_after_a_crash() -
     assert any((each.kind, each.lane) == ("kill", "hosts") and 1000 * each.duration_s > bound_ms for each in alone)
 
 
+@pytest.mark.parametrize("engine", ["etcd", "pysyncobj"])
+def test_the_freeze_after_a_crash_of_the_leader_begins_late_enough_to_be_judged(engine: str) -> None:
+    [scenario] = [each for each in SCENARIOS if each.name == f"leader-stays-away-on-{engine}"]
+    crash, freeze = scenario.faults
+    slow_start_ms, recovery_ms = 5000, scenario.times.failure_timeout_ms + GRANTED_MS
+    assert 1000 * (freeze.at_s - crash.at_s - crash.duration_s) > slow_start_ms + recovery_ms
+
+
 def test_the_readme_names_every_kind_of_fault_and_every_verdict() -> None:
     named = set(re.findall(r"`([a-z_]+)`", (REPOSITORY / "harness" / "README.md").read_text()))
     assert {*KINDS, *(result.checker for result in judge(History()))} <= named
