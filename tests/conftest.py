@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import logging
 import os
 import signal
+import traceback
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from typing import TYPE_CHECKING
 
@@ -56,6 +58,22 @@ settings.register_profile(
 )
 settings.register_profile("fixed", settings.get_profile("mutants"), phases=[Phase.explicit])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
+
+
+def _format_without_parsing(record: logging.LogRecord) -> bool:
+    """Format the traceback of a freed task or future without the marks below its lines.
+
+    For these marks Python parses each line. The garbage collector can free a task while pytest parses a module, and
+    Python 3.11.2 then fails an unrelated test with "AST constructor recursion depth mismatch".
+    """
+    if record.exc_info and "exception was never retrieved" in record.getMessage():
+        frames = traceback.extract_tb(record.exc_info[2])
+        places = [(each.filename, each.lineno or 0, each.name, each.line) for each in frames]
+        record.exc_text = "".join(traceback.format_list(places) + traceback.format_exception_only(record.exc_info[1]))
+    return True
+
+
+logging.getLogger("asyncio").addFilter(_format_without_parsing)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -1,0 +1,24 @@
+"""A task that an earlier test left behind does not break the test in which Python frees it."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import gc
+
+import pytest
+
+
+def test_asyncio_may_log_the_exception_of_a_task_while_python_parses(caplog: pytest.LogCaptureFixture) -> None:
+    async def fail() -> None:
+        task = asyncio.current_task()  # a cycle, so that only the garbage collector frees the task
+        raise LookupError("left behind", task)
+
+    async def leave_a_task() -> None:
+        await asyncio.wait([asyncio.create_task(fail())])
+
+    gc.collect(0)  # the task stays young until the parser has made enough objects for the next collection
+    asyncio.run(leave_a_task())
+    ast.parse("x = 1\n" * gc.get_threshold()[0])
+    gc.collect()
+    assert 'raise LookupError("left behind", task)' in caplog.text
