@@ -61,10 +61,10 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
 
 
 def _format_without_parsing(record: logging.LogRecord) -> bool:
-    """Format the traceback of a freed task or future without the marks below its lines.
+    """Format asyncio's log of an unretrieved exception without carets (^^^) or chained causes. Keeps every record.
 
-    For these marks Python parses each line. The garbage collector can free a task while pytest parses a module, and
-    Python 3.11.2 then fails an unrelated test with "AST constructor recursion depth mismatch".
+    Python parses source lines to place carets. If the garbage collector frees a failed task while pytest parses a
+    module, the nested parse makes Python 3.11.2 raise "SystemError: AST constructor recursion depth mismatch".
     """
     if record.exc_info and "exception was never retrieved" in record.getMessage():
         frames = traceback.extract_tb(record.exc_info[2])

@@ -1,4 +1,4 @@
-"""A task that an earlier test left behind does not break the test in which Python frees it."""
+"""The log filter of conftest.py keeps a failed task of an earlier test from breaking the parser of Python 3.11.2."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_asyncio_may_log_the_exception_of_a_task_while_python_parses(caplog: pyt
     async def leave_a_task() -> None:
         await asyncio.wait([asyncio.create_task(fail())])
 
-    gc.collect(0)  # the task stays young until the parser has made enough objects for the next collection
+    gc.collect(0)  # resets the count of allocations, so that the next collection happens inside of ast.parse
     asyncio.run(leave_a_task())
     ast.parse("x = 1\n" * gc.get_threshold()[0])
     gc.collect()
