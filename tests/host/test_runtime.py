@@ -150,6 +150,7 @@ async def all_doors_open_at_the_end() -> AsyncIterator[None]:
         door.set()
     if hasattr(Worker, "host"):  # Only `host_of` sets the attribute, and not every test calls `host_of`.
         await asyncio.gather(*Worker.host.calls, return_exceptions=True)
+        del Worker.host
 
 
 def host_of(*actors: type[Actor], limits: RuntimeLimits | None = None, given: bool = True) -> LoneHost:
