@@ -1,7 +1,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 
-.PHONY: help setup demo rehearsal drill serve test lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs record docs package clean
+.PHONY: help setup demo rehearsal drill serve test lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
 
 define HELP
 Try it
@@ -34,12 +34,10 @@ Look for bugs
   make real-sidecars    Dapr's sidecars under faults: DAPRD=path/to/daprd
 
 Measure
-  make bench            tables, calls and large states; make record runs all
+  make bench            tables, calls and large states
   make bench-sidecars   beside Dapr's service: DAPR_PLACEMENT=path/to/placement
 
 Release
-  make record           all checks and benchmarks whose results in the guide are
-                        stale: ONLY="model live" JOBS=1; LIST=1 only names them
   make package          the wheel, in dist/
 endef
 
@@ -103,7 +101,6 @@ fault-controls: setup-faults
 	@$(LIVE) -m control -k "$(ONLY)"
 
 conformance: setup-pytest setup-model
-	@$(PYTHON) -m harness.checking.mutation --jobs $(or $(JOBS),1)
 	@$(PYTHON) -m harness.conformance --runs 200 --slots 6
 	@$(PYTHON) -m harness.conformance --source processes --slots 16
 	@$(PYTHON) -m harness.seeded_bugs --finder traces --jobs $(or $(JOBS),1)
@@ -124,9 +121,6 @@ simulate: setup-pytest
 
 seeded-bugs: setup-test
 	@$(PYTHON) -m harness.seeded_bugs --jobs $(or $(JOBS),1)
-
-record: setup-test
-	@set -f; $(PYTHON) -m harness.record --jobs $(or $(JOBS),1) $(if $(LIST),--list) $(ONLY)
 
 clean:
 	rm -rf .build .venv .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis

@@ -71,7 +71,7 @@ def rounds() -> list[list[Stage]]:
         ],
         [
             Stage("proofs", "safety for any number of hosts", 30, ((python, "-m", "harness.proofs"),)),
-            Stage("model", "TLC, quick tier or a quarter of it", 170, ((python, "-m", "harness.quick_tier"),)),
+            Stage("model", "TLC, quick tier", 170, ((python, "-m", tlc, "--tier=quick"),)),
             # Last: its summary names the tests that were not run.
             Stage("tests", "pytest, four workers", 750, ((*pytest, *chosen),)),
         ],

@@ -10,20 +10,23 @@ The exit code is 1 if a property broke, or the effort of a kind of fault is far 
 
 from __future__ import annotations
 
+import json
 import sys
+from pathlib import Path
 from contextlib import nullcontext
 from typing import Any
 
 import click
 from attrs import asdict, evolve
 
-from harness.record.pieces import read
 from harness.seeded_bugs import BUGS, Needs, put_in
 from harness.simulation.campaign import Totals, run_seeds
-from harness.simulation.effort import FAULTS_MIN, Medians, combined, compared, effort_rows
+from harness.simulation.effort import FAULTS_MIN, Medians, compared, effort_rows
 from harness.simulation.plan import Plan, draw
 from harness.simulation.run import Result, run_plan
 from harness.simulation.shrink import shrink
+
+BASELINE = Path(__file__).with_name("effort_baseline.json")
 
 
 @click.command(help=__doc__)
@@ -69,16 +72,13 @@ def main(  # noqa: PLR0917 - one parameter per option
 
 def _show_effort(effort: Medians, *, embedded: bool) -> bool:
     """Print the medians of effort beside the recorded ones. Returns False if one is far from its record."""
-    kept = read("embedded" if embedded else "simulated")
-    recorded = combined(each.effort for each in kept.results.values())
+    baseline = json.loads(BASELINE.read_text(encoding="utf-8"))["embedded" if embedded else "simulated"]
+    recorded = baseline["medians"]
     click.echo("effort of a fault, median (recorded median):")
     for kind, *cells in [["", "calls again", "connections", "bytes", "ms for a table"], *effort_rows(effort, recorded)]:
         click.echo(f"  {kind:19}{cells[0]:>12}{cells[1]:>12}{cells[2]:>18}{cells[3]:>17}")
-    if not recorded:
-        click.echo("effort: not compared, since the record has none (make record)")
-        return True
     count, far = compared(effort, recorded)
-    click.echo(f"effort: {len(far)} of {count} medians are far from the record of {kept.commits()}")
+    click.echo(f"effort: {len(far)} of {count} medians are far from the baseline of {baseline['commit']}")
     click.echo(f"  (medians of fewer than {FAULTS_MIN} faults are not compared)")
     for line in far:
         click.echo(f"  {line}")

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from harness.checking.mutation.slip import SLIPS
 from harness.documents import markdown_table, write_section
 from harness.processes import REPOSITORY
 from harness.seeded_bugs import BUGS
@@ -92,7 +91,7 @@ def test_each_law_names_its_check_and_its_seeded_bug() -> None:
     assert len(laws) == 8
     for law, check, bugs in laws:
         assert names_tests(check), law
-        assert set() < set(CODE.findall(bugs)) <= BUGS.keys() | SLIPS.keys(), law
+        assert set() < set(CODE.findall(bugs)) <= BUGS.keys(), law
 
 
 @pytest.mark.parametrize("cell", ["", "`host/app.py`", "`tests/gone.py::test_a`", "`tests/cart.py::test_a`"])
