@@ -50,44 +50,44 @@ setup-%:
 	@bash harness/setup.sh $*
 
 demo: setup-product
-	@$(PYTHON) -m harness.demo
+	@$(PYTHON) -m harness.demo.tour
 
 rehearsal: setup-product setup-package setup-etcd setup-promtool
-	@$(PYTHON) -m harness.rehearsal $(if $(EARLIER),--earlier $(EARLIER))
+	@$(PYTHON) -m harness.runbooks.rehearsal $(if $(EARLIER),--earlier $(EARLIER))
 
 drill: setup-test
-	@$(PYTHON) -m harness.drill
+	@$(PYTHON) -m harness.runbooks.drill
 
 serve: setup-product
 	@echo 'Other terminals get the command callboard by: . $(CURDIR)/.venv/bin/activate'
 	@$(PYTHON) -m callboard.cli.main dev
 
 test: setup-test
-	@$(PYTHON) -m harness.stages
+	@$(PYTHON) -m harness.tools.stages
 
 lint: setup-lint
-	@$(PYTHON) -m harness.stages --only style,types,layers,protos
+	@$(PYTHON) -m harness.tools.stages --only style,types,layers,protos
 
 package: setup-package
 	@$(PYTHON) -m hatchling build --target wheel
 
 docs: setup-docs
-	@$(PYTHON) -m harness.guide
+	@$(PYTHON) -m harness.tools.docs
 
 protos: setup-lint
-	@$(PYTHON) -m harness.protos
+	@$(PYTHON) -m harness.tools.protos
 
 model-check: setup-model
-	@$(PYTHON) -m harness.checking.modelcheck --tier all
+	@$(PYTHON) -m harness.modelcheck --tier all
 
 model-check-quick: setup-model
-	@$(PYTHON) -m harness.checking.modelcheck --tier quick
+	@$(PYTHON) -m harness.modelcheck --tier quick
 
 prove: setup-proofs
-	@$(PYTHON) -m harness.proofs --mutants
+	@$(PYTHON) -m harness.proof.theorems --mutants
 
 explore: setup-model
-	@$(PYTHON) -m harness.explore
+	@$(PYTHON) -m harness.modelcheck.explore
 
 LIVE := $(PYTHON) -m pytest tests/faults/test_live.py $(if $(DIR),--fault-dir $(DIR))
 # With JOBS, the next test goes to whoever is free: each takes about a minute.
@@ -106,15 +106,15 @@ conformance: setup-pytest setup-model
 	@$(PYTHON) -m harness.seeded_bugs --finder traces --jobs $(or $(JOBS),1)
 
 bench: setup-product
-	@$(PYTHON) -m harness.bench_slots
-	@$(PYTHON) -m harness.bench_calls
-	@$(PYTHON) -m harness.bench_state
+	@$(PYTHON) -m harness.benchmarks.slots
+	@$(PYTHON) -m harness.benchmarks.calls
+	@$(PYTHON) -m harness.benchmarks.state
 
 bench-sidecars: setup-pytest
-	@$(PYTHON) -m harness.bench_sidecars
+	@$(PYTHON) -m harness.benchmarks.sidecars
 
 real-sidecars: setup-product
-	@$(PYTHON) -m harness.real_sidecars
+	@$(PYTHON) -m harness.dapr.daprd
 
 simulate: setup-pytest
 	@$(PYTHON) -m harness.simulation --seeds $(or $(SEEDS),$(SEED),1-1000) --jobs $(or $(JOBS),1)

@@ -24,14 +24,14 @@ from typing import Any
 
 from attrs import Factory, frozen
 
-from harness.documents import markdown_table, write_section
 from harness.seeded_bugs import BUGS
+from harness.tools.documents import markdown_table, write_section
 
 ROOT = Path(__file__).resolve().parents[1]
 README = ROOT / "spec" / "README.md"
 PROPERTIES = ROOT / "spec" / "properties.toml"
 BEGIN, END = "<!-- properties: made by python -m spec.catalogue --write -->", "<!-- end of properties -->"
-DRAWN_PLACES = ("tests/model/*.py", "tests/core/*.py", "tests/sidecars/core/*.py")
+DRAWN_PLACES = ("tests/properties/reference/*.py", "tests/core/*.py", "tests/core/dapr/*.py")
 CHECKERS = ROOT / "harness" / "faults" / "checkers"
 VERDICTS = ROOT / "harness" / "faults" / "verdicts.py"
 SHOWN_MAX = 4
@@ -189,7 +189,7 @@ COLUMNS: dict[str, Callable[[str], str]] = {
     "TLA+": specification,
     "model": of("spec/model/*.py"),
     "Hypothesis": hypothesis_tests,
-    "simulator": of("harness/simulation/*.py", "harness/round_book.py", "harness/sidecars/checks.py"),
+    "simulator": of("harness/simulation/*.py", "harness/checkers/rounds.py", "harness/dapr/checks.py"),
     "fault suite": fault_suite,
     "seeded bugs": bugs,
 }

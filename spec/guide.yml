@@ -1,4 +1,4 @@
-# Settings of the guide's site for `make docs`. harness/guide.py adds the order of the pages.
+# Settings of the guide's site for `make docs`. harness/tools/docs.py adds the order of the pages.
 site_name: callboard
 docs_dir: pages
 site_dir: site

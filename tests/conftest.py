@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, Phase, Verbosity, settings
 
-from harness.missing import MissingError
-from tests import leftovers
+from harness.cluster.programs import MissingError
 from tests.samples import sample
+from tests.support import leaks as leftovers
 
 if TYPE_CHECKING:
-    from harness.postgres import PostgresServer
+    from harness.cluster.postgres import PostgresServer
 
 # Shells have their background jobs ignore Ctrl-C, and the processes of tests would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -124,7 +124,7 @@ def pytest_runtest_makereport(
 @pytest.fixture(scope="session")
 def database_server() -> Iterator[PostgresServer]:
     """PostgreSQL for all tests of this process. A test that stops it starts it again."""
-    from harness.postgres import PostgresServer  # not in sessions that judge mutants of what it imports
+    from harness.cluster.postgres import PostgresServer  # not in sessions that judge mutants of what it imports
 
     with PostgresServer() as server:
         yield server

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 from attrs import Factory, define
 
-from callboard.core.log.versions import Version
-from harness.checking.modelcheck.traces import Trace
+from callboard.core.state.versions import Version
 from harness.conformance.tracelines import NotProjectableError, Projection, Record
+from harness.modelcheck.traces import Trace
 
 HOSTS = ("s0:80", "s1:80", "s2:80")
 

@@ -1,6 +1,6 @@
 """Clients with sessions at the log of a simulated cluster: they commit batches of sidecars, read, and give up.
 
-They use the proposer of leaders (callboard.server.proposer), in the process of the replica that leads. Commands are
+They use the proposer of leaders (callboard.server.leader.proposer), in the process of the replica that leads. Commands are
 repeated when an answer is lost; a client gives up on some, whose copies may still commit; some name an epoch that is
 over.
 """
@@ -13,11 +13,11 @@ from random import Random
 from attrs import define, field
 
 from callboard.consensus.interface import ProposalError, ReadFailed
-from callboard.core.log.commands import CommitBatch, CreateNamespace, RaiseGeneration, Removal
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.tracing import TraceSink, table_of_sidecars
-from callboard.server.proposer import ProposalLimits, Proposer
-from callboard.sidecars.core.records import SidecarRecord
+from callboard.core.state.commands import CommitBatch, CreateNamespace, RaiseGeneration, Removal
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.tracing import TraceSink, table_of_sidecars
+from callboard.server.leader.proposer import ProposalLimits, Proposer
 from harness.conformance.simulation import TracedWorld
 from harness.simulation.world import ReplicaProcess
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from attrs import Factory, define
 
-from harness.checking.modelcheck.traces import Trace
 from harness.conformance.exclusive import with_lapses
 from harness.conformance.tracelines import UNKNOWN, NotProjectableError, Projection, Record
+from harness.modelcheck.traces import Trace
 
 HOSTS = ("h1", "h2", "h3")
 Life = tuple[int, int]

@@ -12,8 +12,8 @@ from typing import Any
 
 from attrs import Factory, define, field
 
-from harness.checking.modelcheck.traces import Trace
 from harness.conformance.tracelines import UNKNOWN, NotProjectableError, Projection, Record
+from harness.modelcheck.traces import Trace
 
 TURN_EVENTS = {"Admit", "Effect", "StoreAccepts", "StoreRefuses"}
 

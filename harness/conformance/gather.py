@@ -8,11 +8,11 @@ from functools import partial
 
 from attrs import define, field, frozen
 
-from callboard.core.log.versions import Policy
-from harness.checking.modelcheck.traces import Trace, TraceSpec
+from callboard.core.state.versions import Policy
 from harness.conformance import barrier, clients, eventual, exclusive, leases, membership, raft, runs, specs
 from harness.conformance.simulation import Recording
 from harness.conformance.tracelines import NotProjectableError, Record
+from harness.modelcheck.traces import Trace, TraceSpec
 
 PROJECTIONS_PER_RUN = 3
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from attrs import Factory, define
 
-from harness.checking.modelcheck.traces import Trace
 from harness.conformance.tracelines import NotProjectableError, Projection, Record
+from harness.modelcheck.traces import Trace
 
 UNIT = 100
 """Parts of a clock's millisecond."""

@@ -9,9 +9,9 @@ from typing import Any
 
 from attrs import Factory, define
 
-from callboard.core.log.versions import Version
-from harness.checking.modelcheck.traces import Line, Trace
+from callboard.core.state.versions import Version
 from harness.conformance.tracelines import UNKNOWN, Projection, Record
+from harness.modelcheck.traces import Line, Trace
 
 HOSTS = ("h1", "h2", "h3")
 LINES_MAX = 140

@@ -5,10 +5,10 @@ Dapr's sidecars are more lenient, so they would only show that they are no hosts
 
 from __future__ import annotations
 
-from callboard.core.log.tracing import Fields, TraceSink
-from harness.sidecars.events import Effect, Event, OpenFailed, Report, Send, Started, StreamEnded, StreamOpened
-from harness.sidecars.modern import ModernSidecar
-from harness.sidecars.tables import Order
+from callboard.core.state.tracing import Fields, TraceSink
+from harness.dapr.events import Effect, Event, OpenFailed, Report, Send, Started, StreamEnded, StreamOpened
+from harness.dapr.modern import ModernSidecar
+from harness.dapr.tables import Order
 
 
 class ModelSidecar(ModernSidecar):

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from attrs import Factory, define
 
-from harness.checking.modelcheck.traces import Trace
 from harness.conformance.tracelines import NotProjectableError, Projection, Record
+from harness.modelcheck.traces import Trace
 
 REPLICAS = {"replica r1": "A", "replica r2": "B", "replica r3": "C"}
 NOTHING = 1

@@ -12,10 +12,10 @@ from attrs import evolve
 
 from callboard.consensus.interface import Applied, QueueFull
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.core.log import membership as replicated
-from callboard.core.log.slot_records import HandoffSettings
-from callboard.core.log.versions import Policy
-from callboard.core.native.host import NativeHost
+from callboard.core.hosts.host import NativeHost
+from callboard.core.state import membership as replicated
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
 from harness.conformance.clients import clients
 from harness.conformance.simulation import Recording, TracedWorld, record

@@ -14,13 +14,13 @@ from typing import Any
 
 from attrs import define, evolve, field, frozen
 
-from callboard.core.log.slot_records import slot_of
-from callboard.core.log.tracing import Fields, TraceSink
+from callboard.core.state.slot_records import slot_of
+from callboard.core.state.tracing import Fields, TraceSink
 from callboard.system import System
 from callboard.testing.virtual_time import START_S, current_process
+from harness.checkers.history import Recorder
 from harness.conformance.model_sidecar import ModelSidecar
 from harness.conformance.tracelines import Record, once
-from harness.faults.history import Recorder
 from harness.simulation.disk_faults import DiskFaults
 from harness.simulation.embedded import EmbeddedGroup
 from harness.simulation.faults import Faults

@@ -7,9 +7,9 @@ from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import Any
 
-from harness.checking.modelcheck.traces import Line, Trace, TraceSpec
 from harness.conformance import barrier, eventual, membership
 from harness.conformance.leases import PPM_OF_A_PART, UNIT
+from harness.modelcheck.traces import Line, Trace, TraceSpec
 
 HERE = Path(__file__).resolve().parent
 SPECIFICATIONS = HERE.parents[1] / "tla"

@@ -2,7 +2,7 @@
 
 A record is what one process (or the tracer of the environment) wrote: a mapping with `at` (real time, in a unit of the
 source), `process`, `event` and the event's fields. A line is what a trace specification reads: the name of an action
-and short fields. Names of events and fields: callboard.core.log.tracing and README.md.
+and short fields. Names of events and fields: callboard.core.state.tracing and README.md.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 from attrs import define, field
 
-from harness.checking.modelcheck.traces import Line
+from harness.modelcheck.traces import Line
 
 Record = dict[str, Any]
 UNKNOWN = 999

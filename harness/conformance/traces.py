@@ -21,14 +21,14 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from harness.checking.modelcheck.cli import make_console
-from harness.checking.modelcheck.modules import extended_text
-from harness.checking.modelcheck.tools import TlaError
-from harness.checking.modelcheck.traces import Stuck, Trace, diagnose, judge
+from harness.cluster.processes import ProcessError
 from harness.conformance.gather import OF_PROCESSES, PROJECTIONS_PER_RUN, SUBJECTS, Gathered, Subject, counts
 from harness.conformance.tracelines import Record, TraceError, read_files
-from harness.demo import Tour, tour_of
-from harness.processes import ProcessError
+from harness.demo.tour import Tour, tour_of
+from harness.modelcheck.cli import make_console
+from harness.modelcheck.modules import extended_text
+from harness.modelcheck.tools import TlaError
+from harness.modelcheck.traces import Stuck, Trace, diagnose, judge
 
 SIMULATION, PROCESSES = "simulation", "processes"
 _COPIES = "enabled only after Lose: what is repeated is one more copy of what was said"

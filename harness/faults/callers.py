@@ -14,14 +14,14 @@ from attrs import Factory, define, field
 
 from callboard.host import ActorFailedError, CallError, CallSettings, Router
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_changes import NOTHING_CHANGED, ONLY_THE_LEADER
-from callboard.wire import StatusError
-from harness.faults.checkers.activations import DEFINITE
+from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
+from callboard.transport import StatusError
+from harness.checkers.activations import DEFINITE
+from harness.checkers.history import Outcome, Phase, Recorder
+from harness.cluster.processes import ADMIN, dialled, wait_until
 from harness.faults.cluster import FaultCluster
-from harness.faults.history import Outcome, Phase, Recorder
 from harness.faults.web_servers import WORKERS, post
 from harness.faults.workload_host import NAMESPACE, Journal
-from harness.processes import ADMIN, dialled, wait_until
 
 CALL_TIMEOUT_MS = 4000
 REQUEST_S = 5.0

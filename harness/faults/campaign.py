@@ -16,7 +16,7 @@ from typing import Any
 from attrs import evolve
 
 from callboard.core.durations import parse_duration_ms
-from harness.faults.pages.run import PAGE
+from harness.faults.report.run import PAGE
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, Schedule, again, check, draw, load

@@ -15,13 +15,13 @@ from typing import Self
 
 from attrs import Factory, define, field
 
-from harness.etcd import EtcdCluster, EtcdMember
+from harness.cluster.etcd import EtcdCluster, EtcdMember
+from harness.cluster.hosts import HostProcess
+from harness.cluster.processes import HOST, Cluster, PortLease, Process, ServerProcess, kill_all, wait_until
 from harness.faults.links import Link, heal, proxied
 from harness.faults.schedules import Schedule, serve_flags
 from harness.faults.web_servers import WebServer
 from harness.faults.workload_host import NAMESPACE
-from harness.hosts import HostProcess
-from harness.processes import HOST, Cluster, PortLease, Process, ServerProcess, kill_all, wait_until
 
 RAFT = ".raft"
 ETCD = ".etcd"

@@ -16,8 +16,8 @@ import toxiproxy.api
 from attrs import frozen
 from toxiproxy import Proxy, Toxiproxy
 
-from harness.missing import program
-from harness.processes import HOST, PortLease, Process, wait_until
+from harness.cluster.processes import HOST, PortLease, Process, wait_until
+from harness.cluster.programs import program
 
 ANSWER_S = 1.5
 GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")

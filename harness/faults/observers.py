@@ -13,15 +13,15 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from callboard.host.app import WATCH
+from callboard.host.host import WATCH
 from callboard.protos.convert import PROTOCOL_VERSION
 from callboard.protos.generated import host_pb2
-from callboard.wire import StatusError
-from harness.faults.checkers.processes import LEAKS
+from callboard.transport import StatusError
+from harness.checkers.history import Recorder
+from harness.checkers.processes import LEAKS
+from harness.cluster.processes import ServerProcess, dialled
 from harness.faults.cluster import FaultCluster
-from harness.faults.history import Recorder
 from harness.faults.workload_host import COLUMNS, NAMESPACE
-from harness.processes import ServerProcess, dialled
 
 AGAIN_S = 0.3
 POLL_S = 0.5

@@ -79,8 +79,8 @@ def pytest_terminal_summary(
     if not directory.is_dir():
         return
     from harness.faults.campaign import caught, in_words, summary_of
-    from harness.faults.pages.run import remarks
-    from harness.faults.pages.terminal import told
+    from harness.faults.report.run import remarks
+    from harness.faults.report.terminal import told
 
     if controls := "\n".join(caught(directory)):
         terminalreporter.section("controls")

@@ -22,23 +22,26 @@ from typing import Any, Self
 
 from attrs import asdict, define, evolve
 
-from harness.faults import disk_faults, link_faults, process_faults, worker_faults
+from harness.checkers.activations import turns_of
+from harness.checkers.history import NOBODY, Fault, History, Outcome, Phase, Recorder, load, save
+from harness.checkers.processes import FAILURE, check_recovery
+from harness.checkers.verdict import CheckResult, Verdict
+from harness.cluster.processes import DEADLINE_S, ProcessError, kill_all
+from harness.cluster.programs import MissingError
 from harness.faults.callers import Callers
-from harness.faults.checkers.activations import turns_of
-from harness.faults.checkers.processes import FAILURE, check_recovery
-from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ELECTION_MS, FaultCluster
-from harness.faults.history import NOBODY, Fault, History, Outcome, Phase, Recorder, load, save
+from harness.faults.nemesis import disk as disk_faults
+from harness.faults.nemesis import network as link_faults
+from harness.faults.nemesis import process as process_faults
+from harness.faults.nemesis import worker as worker_faults
 from harness.faults.observers import callers_logged, collect, observe
-from harness.faults.pages.run import PAGE, cluster_of, run_page
-from harness.faults.pages.view import View
+from harness.faults.report.run import PAGE, cluster_of, run_page
+from harness.faults.report.view import View
 from harness.faults.schedules import LASTING, OF_LINKS, FaultSpec, Schedule, again, draw
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
 from harness.faults.verdicts import judge
 from harness.faults.world import KINDS, NoEffectError, World
-from harness.missing import MissingError
-from harness.processes import DEADLINE_S, ProcessError, kill_all
 from harness.seeded_bugs import BUGS, put_in
 
 MODULES = (disk_faults, link_faults, process_faults, worker_faults)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from attrs import evolve
 
-from callboard.core.log.slot_records import HandoffSettings
+from callboard.core.state.slot_records import HandoffSettings
 from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.web_servers import SERVERS
 

@@ -14,9 +14,9 @@ import click
 import msgspec
 from attrs import Factory, fields_dict, frozen
 
-from callboard.cli.native_flags import NATIVE_FLAGS
-from callboard.core.log.slot_records import HandoffSettings
-from harness.processes import DEADLINE_S
+from callboard.cli.host_flags import NATIVE_FLAGS
+from callboard.core.state.slot_records import HandoffSettings
+from harness.cluster.processes import DEADLINE_S
 
 Value = int | str
 Seconds = Annotated[float, msgspec.Meta(ge=0)]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from harness.faults.checkers import activations, calls, effects, processes, rights, tables
-from harness.faults.checkers.verdict import CheckResult
-from harness.faults.history import History
+from harness.checkers import activations, calls, effects, processes, rights, tables
+from harness.checkers.history import History
+from harness.checkers.verdict import CheckResult
 
 SEARCH_LIMIT_S = 120.0
 MEANING = {

@@ -14,10 +14,10 @@ import aiohttp
 import psutil
 
 from callboard.host import OutcomeUnknownError
-from callboard.host.client import failure_error
+from callboard.host.client.client import failure_error
 from callboard.protos.generated.actors_pb2 import Failure
-from harness.hosts import HostProcess
-from harness.processes import Ended
+from harness.cluster.hosts import HostProcess
+from harness.cluster.processes import Ended
 
 WORKERS = 3
 PATIENCE_S = 20

@@ -20,7 +20,7 @@ from starlette.routing import Route
 
 from callboard.cli.dependent import end_with
 from callboard.host import CallError
-from callboard.host.client import failure_message
+from callboard.host.client.client import failure_message
 from harness.faults.web_servers import OPTIONS, SERVER_PID
 from harness.faults.workload_host import Journal, host_of
 

@@ -22,8 +22,8 @@ from typing import Any, ClassVar
 
 from attrs import Factory, asdict, define
 
-from callboard.core.native.connection import ConnectionEffect
-from callboard.core.native.host_events import Ended, EndReason, Granted, Retained, Right, TableInstalled
+from callboard.core.hosts.connection import ConnectionEffect
+from callboard.core.hosts.host_events import Ended, EndReason, Granted, Retained, Right, TableInstalled
 from callboard.host import (
     Actor,
     ActorKey,

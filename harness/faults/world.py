@@ -13,11 +13,11 @@ from typing import TypeVar
 
 from attrs import define, field
 
+from harness.checkers.history import Recorder
+from harness.cluster.processes import Process, ProcessError, wait_until
 from harness.faults.cluster import FaultCluster
-from harness.faults.history import Recorder
 from harness.faults.schedules import FaultSpec
 from harness.faults.workload_host import LEAVE_TIMED_OUT
-from harness.processes import Process, ProcessError, wait_until
 
 LEADER_S = 8.0
 P = TypeVar("P", bound=Process)

@@ -12,18 +12,18 @@ from typing import Any, cast
 
 import pytest
 
-from callboard.host import reminders
-from callboard.host.activation import Activation, ActorContext
-from callboard.host.actors import Turn
-from callboard.host.app import Host
-from callboard.host.call_stream import CallStream, ServedCalls
-from callboard.host.client import Invocation
-from callboard.host.errors import NotServedError, OutcomeUnknownError
-from callboard.host.reminders import Reminders
-from callboard.host.results import Results
-from callboard.host.runtime import Runtime
-from callboard.host.stores import StoreError
-from callboard.host.typed_state import PersistentAttribute
+from callboard.host.actor.definition import Turn
+from callboard.host.actor.state import PersistentAttribute
+from callboard.host.client.client import Invocation
+from callboard.host.client.results import Results
+from callboard.host.client.stream import CallStream, ServedCalls
+from callboard.host.common.errors import NotServedError, OutcomeUnknownError
+from callboard.host.host import Host
+from callboard.host.runtime import reminders
+from callboard.host.runtime.activation import Activation, ActorContext
+from callboard.host.runtime.dispatcher import Runtime
+from callboard.host.runtime.reminders import Reminders
+from callboard.host.stores.base import StoreError
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
 
 BUGS: list[Bug] = []

@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 import pytest
 from attrs import define, field
 
-from callboard.core.log.commands import Removal
-from callboard.core.log.versions import Version
-from callboard.sidecars.core.barrier import BarrierNamespace
-from callboard.sidecars.core.events import BarrierSettings, Effect, Event, Phase, Round, StreamProgress
-from callboard.sidecars.core.records import SidecarMember, SidecarRecord
+from callboard.core.dapr.barrier import BarrierNamespace
+from callboard.core.dapr.events import BarrierSettings, Effect, Event, Phase, Round, StreamProgress
+from callboard.core.state.commands import Removal
+from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
+from callboard.core.state.versions import Version
 from harness.seeded_bugs.registry import Bug, Registrar
 
 PACKAGES = ("callboard", "harness", "tests")

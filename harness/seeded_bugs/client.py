@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.log.table_view import empty_view
-from callboard.core.native.tables import TableDelta, patch
-from callboard.host.app import Host, TableWatch
-from callboard.host.client import Client, Invocation
-from callboard.host.errors import NotServedError, OutcomeUnknownError
-from callboard.wire import over_grpc
-from callboard.wire.over_grpc import GrpcChannel
+from callboard.core.hosts.tables import TableDelta, patch
+from callboard.core.state.table_view import empty_view
+from callboard.host.client.client import Client, Invocation
+from callboard.host.common.errors import NotServedError, OutcomeUnknownError
+from callboard.host.host import Host, TableWatch
+from callboard.transport import over_grpc
+from callboard.transport.over_grpc import GrpcChannel
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
 
 BUGS: list[Bug] = []

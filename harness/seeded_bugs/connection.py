@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.core.native import connection
-from callboard.core.native.connection import Connection
-from callboard.core.native.leases import NEVER_MS
+from callboard.core.hosts import connection
+from callboard.core.hosts.connection import Connection
+from callboard.core.hosts.leases import NEVER_MS
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []

@@ -14,21 +14,21 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.log import commands
-from callboard.core.log.commands import FenceSpan, SlotSpan, encoded_bytes
-from callboard.core.log.slot_records import HandoffSettings, NativeMember
-from callboard.core.log.versions import Policy
-from callboard.core.native import host, leader
-from callboard.core.native.host import HostPhase, NativeHost
-from callboard.core.native.host_events import GoneReceived, Right, SendFarewell
-from callboard.core.native.known_hosts import KnownHost, Liveness, Releases
-from callboard.core.native.leader import NativeLeader
-from callboard.core.native.leader_events import SendAnswer, StateChanged
-from callboard.core.native.leases import NEVER_MS, UNLIMITED, Deadlines, deadlines
-from callboard.core.native.messages import NO_INCARNATION, Farewell, Held, Renewal, RenewalAnswer, RetainedActors
-from callboard.core.native.rights import Rights
-from callboard.core.native.slot_index import NO_ACTORS, ActorsOfSlots, Holding, SlotIndex
-from callboard.core.native.tables import TableDelta
+from callboard.core.hosts import host, leader
+from callboard.core.hosts.host import HostPhase, NativeHost
+from callboard.core.hosts.host_events import GoneReceived, Right, SendFarewell
+from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases
+from callboard.core.hosts.leader import NativeLeader
+from callboard.core.hosts.leader_events import SendAnswer, StateChanged
+from callboard.core.hosts.leases import NEVER_MS, UNLIMITED, Deadlines, deadlines
+from callboard.core.hosts.messages import NO_INCARNATION, Farewell, Held, Renewal, RenewalAnswer, RetainedActors
+from callboard.core.hosts.rights import Rights
+from callboard.core.hosts.slot_index import NO_ACTORS, ActorsOfSlots, Holding, SlotIndex
+from callboard.core.hosts.tables import TableDelta
+from callboard.core.state import commands
+from callboard.core.state.commands import FenceSpan, SlotSpan, encoded_bytes
+from callboard.core.state.slot_records import HandoffSettings, NativeMember
+from callboard.core.state.versions import Policy
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
 
 BUGS: list[Bug] = []

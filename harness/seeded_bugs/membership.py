@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.log import membership, slot_membership, snapshot
-from callboard.core.log.commands import CommitBatch, Removal
-from callboard.core.log.records import Answer, AnswerCode, ReplicatedState, Session
-from callboard.sidecars.core import membership as sidecars
+from callboard.core.state import membership, slot_membership, snapshot
+from callboard.core.state import sidecar_membership as sidecars
+from callboard.core.state.commands import CommitBatch, Removal
+from callboard.core.state.records import Answer, AnswerCode, ReplicatedState, Session
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
 
 REPLAYED_S = 4.0

@@ -9,8 +9,8 @@ from enum import Enum
 import pytest
 from attrs import frozen
 
-from callboard.core.log import membership, snapshot
-from callboard.core.log.versions import Policy
+from callboard.core.state import membership, snapshot
+from callboard.core.state.versions import Policy
 from callboard.server import state_machine
 
 Prepare = Callable[[pytest.MonkeyPatch], None]

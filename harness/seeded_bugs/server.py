@@ -10,22 +10,25 @@ import pytest
 from attrs import evolve
 
 from callboard.consensus.interface import Engine, OutcomeUnknown, ProposalError
-from callboard.core.log.commands import UNPROTECTED, Request
-from callboard.core.log.records import Answer, ReplicatedState
-from callboard.core.log.slot_records import NativeNamespace, slot_of
+from callboard.core.state.commands import UNPROTECTED, Request
+from callboard.core.state.records import Answer, ReplicatedState
+from callboard.core.state.slot_records import NativeNamespace, slot_of
 from callboard.protos.generated import admin_pb2
-from callboard.server import admin_changes, leader_epoch, native_views, replica
-from callboard.server.admin_changes import AdminChanges
-from callboard.server.admin_service import AdminService
-from callboard.server.host_stream import ToHost
-from callboard.server.leader_epoch import LeaderEpoch
-from callboard.server.leadership_checks import LeadershipChecks
-from callboard.server.proposer import Proposer
+from callboard.server import replica
+from callboard.server.admin import changes as admin_changes
+from callboard.server.admin.changes import AdminChanges
+from callboard.server.admin.service import AdminService
+from callboard.server.hosts import views as native_views
+from callboard.server.hosts.stream import ToHost
+from callboard.server.hosts.watches import Watch, Watches
+from callboard.server.leader import epoch as leader_epoch
+from callboard.server.leader.epoch import LeaderEpoch
+from callboard.server.leader.proposer import Proposer
+from callboard.server.leader.quorum_checks import LeadershipChecks
 from callboard.server.replica import Replica
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
-from callboard.server.watches import Watch, Watches
-from callboard.wire import Code, Service, StatusError
+from callboard.transport import Code, Service, StatusError
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []

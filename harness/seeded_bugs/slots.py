@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.log import slot_assignment, slot_membership, snapshot, store_owners
-from callboard.core.log.commands import ConfirmClear, RaiseFences, RemoveTombstones
-from callboard.core.log.records import Answer, AnswerCode
-from callboard.core.log.slot_assignment import Candidate
-from callboard.core.log.slot_records import NativeNamespace, SlotRights, SlotTable
+from callboard.core.state import slot_assignment, slot_membership, snapshot, store_owners
+from callboard.core.state.commands import ConfirmClear, RaiseFences, RemoveTombstones
+from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.slot_assignment import Candidate
+from callboard.core.state.slot_records import NativeNamespace, SlotRights, SlotTable
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
 
 BUGS: list[Bug] = []

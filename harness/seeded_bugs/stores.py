@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.log import slot_membership, store_owners
-from callboard.core.log.slot_records import NativeNamespace, StoreFloor
-from callboard.host import stores
-from callboard.host.sqlite import SqliteStore
-from callboard.host.stores import ActorKey, MemoryStore, Stored
+from callboard.core.state import slot_membership, store_owners
+from callboard.core.state.slot_records import NativeNamespace, StoreFloor
+from callboard.host.stores import base as stores
+from callboard.host.stores.base import ActorKey, MemoryStore, Stored
+from callboard.host.stores.sqlite import SqliteStore
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
 
 BUGS: list[Bug] = []

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.log.table_view import HostEntry, TableError, TableView, empty_view, make_view
-from callboard.core.native import host, tables
-from callboard.core.native.tables import TableDelta, TableFeed
+from callboard.core.hosts import host, tables
+from callboard.core.hosts.tables import TableDelta, TableFeed
+from callboard.core.state.table_view import HostEntry, TableError, TableView, empty_view, make_view
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []
@@ -90,7 +90,7 @@ def _result_digest(view: TableView, delta: TableDelta) -> bytes:
 
 def _those_who_patch() -> list[Any]:
     """Modules that imported `patch` by its name."""
-    names = ("tests.model.table_machine",)
+    names = ("tests.properties.reference.table_machine",)
     return [host, *(sys.modules[name] for name in names if name in sys.modules)]
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.host import encoding
-from callboard.host.unknown_fields import UnknownFields
+from callboard.host.serialization import encoding
+from callboard.host.serialization.unknown_fields import UnknownFields
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import json
 import sys
-from pathlib import Path
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import click

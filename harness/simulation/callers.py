@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, cast
 from attrs import define, field
 
 from callboard.host import ActorKey, CallError
-from callboard.host.client import CLOSED, Client
-from callboard.host.results import AHEAD_MAX
-from harness.faults.history import Outcome
+from callboard.host.client.client import CLOSED, Client
+from callboard.host.client.results import AHEAD_MAX
+from harness.checkers.history import Outcome
 from harness.simulation.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, ticket
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.quiet import Waste

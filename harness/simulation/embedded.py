@@ -18,12 +18,12 @@ from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.tracing import TraceSink
 from callboard.testing.virtual_time import Process, VirtualLoop, call_outside
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.disk import SimDisk, works
 from harness.simulation.goals import DiskGoal
 from harness.simulation.plan import RESTART_MS
 from harness.simulation.raft_checkers import Checkers
 from harness.simulation.tcp import Tcp, TcpListener
-from harness.violation import PropertyViolation
 
 Result = TypeVar("Result")
 PORT = 8201

@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING
 
 from attrs import define, field
 
-from callboard.core.log.slot_records import WEIGHT_DEFAULT
-from callboard.core.log.versions import Policy
+from callboard.core.state.slot_records import WEIGHT_DEFAULT
+from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, MemoryStore
-from callboard.host.actors import PAYLOAD_BYTES_MAX
+from callboard.host.actor.definition import PAYLOAD_BYTES_MAX
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process
-from callboard.wire import StatusError
-from harness.faults.history import Outcome
-from harness.liar import Victim, lie
+from callboard.transport import StatusError
+from harness.checkers.history import Outcome
 from harness.simulation.actors import Ledger
 from harness.simulation.callers import Caller
 from harness.simulation.goals import Goal
+from harness.simulation.impostor import Victim, lie
 from harness.simulation.operators import Operator, back_up, change, move, restore
 from harness.simulation.plan import Fault
 from harness.simulation.quiet import ELECTION

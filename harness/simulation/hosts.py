@@ -6,19 +6,19 @@ import asyncio
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from callboard.core.log.table_view import HostEntry
-from callboard.core.log.versions import Policy
-from callboard.core.native.connection import ConnectionEffect, ConnectionEvent
-from callboard.core.native.host import NativeHost
-from callboard.core.native.host_events import Ended, EndReason, Granted, NotAdmitted, Right, TableInstalled
-from callboard.core.native.messages import Held, SlotRun
+from callboard.core.hosts.connection import ConnectionEffect, ConnectionEvent
+from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host_events import Ended, EndReason, Granted, NotAdmitted, Right, TableInstalled
+from callboard.core.hosts.messages import Held, SlotRun
+from callboard.core.state.table_view import HostEntry
+from callboard.core.state.versions import Policy
 from callboard.host import Host
 from callboard.testing.virtual_time import Process, call_outside
-from harness.faults.history import Recorder
+from harness.checkers.history import Recorder
 from harness.simulation.goals import Goal
 
 if TYPE_CHECKING:
-    from callboard.host.runner import HostRunner
+    from callboard.host.runtime.membership import HostRunner
     from harness.simulation.world import World
 
 

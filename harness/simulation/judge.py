@@ -8,11 +8,11 @@ from collections.abc import Iterator
 
 from attrs import evolve
 
-from callboard.core.log.versions import Policy
-from harness.faults.checkers import activations, effects, linearizability
-from harness.faults.checkers.calls import judge_calls
-from harness.faults.checkers.verdict import CheckResult, Verdict
-from harness.faults.history import History, Outcome, Phase
+from callboard.core.state.versions import Policy
+from harness.checkers import activations, effects, linearizability
+from harness.checkers.calls import judge_calls
+from harness.checkers.history import History, Outcome, Phase
+from harness.checkers.verdict import CheckResult, Verdict
 from harness.simulation.actors import BEAT_MS
 from harness.simulation.callers import PLANNED_ERRORS
 from harness.simulation.plan import Plan, only_planned

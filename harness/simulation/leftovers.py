@@ -13,17 +13,17 @@ from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from callboard.byte_window import ByteWindow
-from callboard.host.activation import Activation
-from callboard.host.actors import ActorType, Turn
-from callboard.host.call_stream import CallStream, ServedCalls
-from callboard.host.early_calls import EarlyCalls
-from callboard.host.figures import TypeFigures
-from callboard.host.reminders import Reminders
-from callboard.host.results import Sink
-from callboard.server import relay_call
-from callboard.server.proposer import Proposer
-from harness.violation import PropertyViolation
+from callboard.host.actor.definition import ActorType, Turn
+from callboard.host.client.results import Sink
+from callboard.host.client.stream import CallStream, ServedCalls
+from callboard.host.common.stats import TypeFigures
+from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.early_calls import EarlyCalls
+from callboard.host.runtime.reminders import Reminders
+from callboard.server.hosts import relay as relay_call
+from callboard.server.leader.proposer import Proposer
+from callboard.util.byte_window import ByteWindow
+from harness.checkers.violation import PropertyViolation
 
 if TYPE_CHECKING:
     from callboard.testing.virtual_time import Process
@@ -33,7 +33,7 @@ LOOKS, PAUSE_S = 100, 0.037
 """Timers, reminders and renewals go on without calls. What one of them has taken is given back at some later look."""
 IDLE_CHECK_MS = 1000
 """Of simulated hosts: see `RuntimeLimits`."""
-FOLLOWED = ("callboard.host.", "callboard.server.", "callboard.sidecars.service", "callboard.sidecars.runner")
+FOLLOWED = ("callboard.host.", "callboard.server.", "callboard.server.dapr.service", "callboard.server.dapr.runner")
 """The modules whose objects' references the check follows."""
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from attrs import define, evolve, field, frozen
 
-from callboard.core.log.commands import (
+from callboard.core.state.commands import (
     NO_SESSION,
     Command,
     CommitBatch,
@@ -23,14 +23,14 @@ from callboard.core.log.commands import (
     TakeState,
     decode_request,
 )
-from callboard.core.log.records import AnswerCode, ReplicatedState
-from callboard.core.log.slot_records import NOBODY, HostMark, NativeMember, NativeNamespace
-from callboard.core.log.snapshot import digest
-from callboard.core.log.table_view import TableView, view_of
-from callboard.core.log.versions import Version
-from callboard.sidecars.core.records import SidecarNamespace, SidecarRecord
+from callboard.core.state.records import AnswerCode, ReplicatedState
+from callboard.core.state.sidecar_records import SidecarNamespace, SidecarRecord
+from callboard.core.state.slot_records import NOBODY, HostMark, NativeMember, NativeNamespace
+from callboard.core.state.snapshot import digest
+from callboard.core.state.table_view import TableView, view_of
+from callboard.core.state.versions import Version
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.goals import Goal
-from harness.violation import PropertyViolation
 
 COMPARED_EVERY = 8
 """Entries of which replicas' whole states are compared; answers, versions and namespaces always are."""

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define, field
 
-from callboard.core.log.slot_records import WEIGHT_DEFAULT, slot_of
+from callboard.core.state.slot_records import WEIGHT_DEFAULT, slot_of
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_changes import NOTHING_CHANGED, ONLY_THE_LEADER
-from callboard.wire import StatusError
-from harness.faults.history import Outcome
+from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
+from callboard.transport import StatusError
+from harness.checkers.history import Outcome
 from harness.simulation.actors import KINDS
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from attrs import define, field
 
-from callboard.host.actors import Turn, turn_of_task
+from callboard.host.actor.definition import Turn, turn_of_task
 from callboard.testing.virtual_time import Process, VirtualLoop, current_process
 
 Result = TypeVar("Result")
@@ -209,7 +209,7 @@ def _waiting_function() -> str:
     frame = currentframe()
     while frame is not None and not frame.f_globals["__name__"].startswith("asyncio"):
         frame = frame.f_back
-    while frame is not None and frame.f_globals["__name__"].startswith(("asyncio", "callboard.futures")):
+    while frame is not None and frame.f_globals["__name__"].startswith(("asyncio", "callboard.util.futures")):
         frame = frame.f_back
     return "" if frame is None else frame.f_code.co_qualname
 

@@ -9,8 +9,8 @@ from random import Random
 from attrs import evolve, field, frozen
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.core.log.slot_records import HandoffSettings
-from callboard.core.log.versions import Policy
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
 
 RESTART_MS = 300

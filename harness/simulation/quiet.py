@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from attrs import define, field, frozen
 
-from harness.violation import PropertyViolation
+from harness.checkers.violation import PropertyViolation
 
 if TYPE_CHECKING:
     from harness.simulation.world import World

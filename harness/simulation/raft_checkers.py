@@ -12,7 +12,7 @@ from attrs import define, field
 
 from callboard.consensus.pysyncobj_engine.core import CoreView
 from callboard.consensus.pysyncobj_engine.journal import LogEntry
-from harness.violation import PropertyViolation
+from harness.checkers.violation import PropertyViolation
 
 LEADER = "leader"
 

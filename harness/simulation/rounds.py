@@ -1,4 +1,4 @@
-"""Checks the rounds that leaders hold with sidecars (BarrierOrder, SlowHostIsolation) by harness/round_book.py."""
+"""Checks the rounds that leaders hold with sidecars (BarrierOrder, SlowHostIsolation) by harness/checkers/rounds.py."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from callboard.sidecars import runner as namespace_runner
-from callboard.sidecars.core.barrier import BarrierNamespace
-from callboard.sidecars.core.events import (
+from callboard.core.dapr.barrier import BarrierNamespace
+from callboard.core.dapr.events import (
     BarrierSettings,
     BarrierTick,
     CloseSidecar,
@@ -23,9 +22,10 @@ from callboard.sidecars.core.events import (
     StreamClosed,
     StreamOpened,
 )
-from harness.round_book import RoundBook
+from callboard.server.dapr import runner as namespace_runner
+from harness.checkers.rounds import RoundBook
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.goals import Goal
-from harness.violation import PropertyViolation
 
 SILENT = "DEADLINE_EXCEEDED"
 """Status with which a leader closes the stream of a sidecar that does not acknowledge an order."""

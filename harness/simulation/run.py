@@ -12,12 +12,13 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.versions import Policy
-from callboard.host.steady_clock import CLOCK_CHECK_MS, DOUBT_MS
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.versions import Policy
+from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, DOUBT_MS
 from callboard.testing.shared_log import SharedLog
-from harness.faults.checkers.verdict import Verdict
-from harness.faults.history import Outcome, Phase
+from harness.checkers.history import Outcome, Phase
+from harness.checkers.verdict import Verdict
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.callers import PLANNED_ERRORS, Caller
 from harness.simulation.disk_faults import DiskFaults
 from harness.simulation.effort import Effort
@@ -34,7 +35,6 @@ from harness.simulation.quiet import Waste
 from harness.simulation.rounds import checked_rounds
 from harness.simulation.settling import settle
 from harness.simulation.world import CALLS, REMINDERS, World
-from harness.violation import PropertyViolation
 
 START_S = 2.0
 """So long before the first fault the cluster starts."""

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 from attrs import define, fields, frozen
 
-from callboard.core.log.slot_records import PARTS_PER_MILLION, NativeNamespace
-from callboard.core.log.versions import Policy
-from callboard.core.native.connection import LONGEST_PAUSE_MS, SILENCE_MS
-from callboard.core.native.host import HELLO_REPEAT_MS, HostPhase
-from callboard.core.native.host_events import Right
-from callboard.core.native.leases import patience_ms
-from callboard.host.app import WATCH_SILENCE_S
-from callboard.sidecars.core.events import BarrierSettings
+from callboard.core.dapr.events import BarrierSettings
+from callboard.core.hosts.connection import LONGEST_PAUSE_MS, SILENCE_MS
+from callboard.core.hosts.host import HELLO_REPEAT_MS, HostPhase
+from callboard.core.hosts.host_events import Right
+from callboard.core.hosts.leases import patience_ms
+from callboard.core.state.slot_records import PARTS_PER_MILLION, NativeNamespace
+from callboard.core.state.versions import Policy
+from callboard.host.host import WATCH_SILENCE_S
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.sidecars import NAMESPACE, SERVICE, SETTINGS
-from harness.violation import PropertyViolation
 
 if TYPE_CHECKING:
     from harness.simulation.hosts import HostProcess

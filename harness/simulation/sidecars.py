@@ -9,16 +9,16 @@ from typing import TypeVar
 
 from attrs import define, field
 
-from callboard.sidecars.settings import SidecarSettings as ServiceSettings
+from callboard.server.dapr.settings import SidecarSettings as ServiceSettings
 from callboard.testing.virtual_time import Process
-from callboard.wire import Wire
-from harness.sidecars.checks import WireChecks
-from harness.sidecars.events import SidecarSettings, SidecarSpec
-from harness.sidecars.heartbeat import HeartbeatSidecar
-from harness.sidecars.protocol import SidecarProtocol
-from harness.sidecars.shell import Connector, Sidecar
-from harness.sidecars.tables import TableHost, tables_of
-from harness.violation import PropertyViolation
+from callboard.transport import Wire
+from harness.checkers.violation import PropertyViolation
+from harness.dapr.checks import WireChecks
+from harness.dapr.events import SidecarSettings, SidecarSpec
+from harness.dapr.heartbeat import HeartbeatSidecar
+from harness.dapr.protocol import SidecarProtocol
+from harness.dapr.shell import Connector, Sidecar
+from harness.dapr.tables import TableHost, tables_of
 
 NAMESPACE = "dapr"
 VIRTUAL_NODES = 10

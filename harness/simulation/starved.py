@@ -13,19 +13,19 @@ from random import Random
 
 from attrs import define, field
 
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord
-from callboard.core.log.versions import Policy
-from callboard.host.runner import HostRunner
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.state.versions import Policy
+from callboard.host.runtime.membership import HostRunner
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.system import System
 from callboard.testing.virtual_time import Process, Processor, VirtualLoop, advance
-from harness.no_actors import NoActors
+from harness.checkers.violation import PropertyViolation
+from harness.cluster.no_actors import NoActors
 from harness.simulation.embedded import EmbeddedGroup
 from harness.simulation.goals import DiskGoal
 from harness.simulation.replicas import PORT, replica_on
 from harness.simulation.wire import CountingNetwork
-from harness.violation import PropertyViolation
 
 REPLICAS = ("r1", "r2", "r3")
 NAMESPACE = "shop"

@@ -13,9 +13,9 @@ from typing import Any, TypeAlias, TypeVar
 
 from attrs import define, field
 
-from callboard.core.log.slot_records import StoreFloor
+from callboard.core.state.slot_records import StoreFloor
 from callboard.host import ActorKey, ActorQuery, MemoryStore, Stored
-from callboard.host.stores import (
+from callboard.host.stores.base import (
     Reminder,
     ReminderQuery,
     StaleFenceError,
@@ -24,7 +24,7 @@ from callboard.host.stores import (
     VersionConflictError,
 )
 from callboard.testing.virtual_time import call_outside
-from harness.faults.history import Recorder
+from harness.checkers.history import Recorder
 from harness.simulation.goals import Goal
 from harness.simulation.hosts import HostProcess
 from harness.simulation.perturbations import Perturbation

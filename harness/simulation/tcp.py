@@ -1,7 +1,7 @@
 """Simulated TCP: connects streams of asyncio between processes on virtual time.
 
 Bytes take the time of the simulated links, wait while a link is cut, and arrive in the context of their receiver, as
-messages of `callboard.wire.in_memory` do.
+messages of `callboard.testing.network` do.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any
 
-from callboard.wire.links import Line, Links
+from callboard.testing.links import Line, Links
 
 RESET = "Connection reset by peer"
 
@@ -62,7 +62,7 @@ class Tcp:
 
 
 class TcpListener:
-    """Stands for `callboard.listening.Listener`, without its bounds: simulated strangers do not dial replicas."""
+    """Stands for `callboard.transport.listener.Listener`, without its bounds: simulated strangers do not dial replicas."""
 
     context: Context
 

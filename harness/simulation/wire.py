@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define, evolve, field
 
-from callboard.host.runner import HOST_STREAM
+from callboard.host.runtime.membership import HOST_STREAM
 from callboard.protos.generated.host_pb2 import HostMessage
-from callboard.wire import Channel, Code, ServerCall, Service, Status, StreamMethod, Wire
-from callboard.wire.in_memory import CONNECTION_RESET, ClientEnd, Network
+from callboard.testing.network import CONNECTION_RESET, ClientEnd, Network
+from callboard.transport import Channel, Code, ServerCall, Service, Status, StreamMethod, Wire
 from harness.simulation.operators import OPERATOR
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.quiet import Waste
@@ -127,7 +127,7 @@ class _Channel:
 
 @define(eq=False)
 class _Stream:
-    """See `StreamCall` and `ServerCall`. `call`: one of `callboard.wire.in_memory`. `method`: at the client's end."""
+    """See `StreamCall` and `ServerCall`. `call`: one of `callboard.testing.network`. `method`: at the client's end."""
 
     wire: PerturbedWire
     call: Any

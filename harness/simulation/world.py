@@ -12,24 +12,25 @@ from typing import Any, TypeVar, cast
 from attrs import define, field
 
 from callboard.consensus.interface import Applied, Engine, ProposalError, ReadFailed
-from callboard.core.log.commands import ConfirmEpoch, decode_request
-from callboard.core.log.records import Answer, ReplicatedState
-from callboard.core.log.slot_records import NativeMember, NativeNamespace, Tombstone
-from callboard.core.log.table_view import TableView
-from callboard.core.log.versions import Policy
-from callboard.core.native.host_events import Granted
+from callboard.core.hosts.host_events import Granted
+from callboard.core.state.commands import ConfirmEpoch, decode_request
+from callboard.core.state.records import Answer, ReplicatedState
+from callboard.core.state.slot_records import NativeMember, NativeNamespace, Tombstone
+from callboard.core.state.table_view import TableView
+from callboard.core.state.versions import Policy
 from callboard.host import HostRefusedError, HostSettings, Router, StoreError
-from callboard.host.client import CallSettings
-from callboard.host.limits import ReminderSettings, RuntimeLimits
+from callboard.host.client.client import CallSettings
+from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import START_S, Process, call_outside
-from harness.faults.history import Recorder
-from harness.sidecars.heartbeat import HeartbeatSidecar
-from harness.sidecars.modern import ModernSidecar
+from harness.checkers.history import Recorder
+from harness.checkers.violation import PropertyViolation
+from harness.dapr.heartbeat import HeartbeatSidecar
+from harness.dapr.modern import ModernSidecar
 from harness.simulation.actors import KINDS
 from harness.simulation.callers import Caller
 from harness.simulation.effort import Meter
@@ -46,7 +47,6 @@ from harness.simulation.replicas import PORT, replica_on
 from harness.simulation.sidecars import SERVICE, TYPE_SETS, SidecarProcess, Sidecars
 from harness.simulation.store import SharedStore, StoreClient, StoreFaults
 from harness.simulation.wire import CountingNetwork, PerturbedWire
-from harness.violation import PropertyViolation
 
 Result = TypeVar("Result")
 NEW_REPLICAS = ("m1", "m2", "m3")

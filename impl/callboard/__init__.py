@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from callboard import forks as forks  # before any module imports gRPC
+from callboard.util import forks as forks
 
 __version__ = "1.0.0.dev0"

@@ -17,8 +17,8 @@ from typing import Protocol
 from attrs import field, frozen
 
 from callboard import trace_file
-from callboard.core.log.tracing import TraceSink
-from callboard.wire import Wire
+from callboard.core.state.tracing import TraceSink
+from callboard.transport import Wire
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))  # Windows has neither
 
@@ -45,7 +45,7 @@ class ComputerClock:
 
 def _grpc_wire() -> Wire:
     """Import gRPC only now: programs import `callboard.host` for its actors, too, and their tests need no gRPC."""
-    from callboard.wire.over_grpc import GrpcWire
+    from callboard.transport.over_grpc import GrpcWire
 
     return GrpcWire()
 

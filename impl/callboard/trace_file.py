@@ -1,4 +1,4 @@
-"""A file of trace events (see callboard.core.log.tracing): one JSON line each, for checking a run against tla/.
+"""A file of trace events (see callboard.core.state.tracing): one JSON line each, for checking a run against tla/.
 
 Replicas and hosts write one if the variable CALLBOARD_TRACE_FILE names it; the name may hold `{pid}`. Each line has
 `at_ns`, CLOCK_MONOTONIC, so that the files of one computer merge into one order: what is received was stamped by its
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from callboard.core.log.tracing import Fields, TraceSink
+from callboard.core.state.tracing import Fields, TraceSink
 
 VARIABLE = "CALLBOARD_TRACE_FILE"
 

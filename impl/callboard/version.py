@@ -10,7 +10,7 @@ from callboard import __version__
 
 
 def _commit() -> str:
-    """Return the commit of the wheel (harness/wheel_commit.py wrote it) or of the checkout; empty if unknown."""
+    """Return the commit of the wheel (harness/tools/wheel_commit.py wrote it) or of the checkout; empty if unknown."""
     package = Path(__file__).parent
     with suppress(OSError):
         return (package / "COMMIT").read_text(encoding="ascii")

@@ -29,12 +29,12 @@ import psutil
 from attrs import define, frozen
 from rich.console import Console
 
-from callboard.wire import StatusError
-from harness.documents import terminal_table
+from callboard.transport import StatusError
+from harness.cluster.postgres import PostgresServer
+from harness.cluster.processes import HOST, Cluster, PortLease, Process, ProcessError, wait_until
 from harness.faults.web_servers import SERVERS, WORKERS
-from harness.postgres import PostgresServer
-from harness.processes import HOST, Cluster, PortLease, Process, ProcessError, wait_until
 from harness.seeded_bugs import BUGS
+from harness.tools.documents import terminal_table
 from tests.applications import callers, jobs
 from tests.applications.callers import ANSWERED, CALLERS, REFUSED, UNKNOWN, Caller, NoAnswer, Seen
 

@@ -35,7 +35,7 @@ class Job(Actor):
             await connection.execute(self.last_statement())
 
     def last_statement(self) -> str:
-        """`harness.bench_reminders` compares this statement with another one."""
+        """`harness.benchmarks.reminders` compares this statement with another one."""
         return PostgresStore.finish(self.context)
 
 

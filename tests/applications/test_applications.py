@@ -9,7 +9,7 @@ import pytest
 
 from callboard.host import OutcomeUnknownError, PostgresStore
 from callboard.testing import ActorTestCluster
-from harness.postgres import PostgresServer
+from harness.cluster.postgres import PostgresServer
 from tests.applications.callers import ANSWERED, REFUSED, UNKNOWN, Seen
 from tests.applications.chat import WORDS, Chat, Exchange
 from tests.applications.documents import Document, Edit, Text

@@ -12,19 +12,19 @@ from attrs import evolve
 from prometheus_client import CollectorRegistry, generate_latest
 from structlog.testing import capture_logs
 
-from callboard.cli.diagnosis import diagnose, not_examined
-from callboard.cli.examination import Examination, ReplicaReport
+from callboard.cli.doctor.replica_rules import diagnose, not_examined
+from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.host import Actor, CallError, MemoryStore, method
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import health
-from callboard.server.admin_service import AdminService
-from callboard.server.native_views import namespace_status
+from callboard.server.admin.service import AdminService
+from callboard.server.hosts.views import namespace_status
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
-from harness.alerts import HOSTS, RULES, Scrape, ever_firing, firing_after, scrape
-from tests.cart import Cart
+from harness.cluster.alerts import HOSTS, RULES, Scrape, ever_firing, firing_after, scrape
 from tests.server.support import PATIENT, callboard, host_of, serving
+from tests.support.cart import Cart
 
 
 class Lamp(Actor):

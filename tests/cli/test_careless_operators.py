@@ -28,17 +28,17 @@ from callboard.cli.files import write_durably
 from callboard.cli.main import main
 from callboard.cli.printing import moment, print_reply
 from callboard.consensus.interface import ReadFailed
-from callboard.core.log.snapshot import decode_state, encode_state
+from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_changes import NOTHING_CHANGED, ONLY_THE_LEADER
-from callboard.server.admin_service import SERVICE
+from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
+from callboard.server.admin.service import SERVICE
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
-from callboard.wire import OK, Code, ServerCall, Service, Status, StatusError
-from harness.processes import REPOSITORY
+from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError
+from harness.cluster.processes import REPOSITORY
 from tests.core.log_driver import two_namespaces
 from tests.server.support import PATIENT, callboard, join, memory_settings, serving
-from tests.wire.worlds import served
+from tests.transport.worlds import served
 
 CARTS = "--namespace=carts"
 PATIENTLY = evolve(memory_settings(), native=NativeSettings(handoff=PATIENT))

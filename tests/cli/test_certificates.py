@@ -13,11 +13,18 @@ import pytest
 from click.testing import CliRunner
 from cryptography import x509
 
-from callboard.certificates import ClientIdentity, HostIdentity, Identity, OperatorIdentity, ReplicaIdentity, facts_of
 from callboard.cli.main import main
 from callboard.host import Host, HostTls, MemoryStore, Router
-from harness.processes import DEADLINE_S, Cluster, ServerProcess, command
-from tests.cart import Cart
+from callboard.transport.identity import (
+    ClientIdentity,
+    HostIdentity,
+    Identity,
+    OperatorIdentity,
+    ReplicaIdentity,
+    facts_of,
+)
+from harness.cluster.processes import DEADLINE_S, Cluster, ServerProcess, command
+from tests.support.cart import Cart
 
 EVERYBODY = ("--replica", "replica-1", "--host", "shop/h1.example:7301", "--client", "shop/web", "--operator", "Ada L")
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from structlog.testing import capture_logs
 
 from callboard.cli.main import main
-from tests.certificates import DAY, Authority
+from harness.cluster.certificates import DAY, Authority
 
 WHOLE = """
 id = "r1"

@@ -22,37 +22,37 @@ import pytest
 from attrs import evolve
 from click.testing import CliRunner, Result
 
-from callboard.certificates import HostIdentity, OperatorIdentity
-from callboard.cli import host_diagnosis
-from callboard.cli.diagnosis import _id_of, diagnose, earlier, is_serving, not_examined, verdict
-from callboard.cli.examination import Examination, HostReport, ReplicaReport, Unanswered
+from callboard.cli.doctor import host_rules as host_diagnosis
+from callboard.cli.doctor.replica_rules import _id_of, diagnose, earlier, is_serving, not_examined, verdict
+from callboard.cli.doctor.reports import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
 from callboard.consensus.interface import NOT_JOINED
 from callboard.consensus.pysyncobj_engine.identity import DISK_LOST
-from callboard.core.log.commands import TakeStore
-from callboard.core.log.host_history import FLAPS
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.slot_records import StoreFloor
+from callboard.core.state.commands import TakeStore
+from callboard.core.state.host_history import FLAPS
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import StoreFloor
 from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
-from callboard.host.limits import FAILURES
+from callboard.host.common.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
-from callboard.server.host_stream import LeaderContact
-from callboard.server.leader_epoch import WAITS_FOR_RESTORE, restore_awaited
+from callboard.server.hosts.stream import LeaderContact
+from callboard.server.leader.epoch import WAITS_FOR_RESTORE, restore_awaited
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.system import ComputerClock, System
+from callboard.transport import Code, StatusError
+from callboard.transport.identity import HostIdentity, OperatorIdentity
+from callboard.transport.over_grpc import NO_CONNECTION, GrpcChannel
 from callboard.version import VERSION
-from callboard.wire import Code, StatusError
-from callboard.wire.over_grpc import NO_CONNECTION, GrpcChannel
-from harness.alerts import firing
-from harness.faults.disk_faults import small_disk
-from harness.hosts import HostProcess, demo_host
-from harness.processes import Cluster, PortLease, ServerProcess, wait_until
-from tests.cart import Cart
-from tests.certificates import DAY, Authority, Name
-from tests.certificates import replica as replica_identity
+from harness.cluster.alerts import firing
+from harness.cluster.certificates import DAY, Authority, Name
+from harness.cluster.certificates import replica as replica_identity
+from harness.cluster.hosts import HostProcess, demo_host
+from harness.cluster.processes import Cluster, PortLease, ServerProcess, wait_until
+from harness.faults.nemesis.disk import small_disk
 from tests.server.support import PATIENT, callboard, host_of, join, memory_settings, serving, until
+from tests.support.cart import Cart
 
 pytestmark = pytest.mark.process
 
@@ -280,7 +280,7 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
         return evolve(host, unanswered=Unanswered.CLOSED)
 
     for name, value in (("HOSTS_MAX", 3), ("HOSTS_AT_ONCE", 2), ("_health", health)):
-        monkeypatch.setattr(f"callboard.cli.doctor.{name}", value)
+        monkeypatch.setattr(f"callboard.cli.doctor.command.{name}", value)
     async with serving(evolve(memory_settings(), native=NativeSettings(slot_bits=4, handoff=PATIENT))) as replica:
         await callboard(replica, "namespace", "create", "carts")
         await join(replica, "h1", "h2", "h3", "h4")
@@ -569,7 +569,7 @@ async def test_a_database_that_is_down_while_nobody_calls(
                 raise ConnectionError("no connection")
             return await super().floor(namespace)
 
-    monkeypatch.setattr("callboard.host.runner.FAILOVER_CHECK_S", 0.01)
+    monkeypatch.setattr("callboard.host.runtime.membership.FAILOVER_CHECK_S", 0.01)
     store = Database()
     async with serving() as replica, host_of(replica, "h", Cart, store=store):
         store.is_down = True

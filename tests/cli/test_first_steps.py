@@ -22,15 +22,15 @@ from callboard import __version__
 from callboard.cli.dependent import dependent
 from callboard.cli.dev_server import listens, say_farewells
 from callboard.cli.main import main
-from callboard.core.log.records import ReplicatedState
+from callboard.core.state.records import ReplicatedState
 from callboard.host import Host, MemoryStore
-from callboard.listening import AddressError
 from callboard.server.settings import NativeSettings
 from callboard.server.startup import start_when_possible
-from harness.demo_host import Echo
-from harness.processes import DEADLINE_S, REPOSITORY, PortLease
+from callboard.transport.listener import AddressError
+from harness.cluster.processes import DEADLINE_S, REPOSITORY, PortLease
+from harness.demo.host import Echo
 from tests.server.support import PATIENT, callboard, host_of, memory_settings, serving, until
-from tests.wire.worlds import Relay
+from tests.transport.worlds import Relay
 
 pytestmark = pytest.mark.process
 

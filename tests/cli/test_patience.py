@@ -15,12 +15,12 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from callboard.addresses import moved_text
 from callboard.cli import dev_server, logs, query, replace_replica, resize
 from callboard.cli.dependent import dependent
 from callboard.cli.main import main
 from callboard.cli.types import DurationMs
 from callboard.protos.generated import admin_pb2
+from callboard.util.addresses import moved_text
 
 
 @pytest.mark.parametrize(

@@ -10,19 +10,19 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from callboard.certificates import OperatorIdentity
-from callboard.cli.diagnosis import diagnose, verdict
-from callboard.cli.examination import Examination, ReplicaReport
+from callboard.cli.doctor.replica_rules import diagnose, verdict
+from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.cli.main import main
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.identity import open_real_directory
-from callboard.core.log.snapshot import decode_state
+from callboard.core.state.snapshot import decode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_service import AdminService
+from callboard.server.admin.service import AdminService
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
-from harness.processes import DEADLINE_S
-from tests.certificates import Authority
+from callboard.transport.identity import OperatorIdentity
+from harness.cluster.certificates import Authority
+from harness.cluster.processes import DEADLINE_S
 from tests.server.support import PATIENT, callboard, group, join, until
 
 

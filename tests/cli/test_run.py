@@ -17,15 +17,16 @@ import pytest
 from attrs import evolve
 
 from callboard.cli import dependent
-from callboard.core.log.slot_records import NativeHostRecord
-from callboard.core.log.versions import Policy
-from callboard.core.native.messages import Hello
-from callboard.host import Host, HostStoppedError, MemoryStore, SqliteStore, parent
+from callboard.core.hosts.messages import Hello
+from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.versions import Policy
+from callboard.host import Host, HostStoppedError, MemoryStore, SqliteStore
+from callboard.host import supervisor as parent
 from callboard.protos import convert
 from callboard.server.settings import NativeSettings
-from harness.demo_host import NAMESPACE, Counter, Echo
-from harness.hosts import RUN, child, demo_host
-from harness.processes import DEADLINE_S, PortLease
+from harness.cluster.hosts import RUN, child, demo_host
+from harness.cluster.processes import DEADLINE_S, PortLease
+from harness.demo.host import NAMESPACE, Counter, Echo
 from tests.server.support import PATIENT, host_of, memory_settings, serving, until
 
 pytestmark = pytest.mark.process
@@ -74,7 +75,7 @@ to_parent.connect("\\0" + os.environ["CALLBOARD_PARENT"].partition(":")[2])
 to_parent.send(bytes.fromhex(sys.argv[1]))
 sys.stdin.buffer.raw.read(1)
 """
-"""Reports a host to `callboard run`, as `callboard.host.parent` does, and waits for a byte."""
+"""Reports a host to `callboard run`, as `callboard.host.supervisor` does, and waits for a byte."""
 SURVIVORS = (
     "print(os.getpid(), flush=True); os.execlp('sleep', 'sleep', '900')",
     "print(subprocess.Popen(['sleep', '900'], start_new_session=True).pid)",

@@ -10,10 +10,10 @@ from click.testing import CliRunner, Result
 
 from callboard.cli import serve as serve_module
 from callboard.cli.main import main
+from callboard.server.dapr.sentry import KUBERNETES_TOKEN
 from callboard.server.leader_address import own_address
 from callboard.server.settings import ServerSettings
-from callboard.sidecars.sentry import KUBERNETES_TOKEN
-from callboard.tls import TlsFiles
+from callboard.transport.tls import TlsFiles
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import Cluster, Process, ServerProcess, wait_until
+from harness.cluster.processes import Cluster, Process, ServerProcess, wait_until
 
 pytestmark = pytest.mark.process
 

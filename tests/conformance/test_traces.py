@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from harness import demo
-from harness.checking.modelcheck.traces import Trace, diagnose, judge
 from harness.conformance import runs
 from harness.conformance.gather import SUBJECTS, Gathered, counts
 from harness.conformance.tracelines import TraceError, read_files
 from harness.conformance.traces import NEVER, actions_of, lines_taken, looks_of, of_processes, run, zeros
-from harness.demo import Tour, show, tour_of
+from harness.demo import tour as demo
+from harness.demo.tour import Tour, show, tour_of
+from harness.modelcheck.traces import Trace, diagnose, judge
 from tests.samples import sample
 
 RUNS = 2

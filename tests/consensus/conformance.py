@@ -29,7 +29,7 @@ from callboard.consensus.interface import (
     QueueFull,
     ReadFailed,
 )
-from harness.processes import DEADLINE_S
+from harness.cluster.processes import DEADLINE_S
 from tests.consensus.state_machine import RAISE, ListMachine
 
 TIMEOUT_MS = 20_000

@@ -14,11 +14,11 @@ from callboard.consensus.pysyncobj_engine import codec, replace
 from callboard.consensus.pysyncobj_engine.core import CoreView
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.wire.links import Links
+from callboard.testing.links import Links
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.embedded import EmbeddedGroup
 from harness.simulation.goals import DiskGoal
 from harness.simulation.tcp import Tcp
-from harness.violation import PropertyViolation
 from tests.consensus.conformance import LIMITS, eventually
 from tests.consensus.processes import ProcessCluster
 from tests.consensus.state_machine import ListMachine

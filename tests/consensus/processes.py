@@ -18,8 +18,8 @@ from callboard.consensus.interface import (
     NotApplied,
     OutcomeUnknown,
 )
+from callboard.testing.links import Links
 from callboard.testing.virtual_time import Process, current_process, virtual_time_of_running_loop
-from callboard.wire.links import Links
 from tests.consensus.conformance import TIMEOUT_MS, Ability, Cluster, outcome
 from tests.consensus.state_machine import ListMachine
 

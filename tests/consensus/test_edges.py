@@ -37,8 +37,8 @@ from callboard.consensus.pysyncobj_engine.options import CoreSettings, Pysyncobj
 from callboard.consensus.pysyncobj_engine.outbox import Outbox
 from callboard.consensus.pysyncobj_engine.salvage import salvage
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.listening import AddressError, AddressNotYetError, Listener
-from harness.processes import wait_until
+from callboard.transport.listener import AddressError, AddressNotYetError, Listener
+from harness.cluster.processes import wait_until
 from tests.consensus.state_machine import ListMachine
 from tests.consensus.test_snapshots import SNAPSHOT
 

@@ -14,7 +14,6 @@ import msgspec
 import pytest
 from attrs import define, evolve, field
 
-from callboard.certificates import HostIdentity, OperatorIdentity, ReplicaIdentity
 from callboard.consensus.interface import EngineStartError, Peer
 from callboard.consensus.pysyncobj_engine import transport
 from callboard.consensus.pysyncobj_engine.codec import BadMessage
@@ -22,11 +21,12 @@ from callboard.consensus.pysyncobj_engine.identity import Directory
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
-from callboard.tls import RenewedCertificates, TlsFiles
-from harness.processes import DEADLINE_S
+from callboard.transport.identity import HostIdentity, OperatorIdentity, ReplicaIdentity
+from callboard.transport.tls import RenewedCertificates, TlsFiles
+from harness.cluster.certificates import Authority, Name
+from harness.cluster.certificates import replica as replica_identity
+from harness.cluster.processes import DEADLINE_S
 from harness.simulation.disk import SimDisk
-from tests.certificates import Authority, Name
-from tests.certificates import replica as replica_identity
 from tests.consensus.conformance import eventually
 
 IDS = ("a", "b", "c")

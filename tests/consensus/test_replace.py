@@ -19,8 +19,8 @@ from callboard.consensus.pysyncobj_engine.core import Core, Joining
 from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory, open_real_directory
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.disk import SimDisk
-from harness.violation import PropertyViolation
 from tests.consensus.conformance import eventually, settled
 from tests.consensus.engine_cluster import SETTINGS, EngineCluster
 from tests.consensus.state_machine import ListMachine

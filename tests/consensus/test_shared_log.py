@@ -13,8 +13,8 @@ from attrs import evolve
 
 from callboard.consensus.interface import Engine, Leadership, LeadershipObserver, NotApplied, OutcomeUnknown, ReadFailed
 from callboard.testing import shared_log
+from callboard.testing.links import Links
 from callboard.testing.shared_log import LogTimes, SharedLog, Situation
-from callboard.wire.links import Links
 from tests.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance, settled
 from tests.consensus.processes import ProcessCluster, Walk
 from tests.consensus.state_machine import ListMachine

@@ -12,8 +12,8 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from callboard.core.log import commands, membership, snapshot
-from callboard.core.log.commands import (
+from callboard.core.state import commands, membership, snapshot
+from callboard.core.state.commands import (
     AnnounceService,
     AwaitState,
     BeginRestore,
@@ -43,12 +43,12 @@ from callboard.core.log.commands import (
     TakeState,
     TakeStore,
 )
-from callboard.core.log.feature_levels import KNOWN_FEATURE_LEVEL
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.slot_records import HostMark, NativeHostRecord, StoreFloor
-from callboard.core.log.store_owners import FAILOVER
-from callboard.core.log.versions import Policy
-from callboard.sidecars.core.records import SidecarRecord
+from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.slot_records import HostMark, NativeHostRecord, StoreFloor
+from callboard.core.state.store_owners import FAILOVER
+from callboard.core.state.versions import Policy
 
 FOLDER = Path(__file__).parent / "feature_levels"
 

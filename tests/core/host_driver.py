@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord, SlotTable
-from callboard.core.log.table_view import HostEntry, TableView, make_view
-from callboard.core.log.tracing import Fields
-from callboard.core.log.versions import Policy
-from callboard.core.native.host import HostPhase, NativeHost
-from callboard.core.native.host_events import (
+from callboard.core.hosts.host import HostPhase, NativeHost
+from callboard.core.hosts.host_events import (
     AnswerReceived,
     Connected,
     GoneReceived,
@@ -21,8 +17,12 @@ from callboard.core.native.host_events import (
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.native.messages import Gone, Grants, Held, Renewal, RenewalAnswer, Tick, Welcome
-from callboard.core.native.tables import diff
+from callboard.core.hosts.messages import Gone, Grants, Held, Renewal, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.tables import diff
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, SlotTable
+from callboard.core.state.table_view import HostEntry, TableView, make_view
+from callboard.core.state.tracing import Fields
+from callboard.core.state.versions import Policy
 
 SETTINGS = HandoffSettings(lease_ms=1000, drain_ms=200, margin_ms=100, tick_ms=40, failure_timeout_ms=1100)
 ME, OTHER = 7, 8

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from callboard.core.log.commands import Command, CommitNativeBatch, CreateNativeNamespace, Removal, StartEpoch
-from callboard.core.log.records import Answer
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord, NativeNamespace
-from callboard.core.log.versions import Policy
-from callboard.core.native.leader import TAKEOVER_AFTER_MS, NativeLeader
-from callboard.core.native.leader_events import (
+from callboard.core.hosts.leader import TAKEOVER_AFTER_MS, NativeLeader
+from callboard.core.hosts.leader_events import (
     CloseStream,
     FarewellReceived,
     HelloReceived,
@@ -29,7 +25,7 @@ from callboard.core.native.leader_events import (
     StreamEnded,
     TableRequested,
 )
-from callboard.core.native.messages import (
+from callboard.core.hosts.messages import (
     Farewell,
     Held,
     Hello,
@@ -40,8 +36,12 @@ from callboard.core.native.messages import (
     TableRequest,
     Tick,
 )
-from harness.log_entries import check_fits
+from callboard.core.state.commands import Command, CommitNativeBatch, CreateNativeNamespace, Removal, StartEpoch
+from callboard.core.state.records import Answer
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, NativeNamespace
+from callboard.core.state.versions import Policy
 from tests.core.log_driver import Log
+from tests.support.log_entries import check_fits
 
 NAME = "shop"
 SETTINGS = HandoffSettings(

@@ -6,7 +6,7 @@ from typing import Any
 
 from attrs import evolve
 
-from callboard.core.log.commands import (
+from callboard.core.state.commands import (
     UNPROTECTED,
     Command,
     CommitNativeBatch,
@@ -20,11 +20,11 @@ from callboard.core.log.commands import (
     decode_request,
     encode_request,
 )
-from callboard.core.log.membership import apply
-from callboard.core.log.records import Answer, AnswerCode, ReplicatedState
-from callboard.core.log.slot_records import HostMark, NativeHostRecord, NativeNamespace
-from callboard.core.log.versions import Policy
-from callboard.sidecars.core.records import SidecarRecord
+from callboard.core.state.membership import apply
+from callboard.core.state.records import Answer, AnswerCode, ReplicatedState
+from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.slot_records import HostMark, NativeHostRecord, NativeNamespace
+from callboard.core.state.versions import Policy
 
 
 class Log:

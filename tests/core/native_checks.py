@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from callboard.core.log.versions import Policy
-from callboard.core.native.host_events import Right
-from harness.violation import PropertyViolation
+from callboard.core.hosts.host_events import Right
+from callboard.core.state.versions import Policy
+from harness.checkers.violation import PropertyViolation
 from tests.core.native_parts import Process, Slot
 
 if TYPE_CHECKING:

@@ -14,14 +14,8 @@ from typing import Any, ClassVar
 
 from attrs import Factory, define, evolve
 
-from callboard.core.log.commands import Command, CreateNativeNamespace, Request, StartEpoch
-from callboard.core.log.membership import apply
-from callboard.core.log.records import Answer, ReplicatedState
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord, NativeNamespace
-from callboard.core.log.table_view import make_view, view_of
-from callboard.core.log.versions import Policy
-from callboard.core.native.host import NativeHost
-from callboard.core.native.host_events import (
+from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host_events import (
     AnswerReceived,
     CancelTurns,
     Connected,
@@ -45,8 +39,8 @@ from callboard.core.native.host_events import (
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.native.leader import NativeLeader
-from callboard.core.native.leader_events import (
+from callboard.core.hosts.leader import NativeLeader
+from callboard.core.hosts.leader_events import (
     CloseStream,
     FarewellReceived,
     HelloReceived,
@@ -68,9 +62,14 @@ from callboard.core.native.leader_events import (
     StreamEnded,
     TableRequested,
 )
-from callboard.core.native.messages import NO_INCARNATION, Gone, Tick
-from harness.log_entries import check_fits
-from harness.violation import PropertyViolation
+from callboard.core.hosts.messages import NO_INCARNATION, Gone, Tick
+from callboard.core.state.commands import Command, CreateNativeNamespace, Request, StartEpoch
+from callboard.core.state.membership import apply
+from callboard.core.state.records import Answer, ReplicatedState
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, NativeNamespace
+from callboard.core.state.table_view import make_view, view_of
+from callboard.core.state.versions import Policy
+from harness.checkers.violation import PropertyViolation
 from tests.core.native_checks import check_rights
 from tests.core.native_parts import (
     NAMESPACE,
@@ -87,6 +86,7 @@ from tests.core.native_parts import (
     Turn,
     slots_of,
 )
+from tests.support.log_entries import check_fits
 
 
 @define(eq=False)

@@ -6,13 +6,13 @@ from collections import deque
 
 from attrs import Factory, define
 
-from callboard.core.log.commands import Command, FenceSpan, SlotSpan
-from callboard.core.log.slot_records import HandoffSettings
-from callboard.core.native.host import NativeHost
-from callboard.core.native.host_events import HostEvent, Right
-from callboard.core.native.leader import NativeLeader
-from callboard.core.native.leader_events import LeaderEvent
-from callboard.core.native.messages import Held, Hello, SlotRun
+from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host_events import HostEvent, Right
+from callboard.core.hosts.leader import NativeLeader
+from callboard.core.hosts.leader_events import LeaderEvent
+from callboard.core.hosts.messages import Held, Hello, SlotRun
+from callboard.core.state.commands import Command, FenceSpan, SlotSpan
+from callboard.core.state.slot_records import HandoffSettings
 
 NAMESPACE = "shop"
 SLOT_BITS = 4

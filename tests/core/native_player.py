@@ -20,11 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from callboard.core.log.commands import Command, CommitNativeBatch, StartEpoch
-from callboard.core.log.records import Answer
-from callboard.core.log.slot_records import HandoffSettings, HostMark, NativeNamespace
-from callboard.core.log.versions import Version
-from callboard.core.native.host_events import (
+from callboard.core.hosts.host_events import (
     AnswerReceived,
     CancelTurns,
     Drained,
@@ -44,15 +40,19 @@ from callboard.core.native.host_events import (
     TurnsLeft,
     WelcomeReceived,
 )
-from callboard.core.native.leader_events import (
+from callboard.core.hosts.leader_events import (
     FarewellReceived,
     HelloReceived,
     LeaderEvent,
     RenewalReceived,
     TableRequested,
 )
-from callboard.core.native.messages import Held, Hello, Renewal, RenewalAnswer, SlotRun
-from callboard.core.native.slot_index import slot_runs
+from callboard.core.hosts.messages import Held, Hello, Renewal, RenewalAnswer, SlotRun
+from callboard.core.hosts.slot_index import slot_runs
+from callboard.core.state.commands import Command, CommitNativeBatch, StartEpoch
+from callboard.core.state.records import Answer
+from callboard.core.state.slot_records import HandoffSettings, HostMark, NativeNamespace
+from callboard.core.state.versions import Version
 from tests.core.native_network import NativeNetwork
 from tests.core.native_parts import NAMESPACE, Path, Process, Slot, Turn, slots_of
 

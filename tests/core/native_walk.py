@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from callboard.core.native.host_events import LeaveRequested
-from callboard.core.native.leader_events import RenewalReceived
+from callboard.core.hosts.host_events import LeaveRequested
+from callboard.core.hosts.leader_events import RenewalReceived
 from tests.core.native_checks import check_rights
 from tests.core.native_network import NativeNetwork
 from tests.core.native_parts import KINDS, NAMES, SLOT_BITS, Path, Process

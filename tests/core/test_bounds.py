@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.log import membership, slot_membership
-from callboard.core.log.commands import (
+from callboard.core.state import membership, slot_membership
+from callboard.core.state import sidecar_membership as sidecars
+from callboard.core.state.commands import (
     AnnounceService,
     BeginRestore,
     Command,
@@ -29,13 +30,12 @@ from callboard.core.log.commands import (
     StartEpoch,
     encoded_bytes,
 )
-from callboard.core.log.records import Answer, AnswerCode, LeaderService, ReplicatedState
-from callboard.core.log.slot_membership import native_host_problem
-from callboard.core.log.slot_records import FORMER_LIFE, HostMark, NativeHostRecord
-from callboard.core.log.versions import MAX_GENERATION, Policy
-from callboard.sidecars.core import membership as sidecars
-from callboard.sidecars.core.membership import host_problem
-from callboard.sidecars.core.records import SidecarRecord
+from callboard.core.state.records import Answer, AnswerCode, LeaderService, ReplicatedState
+from callboard.core.state.sidecar_membership import host_problem
+from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.slot_membership import native_host_problem
+from callboard.core.state.slot_records import FORMER_LIFE, HostMark, NativeHostRecord
+from callboard.core.state.versions import MAX_GENERATION, Policy
 from tests.core.log_driver import Log, native, sidecar, two_namespaces
 
 NAME_MAX = 255

@@ -7,10 +7,7 @@ from typing import TypeVar
 
 import pytest
 
-from callboard.addresses import moved_text
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord, StoreFloor
-from callboard.core.log.versions import Policy
-from callboard.core.native.connection import (
+from callboard.core.hosts.connection import (
     FIRST_PAUSE_MS,
     LONGEST_PAUSE_MS,
     SILENCE_MS,
@@ -26,7 +23,7 @@ from callboard.core.native.connection import (
     StoreAwaited,
     Welcomed,
 )
-from callboard.core.native.host_events import (
+from callboard.core.hosts.host_events import (
     AnswerReceived,
     Connected,
     Disconnected,
@@ -41,10 +38,13 @@ from callboard.core.native.host_events import (
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.native.leases import BLOCKED_MS, patience_ms, stood_still
-from callboard.core.native.messages import Farewell, Gone, Held, Hello, RenewalAnswer, Tick, Welcome
-from callboard.core.native.replicas import ReplicaAddresses
-from callboard.core.native.tables import diff
+from callboard.core.hosts.leases import BLOCKED_MS, patience_ms, stood_still
+from callboard.core.hosts.messages import Farewell, Gone, Held, Hello, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.replicas import ReplicaAddresses
+from callboard.core.hosts.tables import diff
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, StoreFloor
+from callboard.core.state.versions import Policy
+from callboard.util.addresses import moved_text
 from tests.core.host_driver import view
 
 REPLICAS = ("r1:1", "r2:1", "r3:1")

@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from callboard.consensus.interface import EngineLimits
-from callboard.core.log.commands import (
+from callboard.core.hosts.messages import Held
+from callboard.core.state.commands import (
     LAST_ID,
     Command,
     CommitBatch,
@@ -29,15 +30,14 @@ from callboard.core.log.commands import (
     encode_request,
     encoded_bytes,
 )
-from callboard.core.log.moves import ADDRESS_LENGTH_MAX, SUCCESSOR_ADDRESSES_MAX
-from callboard.core.log.slot_membership import REASON_LENGTH_MAX, native_host_problem
-from callboard.core.log.slot_records import LEASE_MS_MAX, HostMark, NativeHostRecord, StoreFloor
-from callboard.core.log.store_owners import FENCE_MAX
-from callboard.core.log.versions import MAX_GENERATION
-from callboard.core.native.messages import Held
-from callboard.server.restore import PART_BYTES
-from callboard.sidecars.core.membership import host_problem
-from callboard.sidecars.core.records import SidecarRecord
+from callboard.core.state.moves import ADDRESS_LENGTH_MAX, SUCCESSOR_ADDRESSES_MAX
+from callboard.core.state.sidecar_membership import host_problem
+from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.slot_membership import REASON_LENGTH_MAX, native_host_problem
+from callboard.core.state.slot_records import LEASE_MS_MAX, HostMark, NativeHostRecord, StoreFloor
+from callboard.core.state.store_owners import FENCE_MAX
+from callboard.core.state.versions import MAX_GENERATION
+from callboard.server.admin.restore import PART_BYTES
 from harness.seeded_bugs import BUGS, put_in
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
 from tests.core.log_driver import native, sidecar

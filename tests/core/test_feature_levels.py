@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from callboard.core.log import snapshot
-from callboard.core.log.commands import KINDS, decode_request, encode_request
-from callboard.core.log.feature_levels import KNOWN_FEATURE_LEVEL
+from callboard.core.state import snapshot
+from callboard.core.state.commands import KINDS, decode_request, encode_request
+from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from tests.core.feature_level_fixture import FOLDER, replay
 
 REWRITE = (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import CommitNativeBatch, RemoveTombstones
-from callboard.core.log.snapshot import decode_state, encode_state
-from callboard.core.native.leader_events import SendAnswer
+from callboard.core.hosts.leader_events import SendAnswer
+from callboard.core.state.commands import CommitNativeBatch, RemoveTombstones
+from callboard.core.state.snapshot import decode_state, encode_state
 from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, record
 
 VICTIM = record("victim", process="secret of the victim")

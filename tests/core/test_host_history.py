@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from callboard.core.log import host_history
-from callboard.core.log.commands import CommitNativeBatch, CreateNativeNamespace, Removal
-from callboard.core.log.slot_records import Cause, Departure, HostHistory
-from callboard.core.log.snapshot import decode_state, encode_state
-from callboard.core.log.versions import Policy
-from callboard.server.host_history import departures
+from callboard.core.state import host_history
+from callboard.core.state.commands import CommitNativeBatch, CreateNativeNamespace, Removal
+from callboard.core.state.slot_records import Cause, Departure, HostHistory
+from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.core.state.versions import Policy
+from callboard.server.hosts.history import departures
 from spec.model.history import History
 from tests.core.log_driver import Log, native
 

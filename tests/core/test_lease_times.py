@@ -1,12 +1,12 @@
-"""How often hosts renew, and how long silence lasts. tests/model/test_models.py has the deadlines of leases."""
+"""How often hosts renew, and how long silence lasts. tests/properties/reference/test_models.py has the deadlines of leases."""
 
 from __future__ import annotations
 
 from attrs import evolve
 
-from callboard.core.log.slot_records import HandoffSettings
-from callboard.core.log.versions import Policy
-from callboard.core.native.leases import renew_every_ms, sign_of_life_ms, silence_ms
+from callboard.core.hosts.leases import renew_every_ms, sign_of_life_ms, silence_ms
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.state.versions import Policy
 
 
 def test_how_often_hosts_renew() -> None:

@@ -7,8 +7,8 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.core.log import feature_levels, snapshot
-from callboard.core.log.commands import (
+from callboard.core.state import feature_levels, snapshot
+from callboard.core.state.commands import (
     DeleteNamespace,
     MalformedCommandError,
     OpenSession,
@@ -19,9 +19,9 @@ from callboard.core.log.commands import (
     decode_request,
     encode_request,
 )
-from callboard.core.log.feature_levels import KNOWN_FEATURE_LEVEL, UnknownFeatureLevelError
-from callboard.core.log.membership import apply
-from callboard.core.log.records import Answer, AnswerCode
+from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL, UnknownFeatureLevelError
+from callboard.core.state.membership import apply
+from callboard.core.state.records import Answer, AnswerCode
 from tests.core.log_driver import Log
 
 

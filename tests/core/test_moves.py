@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from attrs import evolve
 
-from callboard.core.log.commands import (
+from callboard.core.state.commands import (
     AnnounceService,
     AwaitState,
     BeginRestore,
@@ -17,8 +17,8 @@ from callboard.core.log.commands import (
     StartEpoch,
     TakeState,
 )
-from callboard.core.log.records import AnswerCode, LeaderService
-from callboard.core.log.snapshot import digest, encode_state
+from callboard.core.state.records import AnswerCode, LeaderService
+from callboard.core.state.snapshot import digest, encode_state
 from tests.core.log_driver import Log
 
 SIDECARS = CreateNamespace("sidecars")

@@ -8,7 +8,11 @@ from itertools import pairwise
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import (
+from callboard.core.hosts import leader
+from callboard.core.hosts.leader import INSTALL_TICKS, Joins
+from callboard.core.hosts.leader_events import LeaderLimits, ProposalDone
+from callboard.core.hosts.messages import SlotRun
+from callboard.core.state.commands import (
     LATEST_S,
     CommitNativeBatch,
     ConfirmClear,
@@ -17,13 +21,9 @@ from callboard.core.log.commands import (
     SlotSpan,
     encoded_bytes,
 )
-from callboard.core.log.records import NAME_LENGTH_MAX, Answer, AnswerCode
-from callboard.core.log.slot_membership import REASON_LENGTH_MAX
-from callboard.core.log.slot_records import NativeHostRecord, NativeMember
-from callboard.core.native import leader
-from callboard.core.native.leader import INSTALL_TICKS, Joins
-from callboard.core.native.leader_events import LeaderLimits, ProposalDone
-from callboard.core.native.messages import SlotRun
+from callboard.core.state.records import NAME_LENGTH_MAX, Answer, AnswerCode
+from callboard.core.state.slot_membership import REASON_LENGTH_MAX
+from callboard.core.state.slot_records import NativeHostRecord, NativeMember
 from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, moved, record, two_hosts
 
 TICK_MS = SETTINGS.tick_ms
@@ -108,7 +108,7 @@ def test_a_batch_waits_while_most_of_many_hosts_install_the_last_one(
     they_install: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Hosts of a large cluster would otherwise get tables faster than they can install them."""
-    monkeypatch.setattr("callboard.core.native.known_hosts.LAGGING_IGNORED", 2)
+    monkeypatch.setattr("callboard.core.hosts.known_hosts.LAGGING_IGNORED", 2)
     driver, hosts = LeaderDriver(), range(1, 7)
     for number in hosts:
         driver.hello(number, record(f"host-{number}"))
@@ -132,7 +132,7 @@ def test_a_batch_waits_while_most_of_many_hosts_install_the_last_one(
 
 
 def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.core.log.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 2)
+    monkeypatch.setattr("callboard.core.state.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 2)
     driver = LeaderDriver()
     leaving = [(stream_id, driver.join(stream_id, record(name))) for stream_id, name in enumerate("wxyz", start=1)]
     driver.hello(9, record("b"))
@@ -161,7 +161,7 @@ def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(mo
 
 
 def test_refused_hosts_that_come_again_and_again_keep_no_silent_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.core.log.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 1)
+    monkeypatch.setattr("callboard.core.state.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 1)
     driver = LeaderDriver()
     driver.join(1, record("a"))
     driver.now_ms += SETTINGS.failure_timeout_ms

@@ -10,10 +10,8 @@ from collections.abc import Callable
 import pytest
 from attrs import evolve
 
-from callboard.core.log.table_view import make_view
-from callboard.core.log.versions import Policy
-from callboard.core.native.host import HELLO_REPEAT_MS, UNANSWERED_MAX, HostPhase, SentRenewals
-from callboard.core.native.host_events import (
+from callboard.core.hosts.host import HELLO_REPEAT_MS, UNANSWERED_MAX, HostPhase, SentRenewals
+from callboard.core.hosts.host_events import (
     CancelTurns,
     Connected,
     Disconnected,
@@ -35,8 +33,10 @@ from callboard.core.native.host_events import (
     TableReceived,
     TurnsOf,
 )
-from callboard.core.native.messages import NO_INCARNATION, Farewell, Held, SlotRun, TableRequest
-from callboard.core.native.tables import diff
+from callboard.core.hosts.messages import NO_INCARNATION, Farewell, Held, SlotRun, TableRequest
+from callboard.core.hosts.tables import diff
+from callboard.core.state.table_view import make_view
+from callboard.core.state.versions import Policy
 from tests.core.host_driver import (
     ADMIT_MS,
     CANCEL_MS,
@@ -338,7 +338,7 @@ def test_renewals_are_a_millisecond_apart_under_the_shortest_ticks_too() -> None
 
 
 def test_of_very_many_rights_that_ended_so_many_are_asked_for_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.core.native.rights.REQUESTS_MAX", 2)
+    monkeypatch.setattr("callboard.core.hosts.rights.REQUESTS_MAX", 2)
     driver = joined((ME, ME, ME, ME))
     driver.grant(*(Held("cart", slot, 1, 4, 5 + slot) for slot in range(4)))
     driver.event(Disconnected(1))

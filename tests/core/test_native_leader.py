@@ -5,12 +5,9 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import CommitNativeBatch, Removal
-from callboard.core.log.slot_records import Cause, StoreFloor
-from callboard.core.log.versions import Policy
-from callboard.core.native.known_hosts import KnownHost
-from callboard.core.native.leader import TAKEOVER_AFTER_MS
-from callboard.core.native.leader_events import (
+from callboard.core.hosts.known_hosts import KnownHost
+from callboard.core.hosts.leader import TAKEOVER_AFTER_MS
+from callboard.core.hosts.leader_events import (
     CloseStream,
     FarewellReceived,
     HelloReceived,
@@ -24,9 +21,12 @@ from callboard.core.native.leader_events import (
     SendTable,
     SendWelcome,
 )
-from callboard.core.native.log_requests import RenewalChecks
-from callboard.core.native.messages import Farewell, Gone, Held, Hello, Renewal, SlotRun
-from callboard.core.native.tables import diff
+from callboard.core.hosts.log_requests import RenewalChecks
+from callboard.core.hosts.messages import Farewell, Gone, Held, Hello, Renewal, SlotRun
+from callboard.core.hosts.tables import diff
+from callboard.core.state.commands import CommitNativeBatch, Removal
+from callboard.core.state.slot_records import Cause, StoreFloor
+from callboard.core.state.versions import Policy
 from tests.core.leader_driver import NAME, SETTINGS, SLOT_BITS, START_MS, LeaderDriver, one_host, record
 
 TICK_MS = SETTINGS.tick_ms

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.core.log.commands import CommitNativeBatch, ConfirmClear, Removal, RemoveTombstones, Room, SlotSpan
-from callboard.core.log.slot_records import Cause
-from callboard.core.log.versions import Policy
-from callboard.core.native.leader_events import LeaderLimits, ProposalFailed, SendGone, SendTable
-from callboard.core.native.leases import overdue_after_ms
-from callboard.core.native.messages import Held, RenewalAnswer, RetainedActors
+from callboard.core.hosts.leader_events import LeaderLimits, ProposalFailed, SendGone, SendTable
+from callboard.core.hosts.leases import overdue_after_ms
+from callboard.core.hosts.messages import Held, RenewalAnswer, RetainedActors
+from callboard.core.state.commands import CommitNativeBatch, ConfirmClear, Removal, RemoveTombstones, Room, SlotSpan
+from callboard.core.state.slot_records import Cause
+from callboard.core.state.versions import Policy
 from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, all_held, moved, one_host, record, two_hosts
 
 TICK_MS = SETTINGS.tick_ms

@@ -6,12 +6,12 @@ from itertools import pairwise
 
 from attrs import evolve
 
-from callboard.core.log.commands import CommitNativeBatch
-from callboard.core.log.slot_records import SlotRights, SlotTable, StoreFloor
-from callboard.core.native.leader_events import RenewalReceived, StateChanged
-from callboard.core.native.leases import overdue_after_ms
-from callboard.core.native.messages import Held, Renewal, RetainedActors
-from callboard.core.native.views import THE_LEADER, Giver, LeaseState, Waiting
+from callboard.core.hosts.leader_events import RenewalReceived, StateChanged
+from callboard.core.hosts.leases import overdue_after_ms
+from callboard.core.hosts.messages import Held, Renewal, RetainedActors
+from callboard.core.hosts.views import THE_LEADER, Giver, LeaseState, Waiting
+from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.slot_records import SlotRights, SlotTable, StoreFloor
 from tests.core.leader_driver import NAME, SETTINGS, SLOT_BITS, START_MS, all_held, moved, one_host, record, two_hosts
 
 TICK_MS = SETTINGS.tick_ms

@@ -1,6 +1,6 @@
 """Random walks of leaders and hosts without a model: that they meet something, and what has no model.
 
-Walks of policy `exclusive` are in tests/model/exclusive_machine.py, with their model and the bugs that they find.
+Walks of policy `exclusive` are in tests/properties/reference/exclusive_machine.py, with their model and the bugs that they find.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from random import Random
 import pytest
 from attrs import evolve
 
-from callboard.core.log.versions import Policy
-from callboard.core.native.messages import NO_INCARNATION, Gone
+from callboard.core.hosts.messages import NO_INCARNATION, Gone
+from callboard.core.state.versions import Policy
+from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs.handoff import BUGS
-from harness.violation import PropertyViolation
 from tests.core.native_checks import check_healed
 from tests.core.native_network import NativeNetwork
 from tests.core.native_parts import SETTINGS

@@ -1,14 +1,14 @@
 """`ApplyOnce`: what comes again under a known request has no second effect, and gets the first answer.
 
-tests/model/membership_machine.py compares sessions and operators' requests with a model.
+tests/properties/reference/membership_machine.py compares sessions and operators' requests with a model.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from callboard.core.log import membership
-from callboard.core.log.commands import (
+from callboard.core.state import membership
+from callboard.core.state.commands import (
     Command,
     CommitBatch,
     CommitNativeBatch,
@@ -20,8 +20,8 @@ from callboard.core.log.commands import (
     RequestId,
     StartEpoch,
 )
-from callboard.core.log.records import Answer, AnswerCode
-from callboard.core.log.versions import Version
+from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.versions import Version
 from tests.core.log_driver import Log, native, sidecar, two_namespaces
 
 DIGEST = b"sixteen bytes .."

@@ -5,9 +5,8 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.core.log.versions import Policy
-from callboard.core.native.host import RETAIN_AFTER_MS, HostPhase
-from callboard.core.native.host_events import (
+from callboard.core.hosts.host import RETAIN_AFTER_MS, HostPhase
+from callboard.core.hosts.host_events import (
     CancelTurn,
     CancelTurns,
     Disconnected,
@@ -27,8 +26,9 @@ from callboard.core.native.host_events import (
     TurnsLeft,
     TurnsOf,
 )
-from callboard.core.native.messages import Held, Renewal, RetainedActors, SlotRun
-from callboard.core.native.rights import RETAINED_BYTES_MAX
+from callboard.core.hosts.messages import Held, Renewal, RetainedActors, SlotRun
+from callboard.core.hosts.rights import RETAINED_BYTES_MAX
+from callboard.core.state.versions import Policy
 from tests.core.host_driver import (
     ADMIT_MS,
     GATE_MS,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from callboard.core.log.slot_records import NOBODY, NativeNamespace, SlotRights, SlotTable
-from callboard.core.log.versions import Policy, Version
-from callboard.core.native.messages import Held, SlotRun
-from callboard.core.native.slot_index import NO_ACTORS, Holding, SlotIndex, excepting, held_runs
+from callboard.core.hosts.messages import Held, SlotRun
+from callboard.core.hosts.slot_index import NO_ACTORS, Holding, SlotIndex, excepting, held_runs
+from callboard.core.state.slot_records import NOBODY, NativeNamespace, SlotRights, SlotTable
+from callboard.core.state.versions import Policy, Version
 
 
 def shop(owner: int = 2, since: int = 2, fence: int = 7, pending: tuple[int, ...] = (1,)) -> NativeNamespace:

@@ -1,6 +1,6 @@
 """What batches do to members, tables, rights and fences of a native namespace: promises that are worth a name.
 
-`tests/model/table_machine.py` compares all of this with a model.
+`tests/properties/reference/table_machine.py` compares all of this with a model.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.core.log import slot_membership, slot_records
-from callboard.core.log.commands import (
+from callboard.core.state import slot_membership, slot_records
+from callboard.core.state.commands import (
     CommitNativeBatch,
     ConfirmClear,
     CreateNativeNamespace,
@@ -22,15 +22,15 @@ from callboard.core.log.commands import (
     RemoveTombstones,
     SlotSpan,
 )
-from callboard.core.log.records import AnswerCode
-from callboard.core.log.slot_assignment import Candidate, assign, empty_table
-from callboard.core.log.slot_records import FORMER_LIFE, HostMark, SlotRights, slot_of
-from callboard.core.log.versions import Policy
+from callboard.core.state.records import AnswerCode
+from callboard.core.state.slot_assignment import Candidate, assign, empty_table
+from callboard.core.state.slot_records import FORMER_LIFE, HostMark, SlotRights, slot_of
+from callboard.core.state.versions import Policy
 from spec.model.exclusive import Server
 from tests.core.leader_driver import record
 from tests.core.log_driver import Log, NativeLog
-from tests.model.support import agree_on_rights
-from tests.model.table_machine import as_member
+from tests.properties.reference.support import agree_on_rights
+from tests.properties.reference.table_machine import as_member
 
 SLOTS = 16
 

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 from attrs import define, evolve, field
 
-from callboard.core.log.versions import Policy
-from callboard.core.native.host_events import CancelTurns, Ended, EndReason, HostEffect, StopAdmitting, TurnsOf
+from callboard.core.hosts.host_events import CancelTurns, Ended, EndReason, HostEffect, StopAdmitting, TurnsOf
+from callboard.core.state.versions import Policy
+from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs.handoff import BUGS
-from harness.violation import PropertyViolation
 from tests.core.native_checks import check_healed
 from tests.core.native_network import NativeNetwork
 from tests.core.native_parts import KINDS, SETTINGS, SLOT_BITS, Process, Slot, slots_of

@@ -12,16 +12,17 @@ from itertools import product
 import pytest
 from attrs import evolve
 
-from callboard.core.log.commands import (
+from callboard.core.hosts.leader_events import CloseStream, LeaderLimits, SendGone, SendWelcome
+from callboard.core.state.commands import (
     CommitNativeBatch,
     CreateNativeNamespace,
     RemoveTombstones,
     StartEpoch,
     TakeStore,
 )
-from callboard.core.log.records import AnswerCode
-from callboard.core.log.slot_records import FORMER_LIFE, LEASE_MS_MAX, NativeHostRecord, OwnedStore, StoreFloor
-from callboard.core.log.store_owners import (
+from callboard.core.state.records import AnswerCode
+from callboard.core.state.slot_records import FORMER_LIFE, LEASE_MS_MAX, NativeHostRecord, OwnedStore, StoreFloor
+from callboard.core.state.store_owners import (
     DRAWN_GENERATIONS,
     FAILOVER,
     FENCE_MAX,
@@ -31,8 +32,7 @@ from callboard.core.log.store_owners import (
     generation_after,
     lost_store_problem,
 )
-from callboard.core.log.versions import MAX_NEW_GENERATION, Policy
-from callboard.core.native.leader_events import CloseStream, LeaderLimits, SendGone, SendWelcome
+from callboard.core.state.versions import MAX_NEW_GENERATION, Policy
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
 from tests.core.log_driver import NativeLog
 
@@ -289,7 +289,7 @@ def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
 
 
 def test_seeded_bug_a_cluster_skips_no_generation_after_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.core.log.store_owners.FAILOVER_STEPS", (1,))
+    monkeypatch.setattr("callboard.core.state.store_owners.FAILOVER_STEPS", (1,))
     with pytest.raises(AssertionError, match="two clusters have one generation"):
         test_a_cluster_skips_the_generations_that_a_standby_has_missed()
 

@@ -1,6 +1,6 @@
 """Tables on the wire: digests that are the same on every computer for ever, deltas, and the feed that a leader keeps.
 
-tests/model/table_machine.py installs deltas in any order beside a model.
+tests/properties/reference/table_machine.py installs deltas in any order beside a model.
 """
 
 from __future__ import annotations
@@ -16,18 +16,7 @@ from attrs import evolve
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from callboard.core.log.slot_records import NativeNamespace, SlotTable
-from callboard.core.log.table_view import (
-    HostEntry,
-    TableError,
-    TableView,
-    changed_slots,
-    empty_view,
-    make_view,
-    view_of,
-)
-from callboard.core.log.versions import Policy, Version
-from callboard.core.native.tables import (
+from callboard.core.hosts.tables import (
     SlotRange,
     TableFeed,
     TypeChanges,
@@ -37,6 +26,17 @@ from callboard.core.native.tables import (
     patch,
     runs,
 )
+from callboard.core.state.slot_records import NativeNamespace, SlotTable
+from callboard.core.state.table_view import (
+    HostEntry,
+    TableError,
+    TableView,
+    changed_slots,
+    empty_view,
+    make_view,
+    view_of,
+)
+from callboard.core.state.versions import Policy, Version
 
 BITS = 4
 SLOTS = 1 << BITS

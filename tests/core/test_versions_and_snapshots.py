@@ -10,13 +10,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from callboard.core.durations import format_duration_ms, parse_duration_ms
-from callboard.core.log import snapshot
-from callboard.core.log.commands import CommitBatch, CommitNativeBatch, CreateNamespace
-from callboard.core.log.records import Answer, AnswerCode, ReplicatedState, Session
-from callboard.core.log.slot_assignment import empty_table
-from callboard.core.log.slot_records import LEASE_MS_MAX, HandoffSettings, NativeNamespace
-from callboard.core.log.snapshot import MAGIC, SnapshotError, decode_state, encode_state
-from callboard.core.log.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version, latest_generation
+from callboard.core.state import snapshot
+from callboard.core.state.commands import CommitBatch, CommitNativeBatch, CreateNamespace
+from callboard.core.state.records import Answer, AnswerCode, ReplicatedState, Session
+from callboard.core.state.slot_assignment import empty_table
+from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings, NativeNamespace
+from callboard.core.state.snapshot import MAGIC, SnapshotError, decode_state, encode_state
+from callboard.core.state.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version, latest_generation
 from tests.core.log_driver import native, sidecar, two_namespaces
 
 EXAMPLES = {

@@ -9,9 +9,9 @@ from math import ceil
 
 import pytest
 
-from callboard.core.log import slot_assignment
-from callboard.core.log.slot_assignment import Candidate, assign, empty_table
-from callboard.core.log.slot_records import SlotTable
+from callboard.core.state import slot_assignment
+from callboard.core.state.slot_assignment import Candidate, assign, empty_table
+from callboard.core.state.slot_records import SlotTable
 
 
 def checked_join(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-from harness.processes import REPOSITORY
+from harness.cluster.processes import REPOSITORY
 
 EXAMPLES = REPOSITORY / "impl" / "examples"
 

@@ -17,7 +17,7 @@ from attrs import frozen
 
 from callboard.cli.dependent import dependent
 from callboard.testing import ActorTestCluster
-from harness.processes import DEADLINE_S, REPOSITORY, Cluster, PortLease, wait_until
+from harness.cluster.processes import DEADLINE_S, REPOSITORY, Cluster, PortLease, wait_until
 from tests.examples.loading import example
 
 PATIENT = ("--lease=3m", "--drain=1m", "--margin=10s", "--failure-timeout=10m")

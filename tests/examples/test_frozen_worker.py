@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.frozen_worker import freeze
-from harness.guide import GUIDE
+from harness.demo.frozen_worker import freeze
+from harness.tools.docs import GUIDE
 
 
 @pytest.mark.process
@@ -18,4 +18,4 @@ async def test_a_frozen_worker_overwrites_a_cart_under_a_lock_and_not_an_actor(
 ) -> None:
     seen = await freeze(application, tmp_path)
     assert seen.endswith(f"{{'{kept}': 1, 'cup': 1}}")
-    assert f"harness.frozen_worker {application}\n{seen}" in (GUIDE / "from-a-lock.md").read_text(encoding="utf-8")
+    assert f"harness.demo.frozen_worker {application}\n{seen}" in (GUIDE / "from-a-lock.md").read_text(encoding="utf-8")

@@ -15,7 +15,7 @@ from aiohttp.test_utils import TestServer
 from callboard.cli.dependent import dependent
 from callboard.host import ActorKey, Reminder, ReminderQuery
 from callboard.testing import ActorTestCluster
-from harness.processes import REPOSITORY, PortLease
+from harness.cluster.processes import REPOSITORY, PortLease
 from tests.examples.loading import EXAMPLES, example
 from tests.server.support import memory_settings, serving
 

@@ -7,8 +7,8 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
-from harness.faults.checkers.models import ILLEGAL, Model
-from harness.faults.history import History, Note, Operation, Outcome, Phase
+from harness.checkers.history import History, Note, Operation, Outcome, Phase
+from harness.checkers.models import ILLEGAL, Model
 
 MS = 1_000_000
 _numbers = itertools.count(1)

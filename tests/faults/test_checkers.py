@@ -8,18 +8,13 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from harness.faults.checkers.activations import (
-    check_exactly_one,
-    check_one_turn,
-    check_single_activation,
-    check_turn_based,
-)
-from harness.faults.checkers.effects import check_acknowledged_once, check_fences, check_saves
-from harness.faults.checkers.processes import check_logs, check_processes, check_recovery, check_replicas
-from harness.faults.checkers.rights import check_gate, check_grants
-from harness.faults.checkers.tables import check_tables
-from harness.faults.checkers.verdict import CheckResult, Verdict
-from harness.faults.history import Fault, History, Note, Outcome
+from harness.checkers.activations import check_exactly_one, check_one_turn, check_single_activation, check_turn_based
+from harness.checkers.effects import check_acknowledged_once, check_fences, check_saves
+from harness.checkers.history import Fault, History, Note, Outcome
+from harness.checkers.processes import check_logs, check_processes, check_recovery, check_replicas
+from harness.checkers.rights import check_gate, check_grants
+from harness.checkers.tables import check_tables
+from harness.checkers.verdict import CheckResult, Verdict
 from harness.faults.verdicts import judge
 from tests.faults.histories import MS, history, note, operation, turn
 

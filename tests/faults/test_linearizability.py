@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from harness.faults.checkers.linearizability import Search, check
-from harness.faults.checkers.models import AppendList, Register
-from harness.faults.checkers.verdict import Verdict
-from harness.faults.history import Operation, Outcome
+from harness.checkers.history import Operation, Outcome
+from harness.checkers.linearizability import Search, check
+from harness.checkers.models import AppendList, Register
+from harness.checkers.verdict import Verdict
 from tests.faults.histories import drawn_register_history, linearizable_by_brute_force, operation
 
 LIMIT_S = 60.0

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.processes import HOST
 from harness.faults.links import Link, heal, proxied
-from harness.processes import HOST
 
 pytestmark = pytest.mark.process
 

@@ -20,26 +20,26 @@ import pytest
 from attrs import evolve, fields_dict
 
 from callboard.host import Client
+from harness.checkers.history import Fault, History, Note, Outcome, Recorder, save
+from harness.checkers.verdict import CheckResult, Verdict
+from harness.cluster.processes import REPOSITORY
 from harness.faults import pytest_plugin
 from harness.faults.__main__ import main
 from harness.faults.callers import Callers
 from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
-from harness.faults.checkers.verdict import CheckResult, Verdict
 from harness.faults.cluster import ETCD, RAFT, FaultCluster
-from harness.faults.history import Fault, History, Note, Outcome, Recorder, save
-from harness.faults.link_faults import links_of
-from harness.faults.pages.owners import EXCERPT_ROWS_MAX, excerpt
-from harness.faults.pages.run import PAGE, waited_s
-from harness.faults.pages.terminal import picture, told
-from harness.faults.pages.timeline import states
-from harness.faults.pages.view import View
+from harness.faults.nemesis.network import links_of
+from harness.faults.report.owners import EXCERPT_ROWS_MAX, excerpt
+from harness.faults.report.run import PAGE, waited_s
+from harness.faults.report.terminal import picture, told
+from harness.faults.report.timeline import states
+from harness.faults.report.view import View
 from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, UnsettledError, _Run, gaps_of, gates_of, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, SHORT, FaultSpec, Schedule, check, draw, load
 from harness.faults.schedules import save as save_schedule
 from harness.faults.verdicts import judge
 from harness.faults.world import KINDS, Course, World
-from harness.processes import REPOSITORY
 from harness.seeded_bugs import BUGS, Needs
 from tests.faults.histories import MS, history, note, operation, turn
 

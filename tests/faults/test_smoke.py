@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.faults.checkers.verdict import Verdict
+from harness.checkers.verdict import Verdict
 from harness.faults.runner import RunReport, run
 from harness.faults.scenarios import on
 from harness.faults.schedules import Schedule

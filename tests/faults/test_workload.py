@@ -17,22 +17,22 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from callboard.core.native.host_events import Ended, EndReason, Granted, Retained
+from callboard.core.hosts.host_events import Ended, EndReason, Granted, Retained
 from callboard.host import ActorFailedError, BusyError, Host, OutcomeUnknownError
-from callboard.wire import Code, StatusError
+from callboard.transport import Code, StatusError
+from harness.checkers.activations import check_one_turn
+from harness.checkers.history import Outcome, Recorder
+from harness.checkers.verdict import Verdict
+from harness.cluster.hosts import HostProcess
+from harness.cluster.processes import DEADLINE_S, wait_until
 from harness.faults import witness
 from harness.faults.callers import Caller, Callers, DidNotHappenError, Key, called, surely_not_done
-from harness.faults.checkers.activations import check_one_turn
-from harness.faults.checkers.verdict import Verdict
 from harness.faults.cluster import FaultCluster
-from harness.faults.disk_faults import lose_tail
-from harness.faults.history import Outcome, Recorder
+from harness.faults.nemesis.disk import lose_tail
+from harness.faults.nemesis.process import MEASURED_FROM_NS, measured_ppm
 from harness.faults.observers import bad_lines, callers_logged
-from harness.faults.process_faults import MEASURED_FROM_NS, measured_ppm
 from harness.faults.schedules import Schedule
 from harness.faults.workload_host import Journal, State, Trace, TracedHost, real_ns
-from harness.hosts import HostProcess
-from harness.processes import DEADLINE_S, wait_until
 
 
 @pytest.mark.process

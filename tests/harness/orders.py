@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from callboard.sidecars.generated.placement_pb2 import Host, PlacementOrder
+from callboard.server.dapr.generated.placement_pb2 import Host, PlacementOrder
 
 
 def order_bytes(operation: str, version: int = 0, hosts: Mapping[str, Iterable[str]] | None = None) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness import attack
+from harness.benchmarks import hostile_clients as attack
 
 pytestmark = pytest.mark.process
 

@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
-from harness import bench_calls, bench_engines, bench_hosts, bench_slots
-from harness.processes import Cluster
+from harness.benchmarks import calls as bench_calls
+from harness.benchmarks import engines as bench_engines
+from harness.benchmarks import hosts as bench_hosts
+from harness.benchmarks import slots as bench_slots
+from harness.cluster.processes import Cluster
 
 
 @pytest.mark.sampled

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from harness.processes import DEADLINE_S
-from harness.sidecars.crowd import Crowd, split_table
+from harness.cluster.processes import DEADLINE_S
+from harness.dapr.crowd import Crowd, split_table
 from tests.server.support import serving
 
 

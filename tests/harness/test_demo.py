@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from harness.demo import Call, Event, judge, pauses_ms
+from harness.demo.tour import Call, Event, judge, pauses_ms
 from tests.faults import histories
 
 CALLS = (

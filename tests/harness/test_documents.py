@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.documents import markdown_table, write_section
-from harness.processes import REPOSITORY
+from harness.cluster.processes import REPOSITORY
 from harness.seeded_bugs import BUGS
+from harness.tools.documents import markdown_table, write_section
 
 FOLDERS = ("impl", "spec", "harness", "tests", "tla")
 DOCUMENTS = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "spec/*.md", "harness/**/*.md", "tla/**/*.md")
@@ -94,7 +94,7 @@ def test_each_law_names_its_check_and_its_seeded_bug() -> None:
         assert set() < set(CODE.findall(bugs)) <= BUGS.keys(), law
 
 
-@pytest.mark.parametrize("cell", ["", "`host/app.py`", "`tests/gone.py::test_a`", "`tests/cart.py::test_a`"])
+@pytest.mark.parametrize("cell", ["", "`host/host.py`", "`tests/gone.py::test_a`", "`tests/support/cart.py::test_a`"])
 def test_a_cell_without_an_existing_test_is_found(cell: str) -> None:
     assert not names_tests(cell)
 
@@ -108,6 +108,6 @@ def test_what_does_not_exist_is_found() -> None:
 def test_documents_and_server_support_the_versions_of_dapr_that_the_trial_runs() -> None:
     page = REPOSITORY / "spec/guide/dapr.md"
     tried = re.findall(r"daprd-(1\.\d+)\.", page.read_text(encoding="utf-8"))
-    for path in (page, REPOSITORY / "README.md", REPOSITORY / "impl/callboard/sidecars/core/checks.py"):
+    for path in (page, REPOSITORY / "README.md", REPOSITORY / "impl/callboard/core/dapr/checks.py"):
         ranges = re.findall(r"\b(1\.\d\d) to (1\.\d\d)\b", path.read_text(encoding="utf-8"))
         assert set(ranges) == {(tried[0], tried[-1])}, path.name

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from harness.drill.__main__ import main, mistakes_of
-from harness.drill.faults import FAULTS
+from harness.runbooks.drill.__main__ import main, mistakes_of
+from harness.runbooks.drill.faults import FAULTS
 
 SLOW = "1. The disk of replica replica-2\n   is slow.\n   -> Move it.\n"
 CLOCK = "2. The clock of host h1 is 3,600 s ahead.\n   -> Set it.\n"

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.explore.__main__ import GRAPHS, TOURS, pages, write
-from tests.browser import page_of
+from harness.modelcheck.explore.__main__ import GRAPHS, TOURS, pages, write
+from tests.support.browser import page_of
 
 DUPLICATE = "MCUpstreamBarrier_BadDoubleActivation"
 MOVE = "MCExclusiveHandoff_Small"

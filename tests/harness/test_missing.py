@@ -7,10 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.processes import ENVIRONMENT
+from harness.cluster.processes import ENVIRONMENT
 
 TESTS = """
-from harness.missing import program
+from harness.cluster.programs import program
 def test_without_it(monkeypatch):
     monkeypatch.delenv("CI", raising=False)
     program("paternoster", "ask a museum")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from callboard.version import VERSION
-from harness.processes import REPOSITORY
+from harness.cluster.processes import REPOSITORY
 
 
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs a checkout")

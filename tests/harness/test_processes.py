@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import Cluster, Ended, PortLease, Process, ProcessError, kill_all, wait_until
+from harness.cluster.processes import Cluster, Ended, PortLease, Process, ProcessError, kill_all, wait_until
 
 
 def process(tmp_path: Path, code: str = "import time; time.sleep(600)") -> Process:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import DEADLINE_S, REPOSITORY
+from harness.cluster.processes import DEADLINE_S, REPOSITORY
 
 PYTHON = """#!/bin/bash
 # `-m venv DIRECTORY` puts a copy of this program there; `-m pip install ...` takes a line of the file `failures`, if it

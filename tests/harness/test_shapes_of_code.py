@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 from attrs import frozen
 
-from callboard.futures import TimeLimit
-from tests import leftovers
-from tests.cart import Cart
+from callboard.util.futures import TimeLimit
 from tests.host.lone_host import LoneHost
+from tests.support import leaks as leftovers
+from tests.support.cart import Cart
 
 PACKAGE = Path(__file__).resolve().parents[2] / "impl" / "callboard"
 WIDE_CATCHES = Path(__file__).with_name("wide_catches.toml")

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 import pytest
 
-from harness.sidecars.checks import WireChecks
-from harness.sidecars.events import SidecarSpec
-from harness.sidecars.tables import Order, read_order
+from harness.dapr.checks import WireChecks
+from harness.dapr.events import SidecarSpec
+from harness.dapr.tables import Order, read_order
 from tests.harness.orders import order_bytes
 
 A = SidecarSpec("a:1", "a", ("cat",))

@@ -1,6 +1,6 @@
 """Simulated sidecars are as unforgiving as real ones, and independent of the server that they check.
 
-The simulator and tests/sidecars/test_real_replicas.py show that they get on with a server that keeps to the protocol.
+The simulator and tests/server/dapr/test_real_replicas.py show that they get on with a server that keeps to the protocol.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from random import Random
 
-from harness.processes import REPOSITORY
-from harness.sidecars.events import (
+from harness.cluster.processes import REPOSITORY
+from harness.dapr.events import (
     CloseSend,
     Effect,
     OrderReceived,
@@ -19,10 +19,10 @@ from harness.sidecars.events import (
     StreamOpened,
     TimerFired,
 )
-from harness.sidecars.heartbeat import HeartbeatSidecar
-from harness.sidecars.modern import ModernSidecar
-from harness.sidecars.protocol import SidecarProtocol
-from harness.sidecars.tables import read_order, tables_of
+from harness.dapr.heartbeat import HeartbeatSidecar
+from harness.dapr.modern import ModernSidecar
+from harness.dapr.protocol import SidecarProtocol
+from harness.dapr.tables import read_order, tables_of
 from tests.harness.orders import order_bytes
 
 
@@ -70,5 +70,9 @@ def test_simulated_sidecars_share_nothing_with_the_server() -> None:
     assert len(modules) > 5
     for module in modules:
         imported = set(re.findall(r"^\s*(?:from|import) (callboard[\w.]*)", module.read_text(), re.MULTILINE))
-        known = {"callboard.sidecars.generated.placement_pb2", "callboard.wire", "callboard.wire.over_grpc"}
+        known = {
+            "callboard.server.dapr.generated.placement_pb2",
+            "callboard.transport",
+            "callboard.transport.over_grpc",
+        }
         assert imported <= known, module.name

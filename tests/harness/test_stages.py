@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from harness import stages
-from harness.seeded_bugs.finders import missed
-from harness.stages import Stage
+from harness.tools import stages
+from harness.tools.stages import Stage
 from tests.samples import SHARES, sample
+from tests.seeded_bugs.finders import missed
 from tests.simulation.test_seeded_bugs import SAMPLED
 
 

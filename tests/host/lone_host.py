@@ -7,11 +7,8 @@ from collections.abc import Coroutine
 from random import Random
 from typing import Any, TypeVar
 
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord, SlotTable
-from callboard.core.log.table_view import HostEntry, make_view
-from callboard.core.log.versions import Policy
-from callboard.core.native.connection import ConnectionEffect, Dial
-from callboard.core.native.host_events import (
+from callboard.core.hosts.connection import ConnectionEffect, Dial
+from callboard.core.hosts.host_events import (
     AnswerReceived,
     Connected,
     HostEvent,
@@ -20,16 +17,19 @@ from callboard.core.native.host_events import (
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.native.messages import Held, Renewal, RenewalAnswer, Tick, Welcome
-from callboard.core.native.tables import diff
+from callboard.core.hosts.messages import Held, Renewal, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.tables import diff
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, SlotTable
+from callboard.core.state.table_view import HostEntry, make_view
+from callboard.core.state.versions import Policy
 from callboard.host import Actor, CallSettings, Host, HostSettings, MemoryStore, StateStore
-from callboard.host.limits import RuntimeLimits
-from callboard.host.runner import HostRunner
+from callboard.host.common.limits import RuntimeLimits
+from callboard.host.runtime.membership import HostRunner
 from callboard.system import System
+from callboard.testing.network import Network
 from callboard.testing.virtual_time import settle, virtual_time_of_running_loop
-from callboard.wire.in_memory import Network
 from tests.core.native_parts import PlainHost
-from tests.leftovers import at_end
+from tests.support.leaks import at_end
 
 NAMESPACE = "default"
 ME, OTHER = 1, 2

@@ -27,8 +27,8 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.actors import ActorType
-from callboard.host.typed_state import SEARCHED_BYTES_MAX
+from callboard.host.actor.definition import ActorType
+from callboard.host.actor.state import SEARCHED_BYTES_MAX
 from callboard.testing import ActorTestCluster
 
 tenant, language = ContextVar("tenant", default="none"), ContextVar("language", default="none")

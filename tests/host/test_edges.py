@@ -8,31 +8,24 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from callboard.host import (
-    Actor,
-    ActorFailedError,
-    ActorKey,
-    HostSettings,
-    MemoryStore,
-    method,
-    postgres,
-    registration,
-    store_floors,
-)
-from callboard.host.checks import NAME_BYTES_MAX, SettingError, name_problem
-from callboard.host.early_calls import EarlyCalls
-from callboard.host.errors import BusyError
-from callboard.host.exceptions import raised
-from callboard.host.figures import Durations
+from callboard.host import Actor, ActorFailedError, ActorKey, HostSettings, MemoryStore, method
+from callboard.host.actor.state import MARK
+from callboard.host.common.errors import BusyError
+from callboard.host.common.limits import surely_within
+from callboard.host.common.remote_errors import raised
+from callboard.host.common.stats import Durations
+from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, name_problem
 from callboard.host.health import RECENT_MS, SAMPLE_MS
-from callboard.host.limits import surely_within
-from callboard.host.round_trip import encoding_problem
-from callboard.host.timers import Timers
-from callboard.host.typed_state import MARK
-from callboard.host.unknown_fields import unknown_fields
+from callboard.host.runtime.early_calls import EarlyCalls
+from callboard.host.runtime.timers import Timers
+from callboard.host.serialization import type_checks as registration
+from callboard.host.serialization.round_trip import encoding_problem
+from callboard.host.serialization.unknown_fields import unknown_fields
+from callboard.host.stores import ownership as store_floors
+from callboard.host.stores import postgres
 from callboard.testing.virtual_time import advance, settle
-from tests.cart import Cart
 from tests.host.lone_host import NAMESPACE, LoneHost
+from tests.support.cart import Cart
 
 pytestmark = pytest.mark.virtual_time
 

@@ -15,7 +15,7 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from callboard.host import Actor, Host, MemoryStore, Router, SyncRouter, method
-from callboard.signals import on_signal
+from callboard.util.signals import on_signal
 from tests.server.support import host_of, serving
 
 FORK = multiprocessing.get_context("fork")
@@ -119,7 +119,7 @@ async def test_a_signal_for_a_forked_process_ends_that_one_and_not_the_host() ->
 def test_a_program_that_imports_grpc_before_callboard_is_warned_when_it_forks(imports: str, warned: bool) -> None:
     program = f"""
 import {imports}, asyncio, os
-from callboard.wire.over_grpc import GrpcWire
+from callboard.transport.over_grpc import GrpcWire
 async def main():
     GrpcWire().dial("127.0.0.1:1", message_bytes=1)
     for _ in range(2):
@@ -139,7 +139,7 @@ def test_a_forked_process_leaves_the_parents_garbage_alone() -> None:
     """To destroy the last channel of gRPC, it would wait for a thread that only its parent has."""
     program = """
 import asyncio, gc, os, signal
-from callboard.wire.over_grpc import GrpcWire
+from callboard.transport.over_grpc import GrpcWire
 from grpc import aio
 async def main():
     gc.disable()

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from harness.processes import REPOSITORY
+from harness.cluster.processes import REPOSITORY
 
 UNUSED = {"aiohttp", "asyncpg", "grpc", "prometheus_client", "pysyncobj", "rich", "structlog"}
 

@@ -17,7 +17,7 @@ from prometheus_client import CollectorRegistry
 from callboard.host import Actor, ActorFailedError, CallError, Host, HostSettings, MemoryStore, method
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
-from harness.processes import HOST, PortLease
+from harness.cluster.processes import HOST, PortLease
 from tests.server.support import memory_settings, serving
 
 

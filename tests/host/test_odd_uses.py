@@ -24,8 +24,8 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.signals import REPEATED_S, on_signal
 from callboard.testing import ActorTestCluster
+from callboard.util.signals import REPEATED_S, on_signal
 
 
 class Lock(Actor):

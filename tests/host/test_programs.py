@@ -20,7 +20,7 @@ from callboard.host import Actor, ActorContext, MemoryStore, OutcomeUnknownError
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
-from harness.processes import DEADLINE_S
+from harness.cluster.processes import DEADLINE_S
 from tests.server.support import host_of, serving
 
 BEGINNING = """
@@ -81,7 +81,7 @@ with host().in_thread() as router:
         """
 import logging
 signal.signal(signal.SIGTERM, lambda *_: print("noted"))
-logging.getLogger("callboard.host.runner").addFilter(lambda _: os.kill(os.getpid(), signal.SIGTERM))
+logging.getLogger("callboard.host.runtime.membership").addFilter(lambda _: os.kill(os.getpid(), signal.SIGTERM))
 host(cluster="127.0.0.1:1").in_thread().start()
 """,
         r"noted\nexit 0",
@@ -112,8 +112,8 @@ for _ in range(2):
     ),
     "uWSGI forks without Python's knowledge": (
         """
-import callboard.forks
-callboard.forks.grpc_begins()  # without its threads, whose locks such a fork may leave held
+import callboard.util.forks
+callboard.util.forks.grpc_begins()  # without its threads, whose locks such a fork may leave held
 if ctypes.PyDLL(None).fork() == 0:
     sys.exit(print(add(SyncRouter())))
 os.wait()

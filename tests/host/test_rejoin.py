@@ -8,14 +8,14 @@ from contextlib import suppress
 
 import pytest
 
-from callboard.core.log.versions import Policy
+from callboard.core.state.versions import Policy
 from callboard.host import Actor, CallError, Host, method
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS
 from harness.seeded_bugs.registry import put_in
-from tests.cart import Cart
+from tests.support.cart import Cart
 
 OUT = "host-1"
 ACTORS = [f"cart {number}" for number in range(20)]

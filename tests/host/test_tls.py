@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from callboard.certificates import ClientIdentity, HostIdentity
 from callboard.host import Host, HostTls, MemoryStore, Router, run
-from callboard.host.checks import SettingError
-from callboard.tls import TlsFileError
-from tests.cart import Cart
-from tests.certificates import Authority, Name
+from callboard.host.common.validation import SettingError
+from callboard.transport.identity import ClientIdentity, HostIdentity
+from callboard.transport.tls import TlsFileError
+from harness.cluster.certificates import Authority, Name
+from tests.support.cart import Cart
 
 
 @pytest.fixture(scope="module")

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord
-from callboard.core.log.table_view import HostEntry
-from callboard.core.log.versions import Policy
-from callboard.core.native.host_events import GoneReceived
-from callboard.core.native.leader_events import SendGone, SendWelcome
-from callboard.core.native.messages import Gone, Grants, Held, Hello, Renewal, RenewalAnswer, SlotRun, Welcome
-from callboard.core.native.tables import SlotRange, TableDelta, TypeChanges
+from callboard.core.hosts.host_events import GoneReceived
+from callboard.core.hosts.leader_events import SendGone, SendWelcome
+from callboard.core.hosts.messages import Gone, Grants, Held, Hello, Renewal, RenewalAnswer, SlotRun, Welcome
+from callboard.core.hosts.tables import SlotRange, TableDelta, TypeChanges
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.state.table_view import HostEntry
+from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 

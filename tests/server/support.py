@@ -16,18 +16,18 @@ from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineStatus, Peer
 from callboard.consensus.memory import MemoryEngine, MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.log.commands import CommitNativeBatch
-from callboard.core.log.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
 from callboard.host import Actor, CallSettings, Host, HostSettings
+from callboard.server.dapr.generated import placement_pb2
+from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings, ServerSettings
-from callboard.sidecars.generated import placement_pb2
-from callboard.sidecars.settings import SidecarSettings
-from callboard.tls import RenewedCertificates
-from callboard.wire import OK, Channel, Status, StatusError, StreamCall
-from harness.processes import DEADLINE_S, Condition, PortLease, dialled, wait_until
-from tests.certificates import Authority
-from tests.certificates import replica as replica_identity
+from callboard.transport import OK, Channel, Status, StatusError, StreamCall
+from callboard.transport.tls import RenewedCertificates
+from harness.cluster.certificates import Authority
+from harness.cluster.certificates import replica as replica_identity
+from harness.cluster.processes import DEADLINE_S, Condition, PortLease, dialled, wait_until
 
 PATIENT = HandoffSettings(
     lease_ms=600_000, drain_ms=60_000, margin_ms=60_000, tick_ms=100, failure_timeout_ms=1_200_000

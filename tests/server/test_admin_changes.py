@@ -12,17 +12,17 @@ from attrs import evolve
 from structlog.testing import capture_logs
 
 from callboard.consensus.interface import Applied, NotApplied, OutcomeUnknown, ProposalError
-from callboard.core.log.slot_records import HandoffSettings, HostMark
+from callboard.core.state.slot_records import HandoffSettings, HostMark
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_changes import NOTHING_CHANGED, logged
+from callboard.server.admin.changes import NOTHING_CHANGED, logged
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.shared_log import LogTimes
-from callboard.wire import Code, StatusError
-from tests.cart import Cart
+from callboard.transport import Code, StatusError
 from tests.server.support import PATIENT, callboard, join, memory_settings, report_of, serving, sidecar, until
+from tests.support.cart import Cart
 
 
 async def done(replica: Replica, *arguments: str) -> str:

@@ -9,16 +9,16 @@ import aiohttp
 import pytest
 from attrs import evolve
 
-from callboard.certificates import ClientIdentity, OperatorIdentity
-from callboard.core.log.commands import CommitNativeBatch, CreateNativeNamespace, Removal
-from callboard.core.log.slot_records import Cause, NativeHostRecord
-from callboard.core.log.versions import Policy
+from callboard.core.state.commands import CommitNativeBatch, CreateNativeNamespace, Removal
+from callboard.core.state.slot_records import Cause, NativeHostRecord
+from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore
 from callboard.server.replica import Replica
-from tests.browser import PHONE, hard_to_read, page_of
-from tests.cart import Cart
-from tests.certificates import Authority
+from callboard.transport.identity import ClientIdentity, OperatorIdentity
+from harness.cluster.certificates import Authority
 from tests.server.support import PATIENT, group, host_of, join, memory_settings, report_of, serving, sidecar, until
+from tests.support.browser import PHONE, hard_to_read, page_of
+from tests.support.cart import Cart
 
 DESKTOP = {"viewport": {"width": 1280, "height": 900}}
 

@@ -14,23 +14,23 @@ import pytest
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.core.log.slot_records import HandoffSettings
-from callboard.core.log.versions import Policy
-from callboard.core.native.tables import TableDelta
+from callboard.core.hosts.tables import TableDelta
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, MemoryStore, Router
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.server import native_runner
-from callboard.server.host_stream import HostStream, LeaderContact, LeaderRoute, ToHost
-from callboard.server.leader_epoch import NamespaceRefusedError
+from callboard.server.hosts import driver as native_runner
+from callboard.server.hosts.stream import HostStream, LeaderContact, LeaderRoute, ToHost
+from callboard.server.leader.epoch import NamespaceRefusedError
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
-from callboard.wire import Code, ServerCall, Status, StatusError, StreamCall
-from harness.processes import dialled
-from tests.cart import Cart
+from callboard.transport import Code, ServerCall, Status, StatusError, StreamCall
+from harness.cluster.processes import dialled
 from tests.server.support import PATIENT, ending, host_of, memory_settings, report_of, serving, sidecar, streamed, until
+from tests.support.cart import Cart
 
 PLACEMENT = "/callboard.host.v1.Placement"
 

@@ -7,20 +7,20 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from callboard.certificates import HostIdentity
 from callboard.consensus.interface import Peer
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.log.records import LeaderService, ReplicatedState
+from callboard.core.state.records import LeaderService, ReplicatedState
 from callboard.host import MemoryStore
+from callboard.server.hosts.relay import RELAY
 from callboard.server.leader_address import UnknownLeaderAddressError, address_of
-from callboard.server.relay_call import RELAY
 from callboard.server.settings import NativeSettings, ServerSettings
-from callboard.tls import RenewedCertificates
-from callboard.wire import Code
-from harness.processes import dialled
-from tests.cart import Cart
-from tests.certificates import Authority
+from callboard.transport import Code
+from callboard.transport.identity import HostIdentity
+from callboard.transport.tls import RenewedCertificates
+from harness.cluster.certificates import Authority
+from harness.cluster.processes import dialled
 from tests.server.support import ending, group, host_of
+from tests.support.cart import Cart
 
 PEERS = (Peer("r1", "10.0.0.1", 8201), Peer("r2", "10.0.0.2", 8201))
 OURS = ServerSettings(replica_id="r2", advertise_host="10.0.0.2", engine=PysyncobjSettings(peers=PEERS))

@@ -13,16 +13,17 @@ from attrs import evolve
 from click.testing import CliRunner
 
 from callboard.cli import resize
+from callboard.cli.backup import restore_from
 from callboard.cli.main import main
-from callboard.cli.operate import restore_from
 from callboard.cli.query import RefusedError
-from callboard.core.log.commands import CreateNamespace, CreateNativeNamespace, DeleteNamespace
-from callboard.core.log.versions import Policy
-from callboard.host import Actor, MemoryStore, Router, method, parent
-from callboard.server.admin_changes import AdminChanges
+from callboard.core.state.commands import CreateNamespace, CreateNativeNamespace, DeleteNamespace
+from callboard.core.state.versions import Policy
+from callboard.host import Actor, MemoryStore, Router, method
+from callboard.host import supervisor as parent
+from callboard.server.admin.changes import AdminChanges
 from callboard.server.replica import Replica
-from callboard.wire import Code, StatusError
-from harness.processes import Cluster
+from callboard.transport import Code, StatusError
+from harness.cluster.processes import Cluster
 from tests.server.support import PATIENT, callboard, host_of, memory_settings, serving, until
 
 

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.core.log.slot_records import slot_of
-from callboard.core.log.snapshot import encode_state
-from callboard.host.actors import type_name
+from callboard.core.state.slot_records import slot_of
+from callboard.core.state.snapshot import encode_state
+from callboard.host.actor.definition import type_name
 from callboard.protos.generated import admin_pb2
-from callboard.server.restore import restore
+from callboard.server.admin.restore import restore
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
-from tests.cart import Cart
+from tests.support.cart import Cart
 
 pytestmark = pytest.mark.virtual_time
 

@@ -10,10 +10,10 @@ from structlog.testing import capture_logs
 
 from callboard.consensus.interface import Applied, Engine, EngineLimits, NotApplied, OutcomeUnknown
 from callboard.consensus.memory import MemoryEngine
-from callboard.core.log.commands import CreateNamespace, OpenSession, RemoveTombstones, StartEpoch
-from callboard.core.log.records import Answer, AnswerCode
+from callboard.core.state.commands import CreateNamespace, OpenSession, RemoveTombstones, StartEpoch
+from callboard.core.state.records import Answer, AnswerCode
 from callboard.server.failing_work import FailingWork
-from callboard.server.proposer import ProposalLimits, Proposer
+from callboard.server.leader.proposer import ProposalLimits, Proposer
 from callboard.server.state_machine import ReplicatedStateMachine
 
 DONE = Answer(AnswerCode.OK, number=7)

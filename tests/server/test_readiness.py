@@ -10,17 +10,17 @@ import aiohttp
 import pytest
 from attrs import evolve
 
-from callboard.certificates import HostIdentity, OperatorIdentity
-from callboard.cli.doctor import _health, doctor
-from callboard.cli.examination import Examination, HostReport
-from callboard.cli.host_diagnosis import host_findings
+from callboard.cli.doctor.command import _health, doctor
+from callboard.cli.doctor.host_rules import host_findings
+from callboard.cli.doctor.reports import Examination, HostReport
 from callboard.host import HostSettings, MemoryStore, Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.health import file_problems
-from tests.cart import Cart
-from tests.certificates import Authority
-from tests.certificates import replica as replica_identity
+from callboard.transport.identity import HostIdentity, OperatorIdentity
+from harness.cluster.certificates import Authority
+from harness.cluster.certificates import replica as replica_identity
 from tests.server.support import callboard, host_of, memory_settings, serving, until
+from tests.support.cart import Cart
 
 
 def sockets_in(directory: str) -> list[Path]:

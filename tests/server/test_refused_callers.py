@@ -12,15 +12,15 @@ import pytest
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.certificates import HostIdentity, OperatorIdentity
 from callboard.host import MemoryStore
-from callboard.lasting_trouble import REFUSALS_KEPT
 from callboard.server.refused_callers import RefusedCallers
 from callboard.server.settings import NativeSettings
-from tests.cart import Cart
-from tests.certificates import DAY, Authority
-from tests.certificates import replica as replica_identity
+from callboard.transport.identity import HostIdentity, OperatorIdentity
+from callboard.util.log_throttle import REFUSALS_KEPT
+from harness.cluster.certificates import DAY, Authority
+from harness.cluster.certificates import replica as replica_identity
 from tests.server.support import PATIENT, callboard, host_of, on_disk, serving, until
+from tests.support.cart import Cart
 
 H1 = HostIdentity("default", "h1")
 
@@ -71,8 +71,10 @@ async def test_a_replica_remembers_the_newest_refusals_and_survives_a_damaged_li
 
 
 def test_a_host_logs_time_and_level_until_the_application_sets_up_logging() -> None:
-    program = "from callboard.host.logs import log, logging; log.warning('a'); logging.basicConfig(); log.warning('b')"
+    program = (
+        "from callboard.host.common.logs import log, logging; log.warning('a'); logging.basicConfig(); log.warning('b')"
+    )
     first, second = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     ).stderr.splitlines()
-    assert (first[:2], first[23:], second) == ("20", "Z WARNING a", "WARNING:callboard.host.logs:b")
+    assert (first[:2], first[23:], second) == ("20", "Z WARNING a", "WARNING:callboard.host.common.logs:b")

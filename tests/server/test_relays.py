@@ -8,23 +8,23 @@ from typing import Any, cast
 import pytest
 from attrs import evolve
 
-from callboard.core.log.slot_records import NativeHostRecord
-from callboard.core.log.versions import Policy
-from callboard.core.native.messages import Hello, Renewal
+from callboard.core.hosts.messages import Hello, Renewal
+from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2, relays_pb2
-from callboard.server import native_service
-from callboard.server.host_stream import RelayedRoute, ToHost
-from callboard.server.native_runner import NativeRunner
-from callboard.server.relay_call import RELAY, Relay
+from callboard.server.hosts import service as native_service
+from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.relay import RELAY, Relay
+from callboard.server.hosts.stream import RelayedRoute, ToHost
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
-from callboard.wire import Code, Status, StreamCall
-from callboard.wire.over_grpc import STREAMS_OF_A_CONNECTION_MAX, GrpcWire
-from harness.processes import dialled
-from tests.cart import Cart
+from callboard.transport import Code, Status, StreamCall
+from callboard.transport.over_grpc import STREAMS_OF_A_CONNECTION_MAX, GrpcWire
+from harness.cluster.processes import dialled
 from tests.server.support import PATIENT, memory_settings, serving, streamed, until
+from tests.support.cart import Cart
 
 RECORD = NativeHostRecord("h1", "h1:7301", ("Cart",), process="token")
 

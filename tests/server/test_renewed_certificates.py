@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from callboard.certificates import HostIdentity, Identity, OperatorIdentity, SidecarIdentity
 from callboard.host import Host, HostTls, MemoryStore
 from callboard.server.replica import Replica
-from callboard.tls import RenewedCertificates
-from callboard.wire import StatusError
-from harness.processes import dialled
-from tests.cart import Cart
-from tests.certificates import Authority
-from tests.certificates import replica as replica_identity
+from callboard.transport import StatusError
+from callboard.transport.identity import HostIdentity, Identity, OperatorIdentity, SidecarIdentity
+from callboard.transport.tls import RenewedCertificates
+from harness.cluster.certificates import Authority
+from harness.cluster.certificates import replica as replica_identity
+from harness.cluster.processes import dialled
 from tests.server.support import host_of, memory_settings, report_of, serving, sidecar, until
+from tests.support.cart import Cart
 
 SHOP = SidecarIdentity("cluster.local", "default", "shop")
 REPLICA = replica_identity("r1"), "localhost", "127.0.0.1"
@@ -152,7 +152,7 @@ def test_a_process_keeps_its_certificate_if_the_renewed_one_names_somebody_else(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
     authority = Authority()
     certificates = RenewedCertificates(authority.write(tmp_path, own), own)
     former = certificates.current()
@@ -168,7 +168,7 @@ def test_renewed_files_are_used_once_they_can_be_read(tmp_path: Path, monkeypatc
     def out_of_files(_path: Path) -> bytes:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
     authority = Authority()
     certificates = RenewedCertificates(authority.write(tmp_path, SHOP))
     former = certificates.current()

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from callboard.core.log.records import ReplicatedState
+from callboard.core.state.records import ReplicatedState
 from callboard.host import Actor
 from callboard.protos.generated import admin_pb2
-from callboard.server import admin_service
+from callboard.server.admin import service as admin_service
 from callboard.testing import ActorTestCluster
-from callboard.wire import FIRST_MESSAGE_MS, Code, Service, StatusError, StreamMethod
-from harness.processes import dialled
+from callboard.transport import FIRST_MESSAGE_MS, Code, Service, StatusError, StreamMethod
+from harness.cluster.processes import dialled
 from tests.server.support import serving
 
 ADMIN = "/callboard.admin.v1.Admin/"

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 
 from callboard.cli.main import main
 from callboard.consensus.interface import EngineStartError, NotApplied
-from callboard.core.log.commands import (
+from callboard.core.state.commands import (
     BeginRestore,
     CommitBatch,
     CommitNativeBatch,
@@ -23,19 +23,18 @@ from callboard.core.log.commands import (
     CreateNativeNamespace,
     TakeStore,
 )
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.slot_records import HostMark, NativeHostRecord, StoreFloor
-from callboard.core.log.snapshot import digest, encode_state
-from callboard.core.log.store_owners import changed_store_problem
-from callboard.core.log.versions import Policy
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.slot_records import HostMark, NativeHostRecord, StoreFloor
+from callboard.core.state.snapshot import digest, encode_state
+from callboard.core.state.store_owners import changed_store_problem
+from callboard.core.state.versions import Policy
 from callboard.host import Host, MemoryStore
-from callboard.server import admin_service
-from callboard.server.leader_epoch import RESTORE_COMMAND
+from callboard.server.admin import service as admin_service
+from callboard.server.admin.restore import RestoreRefusedError, restore
+from callboard.server.leader.epoch import RESTORE_COMMAND
 from callboard.server.replica import Replica
-from callboard.server.restore import RestoreRefusedError, restore
-from callboard.sidecars.core.records import SidecarRecord
-from harness.processes import DEADLINE_S, wait_until
-from tests.cart import Cart
+from harness.cluster.processes import DEADLINE_S, wait_until
 from tests.server.support import (
     PATIENT,
     callboard,
@@ -47,6 +46,7 @@ from tests.server.support import (
     sidecar,
     until,
 )
+from tests.support.cart import Cart
 
 HOSTS = tuple(SidecarRecord(f"10.0.{n // 250}.{n % 250}:50002", "shop", ("Cart", "Lamp")) for n in range(600))
 

@@ -17,14 +17,14 @@ from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import Peer
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.server import startup
+from callboard.server.dapr.sentry import SentryIdentity
 from callboard.server.settings import ServerSettings
 from callboard.server.startup import start_when_possible
-from callboard.sidecars.sentry import SentryIdentity
-from callboard.wire.over_grpc import GrpcWire
-from harness.processes import HOST, PortLease
-from tests.certificates import Authority
+from callboard.transport.over_grpc import GrpcWire
+from harness.cluster.certificates import Authority
+from harness.cluster.processes import HOST, PortLease
+from tests.server.dapr.test_sentry import Sentry, serving
 from tests.server.support import memory_settings, until
-from tests.sidecars.test_sentry import Sentry, serving
 
 
 @pytest.fixture(autouse=True)

@@ -11,10 +11,10 @@ from callboard.consensus.interface import Leadership
 from callboard.host import MemoryStore, Router
 from callboard.protos.generated import host_pb2
 from callboard.server.replica import Replica
-from callboard.wire import Code, Status
-from harness.processes import DEADLINE_S, dialled
-from tests.cart import Cart
+from callboard.transport import Code, Status
+from harness.cluster.processes import DEADLINE_S, dialled
 from tests.server.support import ending, host_of, memory_settings, serving, streamed, until
+from tests.support.cart import Cart
 
 LONG_GRACE_MS = 600_000
 """No test waits for its end: a stream that does not end by itself makes the test fail."""

@@ -16,9 +16,9 @@ from cryptography.x509 import ObjectIdentifier
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from callboard.server.settings import ServerSettings
-from callboard.tls import RenewedCertificates, TlsFileError, examined
-from tests.certificates import DAY, KEYS, Authority, Name
-from tests.certificates import replica as replica_identity
+from callboard.transport.tls import RenewedCertificates, TlsFileError, examined
+from harness.cluster.certificates import DAY, KEYS, Authority, Name
+from harness.cluster.certificates import replica as replica_identity
 from tests.server.support import memory_settings, report_of, serving, sidecar
 
 Certified = Callable[[Name], RenewedCertificates]
@@ -73,7 +73,7 @@ def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: Obj
 def test_only_a_usable_certificate_replaces_a_certificate_for_one_side(
     tmp_path: Path, usage: ObjectIdentifier, other: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
     own = Authority(usage=usage)
     certificates = RenewedCertificates(files := own.write(tmp_path, "x"))
     first = certificates.current()
@@ -117,7 +117,7 @@ def test_a_key_that_grpc_cannot_use_is_a_problem(tmp_path: Path, authority: Auth
 def test_a_server_refuses_a_key_that_grpc_cannot_use(
     tmp_path: Path, authority: Authority, kind: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("callboard.tls.LOOK_S", 0)
+    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
     monkeypatch.setitem(KEYS, "P-521", lambda: ec.generate_private_key(ec.SECP521R1()))
     own, refusal = replica_identity("r1"), "certificate.pem has a key that gRPC cannot use"
     certificates = RenewedCertificates(authority.write(tmp_path, own), own)

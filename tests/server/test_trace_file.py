@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from callboard.core.log.commands import Command, CreateNamespace, Request, StartEpoch, encode_request
+from callboard.core.state.commands import Command, CreateNamespace, Request, StartEpoch, encode_request
 from callboard.server.replica import Replica, StartError
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.trace_file import VARIABLE, TraceFile

@@ -11,23 +11,23 @@ import pytest
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.cli.diagnosis import diagnose, verdict
-from callboard.cli.examination import Examination, ReplicaReport
+from callboard.cli.doctor.replica_rules import diagnose, verdict
+from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import ProposalError
-from callboard.core.log import feature_levels
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.snapshot import encode_state
+from callboard.core.state import feature_levels
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.snapshot import encode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server import upgrade
-from callboard.server.admin_service import AdminService
+from callboard.server.admin.restore import restore
+from callboard.server.admin.service import AdminService
+from callboard.server.leader import upgrade
 from callboard.server.replica import Replica
-from callboard.server.restore import restore
 from callboard.testing import ActorTestCluster
-from harness.etcd import EtcdCluster
-from tests.cart import Cart
-from tests.certificates import Authority
+from harness.cluster.certificates import Authority
+from harness.cluster.etcd import EtcdCluster
 from tests.server.support import group, until
+from tests.support.cart import Cart
 
 PRESENT = feature_levels.KNOWN_FEATURE_LEVEL
 

@@ -16,28 +16,29 @@ from structlog.testing import capture_logs
 from callboard.consensus.interface import EngineStatus, Leadership, Peer
 from callboard.consensus.memory import MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.log.commands import UNPROTECTED, CommitNativeBatch, OpenSession, Removal, Request, encode_request
-from callboard.core.log.records import Answer, AnswerCode
-from callboard.core.log.slot_records import Cause, NativeHostRecord
-from callboard.core.native.views import Waiting
+from callboard.core.hosts.views import Waiting
+from callboard.core.state.commands import UNPROTECTED, CommitNativeBatch, OpenSession, Removal, Request, encode_request
+from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.slot_records import Cause, NativeHostRecord
 from callboard.protos.generated import admin_pb2
-from callboard.server import health, native_views
-from callboard.server.admin_changes import AdminChanges
+from callboard.server import health
+from callboard.server.admin.changes import AdminChanges
 from callboard.server.console import view
 from callboard.server.console.service import VIEW_MS
 from callboard.server.console.web import ConsoleWeb
 from callboard.server.failing_work import FailingWork
-from callboard.server.host_history import recent_losses
+from callboard.server.hosts import views as native_views
+from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.history import recent_losses
 from callboard.server.logs import GatheredLog
-from callboard.server.native_runner import NativeRunner
 from callboard.server.refused_callers import RefusedCallers
 from callboard.server.replica import Replica
 from callboard.server.requests import decoded
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.virtual_time import advance
-from callboard.wire import StatusError
-from tests.machines.group import Group
+from callboard.transport import StatusError
+from tests.properties.races.group import Group
 
 pytestmark = pytest.mark.virtual_time
 

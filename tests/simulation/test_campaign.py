@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.faults.checkers import linearizability
+from harness.checkers import linearizability
 from harness.simulation import judge
 from harness.simulation.campaign import Totals
 from harness.simulation.goals import Goal

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from harness.faults.checkers.verdict import Verdict
-from harness.faults.history import Outcome, Phase, Recorder
+from harness.checkers.history import Outcome, Phase, Recorder
+from harness.checkers.verdict import Verdict
 from harness.simulation.judge import RECOVERY_NS, check_planned
 
 SECOND_NS = 1_000_000_000

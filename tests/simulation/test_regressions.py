@@ -6,8 +6,8 @@ import pytest
 from attrs import evolve
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from harness.faults.checkers.verdict import Verdict
-from harness.faults.history import History, Note
+from harness.checkers.history import History, Note
+from harness.checkers.verdict import Verdict
 from harness.simulation.judge import judge
 from harness.simulation.plan import Fault, Plan, draw
 from harness.simulation.run import run_plan

@@ -15,7 +15,7 @@ import pytest
 from attrs import evolve
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.core.log.versions import Policy
+from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, put_in
 from harness.simulation.plan import Fault, Plan, QuietKind

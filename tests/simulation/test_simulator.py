@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from callboard.core.log.slot_records import HandoffSettings
+from callboard.core.state.slot_records import HandoffSettings
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, put_in
 from harness.simulation.campaign import run_seed

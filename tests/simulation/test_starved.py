@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.core.native import connection
+from callboard.core.hosts import connection
 from callboard.testing.virtual_time import run
 from harness.simulation.starved import starve
 

@@ -20,8 +20,8 @@ import msgspec
 import pydantic
 from hypothesis import strategies as st
 
-from callboard.host.actors import Actor, method
-from callboard.host.typed_state import persistent
+from callboard.host.actor.definition import Actor, method
+from callboard.host.actor.state import persistent
 
 
 class _Colour(enum.Enum):

@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
-from callboard import lasting_trouble
-from callboard.core.log.slot_records import LEASE_MS_MAX, HandoffSettings
-from callboard.core.log.store_owners import DRAWN_GENERATIONS, generation_after
-from callboard.core.log.versions import MAX_NEW_GENERATION
+from callboard.core.dapr.events import Phase
+from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings
+from callboard.core.state.store_owners import DRAWN_GENERATIONS, generation_after
+from callboard.core.state.versions import MAX_NEW_GENERATION
 from callboard.host import (
     Actor,
     ActorKey,
@@ -24,32 +24,35 @@ from callboard.host import (
     OutcomeUnknownError,
     Stored,
     StoreUnavailableError,
-    client,
     method,
     persistent,
-    runner,
-    runtime,
 )
-from callboard.host.limits import ReminderSettings, RuntimeLimits
-from callboard.host.steady_clock import CLOCK_CHECK_MS, DOUBT_MS, SteadyClock
-from callboard.lasting_trouble import Refusals
+from callboard.host.client import client
+from callboard.host.common.limits import ReminderSettings, RuntimeLimits
+from callboard.host.runtime import dispatcher as runtime
+from callboard.host.runtime import membership as runner
+from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, DOUBT_MS, SteadyClock
 from callboard.protos.generated import admin_pb2, relays_pb2
-from callboard.server import admin_service, failing_work, native_service, relay_call
-from callboard.server.admin_service import SERVICE
+from callboard.server import failing_work
+from callboard.server.admin import service as admin_service
+from callboard.server.admin.service import SERVICE
 from callboard.server.console import history
 from callboard.server.console import service as console
+from callboard.server.dapr.stream import WAITING_ORDERS_MAX, SidecarStream
+from callboard.server.dapr.tables import OutgoingOrder
 from callboard.server.failing_work import FailingWork
-from callboard.server.host_stream import HostStream, LeaderContact
-from callboard.sidecars.core.events import Phase
-from callboard.sidecars.stream import WAITING_ORDERS_MAX, SidecarStream
-from callboard.sidecars.tables import OutgoingOrder
+from callboard.server.hosts import relay as relay_call
+from callboard.server.hosts import service as native_service
+from callboard.server.hosts.stream import HostStream, LeaderContact
 from callboard.system import Clock
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, settle
-from callboard.wire import Channel, Code, ServerCall, Status
-from tests.cart import Cart
+from callboard.transport import Channel, Code, ServerCall, Status
+from callboard.util import log_throttle as lasting_trouble
+from callboard.util.log_throttle import Refusals
 from tests.host.lone_host import LoneHost
 from tests.server.support import ending, report_of, streamed
+from tests.support.cart import Cart
 
 pytestmark = pytest.mark.virtual_time
 

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import pytest
 
 import callboard.testing
-from callboard.core.log.slot_records import HandoffSettings
+from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import (
     Actor,
     ActorQuery,
@@ -28,7 +28,7 @@ from callboard.host import (
     StaleFenceError,
     method,
 )
-from callboard.host.limits import ANSWER_MS
+from callboard.host.common.limits import ANSWER_MS
 from callboard.testing import ActorTestCluster, run, settle
 
 HANDOFF = HandoffSettings()

@@ -8,18 +8,18 @@ from itertools import pairwise
 
 import pytest
 
-from callboard.addresses import moved_text
-from callboard.core.log.commands import CommitNativeBatch
-from callboard.core.log.slot_records import HandoffSettings, HostMark, NativeHostRecord
+from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.slot_records import HandoffSettings, HostMark, NativeHostRecord
 from callboard.host import NotServedError, OutcomeUnknownError
-from callboard.host.app import TableWatch
+from callboard.host.host import TableWatch
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_service import SERVICE
+from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.cluster import CLIENT, NAMESPACE, OPERATOR
-from callboard.wire import StatusError
-from tests.cart import Cart
+from callboard.transport import StatusError
+from callboard.util.addresses import moved_text
 from tests.server.support import PATIENT
+from tests.support.cart import Cart
 
 HANDOFF = HandoffSettings()
 

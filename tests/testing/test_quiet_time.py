@@ -8,11 +8,11 @@ from typing import ClassVar
 
 import pytest
 
-from callboard.core.log.slot_records import HandoffSettings
+from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import Actor, OutcomeUnknownError, PostgresStore, method
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.virtual_time import virtual_time_of_running_loop
-from harness.postgres import PostgresServer
+from harness.cluster.postgres import PostgresServer
 
 MINUTE_MS, DAY_MS = 60_000, 86_400_000
 

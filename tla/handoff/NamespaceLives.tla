@@ -20,7 +20,7 @@
 (* one slot here, which the only member owns, and a host whose lease has run *)
 (* out does not come back.                                                   *)
 (*                                                                           *)
-(* In the code: create and delete in core/log/slot_membership.py.            *)
+(* In the code: create and delete in core/state/slot_membership.py.            *)
 EXTENDS Naturals, TLC
 
 CONSTANTS

@@ -16,7 +16,7 @@
 (* former owner's hosts, but a former owner that lives goes on renewing      *)
 (* them (NamespaceLives_BadFormerClusterRenews).                             *)
 (*                                                                           *)
-(* In the code: core/log/store_owners.py, host/store_floors.py.              *)
+(* In the code: core/state/store_owners.py, host/stores/ownership.py.              *)
 EXTENDS Naturals
 
 CONSTANTS

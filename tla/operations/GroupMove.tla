@@ -10,8 +10,8 @@
 (* operators asked for. Commands of operators and their answers may be     *)
 (* lost, late or repeated, and a backup stays for ever.                    *)
 (*                                                                         *)
-(* In the code: `core/log/moves.py` (End, Take), `cli/resize.py` (the      *)
-(* order of the commands), `server/leader_epoch.py` (StartEpoch).          *)
+(* In the code: `core/state/moves.py` (End, Take), `cli/resize.py` (the      *)
+(* order of the commands), `server/leader/epoch.py` (StartEpoch).          *)
 (***************************************************************************)
 EXTENDS Integers
 

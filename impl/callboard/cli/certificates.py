@@ -21,7 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from callboard.certificates import (
+from callboard.cli.types import Name, ReplicaId
+from callboard.transport.identity import (
     DOMAIN,
     ClientIdentity,
     HostIdentity,
@@ -29,7 +30,6 @@ from callboard.certificates import (
     ReplicaIdentity,
     read_certificate,
 )
-from callboard.cli.types import Name, ReplicaId
 
 AUTHORITY_DAYS = 3650
 KEY_USAGES = (

@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 
 from callboard import __version__
-from callboard.addresses import LOOPBACK
-from callboard.listening import AddressError, check_can_bind
+from callboard.transport.listener import AddressError, check_can_bind
+from callboard.util.addresses import LOOPBACK
 
 PORT = 50005
 CONSOLE_PORT = 8080

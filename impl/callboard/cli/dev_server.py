@@ -16,20 +16,20 @@ from pathlib import Path
 
 import click
 
-from callboard.addresses import LOOPBACK, REPLICA_DEFAULT, parse_host_port
 from callboard.cli.logs import configure_logging
 from callboard.cli.run import Parent
 from callboard.cli.serve import forever, run
 from callboard.consensus.disk import DirectoryLock
 from callboard.consensus.interface import EngineStartError, Peer
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.slot_records import HandoffSettings
-from callboard.core.native.messages import Hello
-from callboard.host.runner import say_farewell
+from callboard.core.hosts.messages import Hello
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.host.runtime.membership import say_farewell
+from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings, ServerSettings
-from callboard.sidecars.settings import SidecarSettings
+from callboard.util.addresses import LOOPBACK, REPLICA_DEFAULT, parse_host_port
 
 STREAMS_MAX = 500
 """Few enough for the usual limit of open files."""

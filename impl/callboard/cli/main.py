@@ -20,7 +20,7 @@ MODULES = {
     "config": "config",
     "certificates": "certificates",
     "status": "query",
-    "doctor": "doctor",
+    "doctor": "doctor.command",
     "members": "query",
     "lookup": "query",
     "handoff": "namespaces",
@@ -31,10 +31,10 @@ MODULES = {
     "weight": "namespaces",
     "remove": "namespaces",
     "namespace": "namespaces",
-    "backup": "operate",
-    "inspect": "operate",
-    "restore": "operate",
-    "replica": "operate",
+    "backup": "backup",
+    "inspect": "backup",
+    "restore": "backup",
+    "replica": "backup",
     "resize": "resize",
 }
 """The module of each command, which has its name there, in the order in which people need them."""

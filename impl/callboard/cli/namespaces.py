@@ -12,8 +12,8 @@ from typing import Any
 import click
 from rich.console import Console
 
-from callboard.cli.diagnosis import fence_waits, waits_for_leader, without_receiver
-from callboard.cli.native_flags import time_flags
+from callboard.cli.doctor.replica_rules import fence_waits, waits_for_leader, without_receiver
+from callboard.cli.host_flags import time_flags
 from callboard.cli.printing import duration, listed, print_reply, printable, table_of, warn
 from callboard.cli.query import (
     RefusedError,
@@ -28,10 +28,10 @@ from callboard.cli.query import (
     watchable,
 )
 from callboard.cli.types import DurationMs, Label, Name
-from callboard.core.log.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX
-from callboard.core.log.versions import Policy
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX
+from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.server.admin_service import NO_QUORUM
+from callboard.server.admin.service import NO_QUORUM
 
 _NAMESPACE = click.option("--namespace", default="default", show_default=True, type=Name())
 _REQUEST_ID = click.option(

@@ -16,21 +16,21 @@ import click
 from google.protobuf.message import Message
 from rich.console import Console
 
-from callboard.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, moved_addresses, with_advice
-from callboard.certificates import ANY_REPLICA, ServingIdentity
 from callboard.cli.printing import ago, facts_of, moment, print_reply, table_of, times_text, warn
 from callboard.cli.types import Addresses, DurationMs, Name, stacked
-from callboard.core.log.host_history import DEPARTURES_MAX, FLAPS
-from callboard.core.log.versions import Version
-from callboard.futures import TimeLimit
+from callboard.core.state.host_history import DEPARTURES_MAX, FLAPS
+from callboard.core.state.versions import Version
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin_changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
-from callboard.server.admin_service import SERVICE
-from callboard.server.host_history import recent_losses
-from callboard.tls import ClientTlsFiles, RenewedCertificates
-from callboard.wire import NO_ANSWER, Channel, Code, StatusError
-from callboard.wire.over_grpc import NO_CONNECTION, GrpcWire
+from callboard.server.admin.changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
+from callboard.server.admin.service import SERVICE
+from callboard.server.hosts.history import recent_losses
+from callboard.transport import NO_ANSWER, Channel, Code, StatusError
+from callboard.transport.identity import ANY_REPLICA, ServingIdentity
+from callboard.transport.over_grpc import NO_CONNECTION, GrpcWire
+from callboard.transport.tls import ClientTlsFiles, RenewedCertificates
+from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, moved_addresses, with_advice
+from callboard.util.futures import TimeLimit
 
 _WAIT = DurationMs("1ms", "1h")
 

@@ -25,11 +25,11 @@ import msgspec
 
 from callboard.cli.dependent import CANNOT_RUN, dependent
 from callboard.cli.types import DurationMs
-from callboard.host.parent import MESSAGE_BYTES_MAX, VARIABLE, Membership
-from callboard.host.runner import say_farewell
+from callboard.host.runtime.membership import say_farewell
+from callboard.host.supervisor import MESSAGE_BYTES_MAX, VARIABLE, Membership
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.tls import RenewedCertificates, TlsFiles
+from callboard.transport.tls import RenewedCertificates, TlsFiles
 
 PR_SET_CHILD_SUBREAPER = 36
 SI_KERNEL = 0x80

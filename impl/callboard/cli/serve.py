@@ -20,10 +20,10 @@ import click
 import structlog
 from attrs import Attribute
 
-from callboard.addresses import first_exposed, is_ip_address, is_loopback, is_unspecified
 from callboard.cli.config import CONFIG_FLAG
+from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, sentry_settings, sidecar_settings
+from callboard.cli.host_flags import NATIVE_FLAGS, native_settings
 from callboard.cli.logs import LEVELS, configure_logging
-from callboard.cli.native_flags import NATIVE_FLAGS, native_settings
 from callboard.cli.types import (
     Decorator,
     DurationMs,
@@ -37,17 +37,17 @@ from callboard.cli.types import (
 from callboard.consensus.interface import EngineError, EngineSettings, Peer, own_flags
 from callboard.consensus.memory import MemorySettings
 from callboard.core.durations import format_duration_ms
-from callboard.core.log.feature_levels import KNOWN_FEATURE_LEVEL
-from callboard.listening import DESCRIPTORS_RESERVED, AddressError, raise_descriptor_limit
+from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
+from callboard.server.dapr.sentry import SentryIdentity, SentrySettings
 from callboard.server.replica import Replica, StartError
 from callboard.server.settings import ENGINES, ServerSettings
 from callboard.server.startup import start_when_possible
-from callboard.sidecars.flags import SENTRY_FLAGS, SIDECAR_FLAGS, sentry_settings, sidecar_settings
-from callboard.sidecars.sentry import SentryIdentity, SentrySettings
-from callboard.signals import on_signal
 from callboard.system import System
-from callboard.tls import TlsFiles
-from callboard.wire.tls_terminator import FILES_OF_A_CLIENT
+from callboard.transport.listener import DESCRIPTORS_RESERVED, AddressError, raise_descriptor_limit
+from callboard.transport.tls import TlsFiles
+from callboard.transport.tls_terminator import FILES_OF_A_CLIENT
+from callboard.util.addresses import first_exposed, is_ip_address, is_loopback, is_unspecified
+from callboard.util.signals import on_signal
 
 log = structlog.get_logger(__name__)
 

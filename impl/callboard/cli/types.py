@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from callboard.addresses import parse_host_port, parse_host_ports
 from callboard.core.durations import parse_duration_ms
+from callboard.util.addresses import parse_host_port, parse_host_ports
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 

@@ -34,8 +34,8 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 from attrs import Attribute, field, fields, frozen
 from attrs.validators import ge
 
-from callboard.lasting_trouble import NotYetError
-from callboard.tls import ClientTlsFiles, RenewedCertificates, TlsFiles
+from callboard.transport.tls import ClientTlsFiles, RenewedCertificates, TlsFiles
+from callboard.util.log_throttle import NotYetError
 
 NOT_JOINED = "not joined yet"
 """A replica reports this text as its cluster's id until it has joined a cluster."""

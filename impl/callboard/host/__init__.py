@@ -8,13 +8,12 @@ async with Host(listen="127.0.0.1:7301", actors=[Cart]) as host:
     count = await host.client.actor(Cart, "alice").add("sku-1", quantity=2)
 """
 
-from callboard.core.log.slot_records import StoreFloor
-from callboard.core.log.versions import Policy
-from callboard.host.activation import ActorContext
-from callboard.host.actors import Actor, DeactivationReason, method
-from callboard.host.app import Host, HostSettings, HostStoppedError, HostTls, Router, Watched, run
-from callboard.host.client import CallSettings, Client
-from callboard.host.errors import (
+from callboard.core.state.slot_records import StoreFloor
+from callboard.core.state.versions import Policy
+from callboard.host.actor.definition import Actor, DeactivationReason, method
+from callboard.host.actor.state import StateError, persistent
+from callboard.host.client.client import CallSettings, Client
+from callboard.host.common.errors import (
     ActivationFailedError,
     ActorFailedError,
     BadCallError,
@@ -24,11 +23,11 @@ from callboard.host.errors import (
     OutcomeUnknownError,
     ReentrancyError,
 )
-from callboard.host.limits import ReminderSettings, RuntimeLimits
-from callboard.host.postgres import PostgresStore
-from callboard.host.runner import HostRefusedError
-from callboard.host.sqlite import SqliteStore
-from callboard.host.stores import (
+from callboard.host.common.limits import ReminderSettings, RuntimeLimits
+from callboard.host.host import Host, HostSettings, HostStoppedError, HostTls, Router, Watched, run
+from callboard.host.runtime.activation import ActorContext
+from callboard.host.runtime.membership import HostRefusedError
+from callboard.host.stores.base import (
     ActorKey,
     ActorQuery,
     MemoryStore,
@@ -42,8 +41,9 @@ from callboard.host.stores import (
     StoreUnavailableError,
     VersionConflictError,
 )
+from callboard.host.stores.postgres import PostgresStore
+from callboard.host.stores.sqlite import SqliteStore
 from callboard.host.sync import SyncRouter
-from callboard.host.typed_state import StateError, persistent
 
 __all__ = [
     "ActivationFailedError",

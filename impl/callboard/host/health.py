@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import TYPE_CHECKING
 
-from callboard.certificates import HostIdentity
-from callboard.host.blocking import Stalls, recent_stalls
+from callboard.host.runtime.stalls import Stalls, recent_stalls
 from callboard.protos.generated import actors_pb2
-from callboard.tls import TlsFiles, examined
+from callboard.transport.identity import HostIdentity
+from callboard.transport.tls import TlsFiles, examined
 
 if TYPE_CHECKING:
-    from callboard.host.app import Host
+    from callboard.host.host import Host
     from callboard.system import Clock
 
 RECENT_MS = 60_000

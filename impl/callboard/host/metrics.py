@@ -10,11 +10,11 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.host.client import CallFigures
+from callboard.host.client.client import CallFigures
+from callboard.host.common.limits import Figures
 from callboard.host.health import Health
-from callboard.host.limits import Figures
-from callboard.http_port import PROBES, HttpPort
-from callboard.tls import RenewedCertificates
+from callboard.transport.http import PROBES, HttpPort
+from callboard.transport.tls import RenewedCertificates
 
 CONNECTIONS_MAX = 16
 """The most connections of the metrics port that wait for an answer. One more ends the oldest."""

@@ -12,14 +12,14 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from callboard.forks import grpc_begins, is_forked
-from callboard.host.actors import Actor
-from callboard.host.app import Host, HostStoppedError, HostTls, Router
-from callboard.host.checks import SettingError
-from callboard.host.client import CLOSED, CallSettings
-from callboard.host.errors import NotServedError, OutcomeUnknownError
-from callboard.host.notebooks import is_notebook
-from callboard.signals import Terminated, exit_at_sigterm, interrupted_by_sigterm
+from callboard.host.actor.definition import Actor
+from callboard.host.actor.notebooks import is_notebook
+from callboard.host.client.client import CLOSED, CallSettings
+from callboard.host.common.errors import NotServedError, OutcomeUnknownError
+from callboard.host.common.validation import SettingError
+from callboard.host.host import Host, HostStoppedError, HostTls, Router
+from callboard.util.forks import grpc_begins, is_forked
+from callboard.util.signals import Terminated, exit_at_sigterm, interrupted_by_sigterm
 
 A = TypeVar("A", bound=Actor)
 Result = TypeVar("Result")

@@ -14,13 +14,7 @@ import msgspec
 from attrs import evolve, fields_dict
 from google.protobuf.message import Message
 
-from callboard.addresses import parse_host_port
-from callboard.core.log.records import CONTROL_CHARACTER, NAME_LENGTH_MAX
-from callboard.core.log.slot_membership import LABELS_MAX
-from callboard.core.log.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, NativeHostRecord, StoreFloor
-from callboard.core.log.table_view import HostEntry
-from callboard.core.log.versions import Policy
-from callboard.core.native.host_events import (
+from callboard.core.hosts.host_events import (
     AnswerReceived,
     GoneReceived,
     GrantsReceived,
@@ -33,7 +27,7 @@ from callboard.core.native.host_events import (
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.native.leader_events import (
+from callboard.core.hosts.leader_events import (
     FarewellReceived,
     HelloReceived,
     MessageFromHost,
@@ -45,7 +39,7 @@ from callboard.core.native.leader_events import (
     SendWelcome,
     TableRequested,
 )
-from callboard.core.native.messages import (
+from callboard.core.hosts.messages import (
     Farewell,
     Gone,
     Grants,
@@ -58,8 +52,14 @@ from callboard.core.native.messages import (
     TableRequest,
     Welcome,
 )
-from callboard.core.native.tables import SlotRange, TableDelta, TypeChanges
+from callboard.core.hosts.tables import SlotRange, TableDelta, TypeChanges
+from callboard.core.state.records import CONTROL_CHARACTER, NAME_LENGTH_MAX
+from callboard.core.state.slot_membership import LABELS_MAX
+from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, NativeHostRecord, StoreFloor
+from callboard.core.state.table_view import HostEntry
+from callboard.core.state.versions import Policy
 from callboard.protos.generated import host_pb2
+from callboard.util.addresses import parse_host_port
 
 PROTOCOL_VERSION = 1
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024

@@ -7,8 +7,8 @@ import re
 
 from attrs import define, field
 
-from callboard.lasting_trouble import REFUSALS_KEPT, LastingTrouble
 from callboard.server.logs import server_logger
+from callboard.util.log_throttle import REFUSALS_KEPT, LastingTrouble
 
 log = server_logger(__name__)
 

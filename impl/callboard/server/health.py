@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.addresses import joined
-from callboard.certificates import PLACEMENT, ReplicaIdentity
 from callboard.consensus.interface import EngineStatus
-from callboard.listening import descriptor_limit
 from callboard.protos.generated import admin_pb2
 from callboard.server.settings import ServerSettings
 from callboard.system import Clock
-from callboard.tls import examined, examined_dates
+from callboard.transport.identity import PLACEMENT, ReplicaIdentity
+from callboard.transport.listener import descriptor_limit
+from callboard.transport.tls import examined, examined_dates
+from callboard.util.addresses import joined
 from callboard.version import VERSION
 
 if TYPE_CHECKING:

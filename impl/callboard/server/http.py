@@ -8,10 +8,10 @@ from typing import Protocol
 
 from aiohttp import web
 
-from callboard.http_port import HttpPort
 from callboard.server.console.web import ConsoleWeb
 from callboard.server.metrics import Metrics
-from callboard.tls import RenewedCertificates
+from callboard.transport.http import HttpPort
+from callboard.transport.tls import RenewedCertificates
 
 CONNECTIONS_MAX = 64
 """The most connections of each port. One more ends the oldest."""
@@ -35,7 +35,7 @@ class NotLeadingError(Exception):
 
 
 class AdminHttp:
-    """The two HTTP ports of a replica. `own_names`: see `callboard.http_port.check_name`."""
+    """The two HTTP ports of a replica. `own_names`: see `callboard.transport.http.check_name`."""
 
     def __init__(
         self,

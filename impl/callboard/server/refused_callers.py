@@ -14,10 +14,10 @@ from google.protobuf.message import DecodeError
 from prometheus_client import Counter
 
 from callboard.consensus.disk import REFUSALS_FILE
-from callboard.core.log.host_history import KEPT_S
-from callboard.lasting_trouble import REFUSALS_KEPT
+from callboard.core.state.host_history import KEPT_S
 from callboard.protos.generated import admin_pb2
 from callboard.system import Clock
+from callboard.util.log_throttle import REFUSALS_KEPT
 
 WRITE_AFTER_S = 10.0
 """The replica writes the file so long after a refusal, and when it stops."""

@@ -8,7 +8,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from callboard.protos.convert import check_names
-from callboard.wire import Code, ServerCall, StatusError, UnaryMethod, first_message
+from callboard.transport import Code, ServerCall, StatusError, UnaryMethod, first_message
 
 NOT_REPEATED = frozenset({"actor_id", "after"})
 """Fields that may have any text: no error or log line repeats them."""

@@ -9,11 +9,11 @@ from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineSettings
 from callboard.consensus.memory import MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.log.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, HandoffSettings
-from callboard.core.log.versions import Policy
-from callboard.sidecars.sentry import SentrySettings
-from callboard.sidecars.settings import SidecarSettings
-from callboard.tls import TlsFiles
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, HandoffSettings
+from callboard.core.state.versions import Policy
+from callboard.server.dapr.sentry import SentrySettings
+from callboard.server.dapr.settings import SidecarSettings
+from callboard.transport.tls import TlsFiles
 
 CONFIRM_READ_TIMEOUT_MS = 3000
 """The longest wait of a linearizable read for its quorum."""

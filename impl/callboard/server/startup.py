@@ -7,13 +7,13 @@ import asyncio
 import structlog
 from attrs import define, evolve, field
 
-from callboard.lasting_trouble import NotYetError
+from callboard.server.dapr.sentry import SentryIdentity
 from callboard.server.http import AdminHttp, NotLeadingError
 from callboard.server.metrics import Metrics
 from callboard.server.replica import Replica
 from callboard.server.settings import ServerSettings
-from callboard.sidecars.sentry import SentryIdentity
-from callboard.tls import RenewedCertificates
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.log_throttle import NotYetError
 
 log = structlog.get_logger(__name__)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from callboard.core.log.commands import MalformedCommandError, UnknownCommandError, decode_request
-from callboard.core.log.feature_levels import UnknownFeatureLevelError
-from callboard.core.log.membership import apply
-from callboard.core.log.records import Answer, AnswerCode, ReplicatedState
-from callboard.core.log.snapshot import decode_state, encode_state
-from callboard.core.log.tracing import TraceSink, trace_applied
+from callboard.core.state.commands import MalformedCommandError, UnknownCommandError, decode_request
+from callboard.core.state.feature_levels import UnknownFeatureLevelError
+from callboard.core.state.membership import apply
+from callboard.core.state.records import Answer, AnswerCode, ReplicatedState
+from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.core.state.tracing import TraceSink, trace_applied
 from callboard.server.logs import server_logger
 
 StateObserver = Callable[[ReplicatedState, ReplicatedState], None]

@@ -31,7 +31,7 @@ faster than outside, so that calls do not time out. The clock does not wait for 
 that a library starts itself, as aiosqlite does.
 """
 
-from callboard.core.log.slot_records import HandoffSettings
+from callboard.core.state.slot_records import HandoffSettings
 from callboard.testing.borrowed_loop import run
 from callboard.testing.cluster import ActorTestCluster
 from callboard.testing.virtual_time import settle

@@ -14,23 +14,23 @@ from weakref import WeakKeyDictionary
 
 from google.protobuf.message import Message
 
-from callboard.core.log.commands import RaiseGeneration, RemoveTombstones
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.slot_records import HandoffSettings, NativeNamespace, StoreFloor
-from callboard.core.log.versions import COUNTER_BITS, Policy
-from callboard.core.native.host_events import Right
-from callboard.futures import TimeLimit
-from callboard.host.actors import Actor, actor_types, type_name
-from callboard.host.app import Host, HostSettings, Router
-from callboard.host.client import CallSettings, Client
-from callboard.host.limits import RuntimeLimits
-from callboard.host.stores import MemoryStore, StateStore, StoreError, check_store
+from callboard.core.hosts.host_events import Right
+from callboard.core.state.commands import RaiseGeneration, RemoveTombstones
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import HandoffSettings, NativeNamespace, StoreFloor
+from callboard.core.state.versions import COUNTER_BITS, Policy
+from callboard.host.actor.definition import Actor, actor_types, type_name
+from callboard.host.client.client import CallSettings, Client
+from callboard.host.common.limits import RuntimeLimits
+from callboard.host.host import Host, HostSettings, Router
+from callboard.host.stores.base import MemoryStore, StateStore, StoreError, check_store
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings, ServerSettings
 from callboard.system import System
 from callboard.testing.borrowed_loop import virtual_time
+from callboard.testing.network import Network
 from callboard.testing.quiet_time import skip_quiet_time
 from callboard.testing.shared_log import LogTimes, SharedLog, SimulatedEngine
 from callboard.testing.virtual_time import (
@@ -45,7 +45,7 @@ from callboard.testing.virtual_time import (
     step,
     virtual_time_of_running_loop,
 )
-from callboard.wire.in_memory import Network
+from callboard.util.futures import TimeLimit
 
 NAMESPACE = "test"
 LIMIT_MS = 600_000

@@ -26,12 +26,12 @@ from uuid import UUID
 
 import msgspec
 
-from callboard.host.actors import Actor, ActorType
-from callboard.host.encoding import has_pydantic_rules, text_about
-from callboard.host.registration import CONTAINERS, INPUTS, make_object, simple_samples
-from callboard.host.round_trip import Codec, difference
-from callboard.host.shapes import Shape, attributes, is_a, is_model
-from callboard.host.typed_state import Persistent
+from callboard.host.actor.definition import Actor, ActorType
+from callboard.host.actor.state import Persistent
+from callboard.host.serialization.encoding import has_pydantic_rules, text_about
+from callboard.host.serialization.round_trip import Codec, difference
+from callboard.host.serialization.type_checks import CONTAINERS, INPUTS, make_object, simple_samples
+from callboard.host.serialization.type_hints import Shape, attributes, is_a, is_model
 
 try:
     from hypothesis import HealthCheck, given, reject, settings

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import define, evolve
 
-from callboard.core.native.connection import Connection, ConnectionEffect, ConnectionEvent
-from callboard.core.native.host_events import CancelTurns, Right
-from callboard.host.reminders import Reminders
-from callboard.host.runner import HostRunner
+from callboard.core.hosts.connection import Connection, ConnectionEffect, ConnectionEvent
+from callboard.core.hosts.host_events import CancelTurns, Right
+from callboard.host.runtime.membership import HostRunner
+from callboard.host.runtime.reminders import Reminders
 from callboard.testing.virtual_time import Process, advance, virtual_time_of_running_loop
 
 if TYPE_CHECKING:

@@ -652,7 +652,7 @@ class VirtualTime(asyncio.BaseEventLoop):
 def _refuse(*_: object, **__: object) -> NoReturn:
     raise NotImplementedError(
         "virtual time has no sockets, pipes or subprocesses, because real ones take real time: connect simulated "
-        "processes by callboard.wire.in_memory, or run this program on a loop of asyncio"
+        "processes by callboard.testing.network, or run this program on a loop of asyncio"
     )
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.etcd import EtcdCluster
+from harness.cluster.etcd import EtcdCluster
 
 
 @pytest.fixture(scope="module")

@@ -9,15 +9,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
-from callboard.addresses import parse_host_port
 from callboard.consensus.etcd_engine.engine import EtcdEngine
 from callboard.consensus.etcd_engine.errors import EtcdUnreachable
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import Engine
-from harness.etcd import EtcdCluster
+from callboard.util.addresses import parse_host_port
+from harness.cluster.etcd import EtcdCluster
 from tests.consensus.conformance import LIMITS, Ability, Cluster
 from tests.consensus.state_machine import ListMachine
-from tests.wire.worlds import Relay
+from tests.transport.worlds import Relay
 
 _numbers = itertools.count(1)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.etcd import EtcdCluster
+from harness.cluster.etcd import EtcdCluster
 from tests.consensus.conformance import Cluster, EngineConformance
 from tests.consensus.etcd.support import EtcdReplicas
 

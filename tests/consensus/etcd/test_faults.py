@@ -23,8 +23,8 @@ from callboard.consensus.interface import (
     OutcomeUnknown,
     ReadFailed,
 )
-from harness.etcd import EtcdCluster
-from harness.processes import DEADLINE_S
+from harness.cluster.etcd import EtcdCluster
+from harness.cluster.processes import DEADLINE_S
 from tests.consensus.conformance import TIMEOUT_MS, Clients, assert_outcomes, eventually, outcome, settled
 from tests.consensus.etcd.support import EtcdReplicas
 

@@ -16,10 +16,10 @@ from callboard.consensus.etcd_engine.engine import EtcdEngine
 from callboard.consensus.etcd_engine.errors import EtcdRefused, WrongEtcd
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineLimits, EngineStartError
-from callboard.tls import ClientTlsFiles
-from harness.etcd import EtcdCluster
-from harness.processes import PortLease, wait_until
-from tests.certificates import Authority
+from callboard.transport.tls import ClientTlsFiles
+from harness.cluster.certificates import Authority
+from harness.cluster.etcd import EtcdCluster
+from harness.cluster.processes import PortLease, wait_until
 from tests.consensus.conformance import TIMEOUT_MS, settled
 from tests.consensus.etcd.support import EtcdReplicas
 from tests.consensus.state_machine import ListMachine

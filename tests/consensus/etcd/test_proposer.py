@@ -21,7 +21,7 @@ from callboard.consensus.etcd_engine.snapshots import Fence
 from callboard.consensus.interface import Applied, EngineLimits, NotApplied, OutcomeUnknown
 from callboard.protos.generated import etcd_kv_pb2 as kv_messages
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
-from harness.processes import DEADLINE_S
+from harness.cluster.processes import DEADLINE_S
 from tests.consensus.conformance import assert_outcomes, outcome
 
 KEYS = Keys("/model")

@@ -24,9 +24,9 @@ from callboard.consensus.etcd_engine.errors import (
     WentBack,
     WrongEtcd,
 )
-from callboard.futures import TimeLimit
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
-from callboard.tls import Certificates, ClientTlsFiles, RenewedCertificates
+from callboard.transport.tls import Certificates, ClientTlsFiles, RenewedCertificates
+from callboard.util.futures import TimeLimit
 
 logger = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, p
 from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, HistoryCompacted, WrongEtcd
 from callboard.consensus.etcd_engine.layout import Candidate, Head, Keys, decode, encode, end_of
 from callboard.consensus.etcd_engine.snapshots import Fence
-from callboard.futures import TimeLimit
-from callboard.lasting_trouble import LastingTrouble
 from callboard.protos.generated import etcd_kv_pb2, etcd_rpc_pb2
+from callboard.util.futures import TimeLimit
+from callboard.util.log_throttle import LastingTrouble
 
 logger = logging.getLogger(__name__)
 

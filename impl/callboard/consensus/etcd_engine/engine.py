@@ -33,8 +33,8 @@ from callboard.consensus.interface import (
     ReadFailed,
     StateMachine,
 )
-from callboard.futures import TimeLimit, shielded
-from callboard.tls import TlsFileError
+from callboard.transport.tls import TlsFileError
+from callboard.util.futures import TimeLimit, shielded
 
 logger = logging.getLogger(__name__)
 

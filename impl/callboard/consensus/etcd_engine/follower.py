@@ -13,7 +13,7 @@ from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, LogEntry
 from callboard.consensus.etcd_engine.snapshots import read_manifest, read_snapshot
 from callboard.consensus.feeding import apply_safely
 from callboard.consensus.interface import StateMachine
-from callboard.futures import TimeLimit
+from callboard.util.futures import TimeLimit
 
 logger = logging.getLogger(__name__)
 

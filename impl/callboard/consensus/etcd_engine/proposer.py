@@ -21,8 +21,8 @@ from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable
 from callboard.consensus.etcd_engine.layout import Head, Keys, LogEntry, decode, encode
 from callboard.consensus.etcd_engine.snapshots import Fence
 from callboard.consensus.interface import Applied, EngineLimits, NotApplied, NotLeader, OutcomeUnknown, QueueFull
-from callboard.futures import fail
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
+from callboard.util.futures import fail
 
 logger = logging.getLogger(__name__)
 

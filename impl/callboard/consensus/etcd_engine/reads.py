@@ -13,7 +13,7 @@ from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable,
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import Head, Keys, decode, end_of
 from callboard.consensus.interface import ReadFailed
-from callboard.futures import TimeLimit, fail, shielded
+from callboard.util.futures import TimeLimit, fail, shielded
 
 RETRY_PAUSE_S = 0.05
 

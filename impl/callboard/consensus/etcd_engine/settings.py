@@ -8,9 +8,9 @@ from typing import Any, ClassVar
 from attrs import field, frozen
 from attrs.validators import ge, le
 
-from callboard.addresses import first_exposed, parse_host_port, parse_host_ports
 from callboard.consensus.interface import Engine, EngineNotYetError, EngineSettings, StateMachine, flag
-from callboard.tls import ClientTlsFiles
+from callboard.transport.tls import ClientTlsFiles
+from callboard.util.addresses import first_exposed, parse_host_port, parse_host_ports
 
 ALARMS = "etcd alarms"
 """The key in a replica's status details that has the errors in etcd's own status, or "none"."""

@@ -32,7 +32,7 @@ from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
-from callboard.futures import TimeLimit, shielded
+from callboard.util.futures import TimeLimit, shielded
 
 logger = logging.getLogger(__name__)
 

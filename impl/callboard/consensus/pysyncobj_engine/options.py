@@ -8,7 +8,7 @@ from attrs import field, frozen
 from attrs.validators import ge
 
 from callboard.consensus.interface import EngineLimits, EngineStartError, Peer
-from callboard.tls import RenewedCertificates
+from callboard.transport.tls import RenewedCertificates
 
 
 @frozen

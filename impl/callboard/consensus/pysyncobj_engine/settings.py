@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 from attrs import frozen
 
-from callboard.certificates import ReplicaIdentity
 from callboard.consensus.interface import Engine, EngineSettings, StateMachine
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
-from callboard.tls import RenewedCertificates
+from callboard.transport.identity import ReplicaIdentity
+from callboard.transport.tls import RenewedCertificates
 
 
 @frozen

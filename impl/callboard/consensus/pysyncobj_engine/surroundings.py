@@ -13,7 +13,7 @@ from attrs import field, frozen
 from callboard.consensus.disk import Disk
 from callboard.consensus.pysyncobj_engine.identity import Directory, open_real_directory
 from callboard.consensus.pysyncobj_engine.tracing import TraceSink
-from callboard.listening import Listener
+from callboard.transport.listener import Listener
 
 OpenDirectory: TypeAlias = Callable[[Path, str, tuple[str, ...]], tuple[Directory, Disk, Callable[[], None]]]
 """Takes data directory, replica id and ids of the peers. Returns also what releases the lock of the directory."""

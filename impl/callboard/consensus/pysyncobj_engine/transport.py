@@ -22,16 +22,16 @@ from typing import Any, Protocol
 import msgspec
 from attrs import define
 
-from callboard.addresses import first_exposed
-from callboard.certificates import CertificateError, ReplicaIdentity, check, peer_identity
 from callboard.consensus.interface import EngineNotYetError, EngineStartError, Peer
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS, BadMessage
 from callboard.consensus.pysyncobj_engine.identity import Directory, LinkHello, PeerRefused
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
-from callboard.futures import TimeLimit
-from callboard.lasting_trouble import Refusals
-from callboard.listening import AddressError, AddressNotYetError, Listener, computer_of
+from callboard.transport.identity import CertificateError, ReplicaIdentity, check, peer_identity
+from callboard.transport.listener import AddressError, AddressNotYetError, Listener, computer_of
+from callboard.util.addresses import first_exposed
+from callboard.util.futures import TimeLimit
+from callboard.util.log_throttle import Refusals
 
 logger = logging.getLogger(__name__)
 

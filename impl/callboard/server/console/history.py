@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 
 from attrs import asdict, frozen
 
-from callboard.core.log.records import ReplicatedState
-from callboard.core.log.slot_records import HostMark, NativeNamespace
-from callboard.server.host_history import REASONS
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import HostMark, NativeNamespace
+from callboard.server.hosts.history import REASONS
 
 CHANGES_KEPT = 200
 

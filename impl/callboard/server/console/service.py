@@ -9,20 +9,20 @@ import msgspec
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import Message
 
-from callboard.certificates import ANY_REPLICA, ReplicaIdentity
 from callboard.consensus.interface import ReadFailed
-from callboard.core.log.slot_records import NativeNamespace
+from callboard.core.state.slot_records import NativeNamespace
 from callboard.protos.generated import admin_pb2, console_pb2
-from callboard.server.admin_changes import logged
+from callboard.server.admin.changes import logged
 from callboard.server.console.history import History
 from callboard.server.console.view import Json, cluster
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.requests import decoded, unary
-from callboard.tls import RenewedCertificates
-from callboard.wire import NO_ANSWER, Channel, Code, ServerCall, Service, Status, StatusError
+from callboard.transport import NO_ANSWER, Channel, Code, ServerCall, Service, Status, StatusError
+from callboard.transport.identity import ANY_REPLICA, ReplicaIdentity
+from callboard.transport.tls import RenewedCertificates
 
 if TYPE_CHECKING:
-    from callboard.server.admin_service import AdminService
+    from callboard.server.admin.service import AdminService
     from callboard.server.replica import Replica
 
 SERVICE = "callboard.console.v1.Console"

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
-from callboard.core.log.slot_records import NOBODY, NativeNamespace, SlotTable
-from callboard.core.native.views import Waiting
+from callboard.core.hosts.views import Waiting
+from callboard.core.state.slot_records import NOBODY, NativeNamespace, SlotTable
 from callboard.protos.generated import admin_pb2
-from callboard.server import native_views
-from callboard.server.host_history import departures
-from callboard.server.native_runner import NativeRunner
-from callboard.sidecars import views as sidecar_views
+from callboard.server.dapr import views as sidecar_views
+from callboard.server.hosts import views as native_views
+from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.history import departures
 from callboard.version import VERSION
 
 if TYPE_CHECKING:

@@ -6,12 +6,12 @@ from importlib.resources import files
 
 from aiohttp import web
 
-from callboard.addresses import is_loopback
-from callboard.certificates import OperatorIdentity, reading_identity
-from callboard.http_port import check_name, url_parts
-from callboard.server.admin_changes import operator_of
+from callboard.server.admin.changes import operator_of
 from callboard.server.console.service import ConsoleService
-from callboard.wire import Code, StatusError
+from callboard.transport import Code, StatusError
+from callboard.transport.http import check_name, url_parts
+from callboard.transport.identity import OperatorIdentity, reading_identity
+from callboard.util.addresses import is_loopback
 
 PAGE = files("callboard.server.console") / "page"
 FILES = {

@@ -1,0 +1,100 @@
+"""`python -m harness.benchmarks.crashes`: for how long actors do not answer after `kill -9` of their host.
+
+Three replicas and two hosts as processes, with the default lease. One host is killed again and again, in turns with
+`callboard run` as its parent and without it; callers in this process call actors that it has. The time of a trial is
+from the signal until each of them has answered again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import click
+from rich.console import Console
+
+from callboard.host import CallError, Router
+from harness.cluster.hosts import demo_host
+from harness.cluster.processes import Cluster, PortLease, measured, wait_until
+from harness.demo.host import NAMESPACE, Echo, served_by
+from harness.tools.documents import terminal_table
+
+ACTORS = 8
+PARENTS = {True: "callboard run", False: "none"}
+
+
+async def is_served_by(router: Router, name: str) -> list[str]:
+    """Ids of actors that the host `name` has, once it is a member."""
+
+    async def joined() -> bool:
+        view = router.view
+        return view is not None and {name, "stays"} == {entry.name for entry in view.hosts.values()}
+
+    await wait_until(joined, what=f"a table with {name}")
+    return served_by(router.client, name)[:ACTORS]
+
+
+async def answers(router: Router, actor_id: str) -> None:
+    """Call an actor until it answers."""
+    while True:
+        try:
+            return await _echo(router, actor_id)
+        except CallError:
+            await asyncio.sleep(0.005)
+
+
+async def _echo(router: Router, actor_id: str) -> None:
+    await router.client.actor(Echo, actor_id, timeout_ms=60_000).echo("again")
+
+
+async def measure(directory: Path, trials: int, say: Console) -> Mapping[bool, Sequence[float]]:
+    """Seconds of each trial, with and without a parent. Raises TimeoutError or ProcessError if one does not end."""
+    found: dict[bool, list[float]] = {True: [], False: []}
+    async with AsyncExitStack() as stack:
+        lease = PortLease(2)
+        stack.callback(lease.release)
+        cluster = await stack.enter_async_context(Cluster(3, "pysyncobj", directory=directory / "replicas"))
+        addresses = ",".join(cluster.addresses)
+        stays = demo_host("stays", lease.ports[0], addresses, directory)
+        stack.callback(stays.kill)
+        stays.start()
+        router = await stack.enter_async_context(Router(cluster=addresses, namespace=NAMESPACE))
+        for number in range(2 * trials):
+            dies = demo_host("dies", lease.ports[1], addresses, directory, has_parent=number % 2 == 0)
+            stack.callback(dies.kill)
+            dies.start()
+            actors = await is_served_by(router, "dies")
+            await asyncio.gather(*(answers(router, each) for each in actors))
+            began = time.perf_counter()
+            dies.crash()
+            await asyncio.gather(*(answers(router, each) for each in actors))
+            taken = time.perf_counter() - began
+            found[dies.has_parent].append(taken)
+            say.print(f"{number + 1} of {2 * trials}: parent {PARENTS[dies.has_parent]}: {taken:.2f} s")
+            await dies.wait_exit()
+    return found
+
+
+def show(found: Mapping[bool, Sequence[float]], console: Console) -> None:
+    """Print median and maximum."""
+    rows = [
+        (PARENTS[has_parent], f"{statistics.median(taken):.2f}", f"{max(taken):.2f}", len(taken))
+        for has_parent, taken in found.items()
+    ]
+    headings = ("parent of the host", "median s", "max s", "trials")
+    console.print(terminal_table("kill -9 of a host: until its actors answer", headings, rows))
+
+
+@click.command(help=__doc__)
+@click.option("--trials", type=click.IntRange(1), default=20, show_default=True, help="With and without a parent.")
+def main(trials: int) -> None:
+    """Measure, and print the table."""
+    show(measured(lambda folder: measure(folder, trials, Console(stderr=True))), Console())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,66 @@
+"""`python -m harness.benchmarks.deploys`: what callers notice of a rolling deploy while some turns take a minute.
+
+Three replicas and three hosts as processes, and callers that call one actor each, again and again. Three new hosts
+replace the old ones, one by one; then each replica is restarted.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+from attrs import define
+from rich.console import Console
+
+from harness.cluster.processes import measured
+from harness.demo.tour import OLD as FIRST
+from harness.demo.tour import Tour, pauses_ms, touring
+from harness.tools.documents import terminal_table
+
+
+@define(eq=False)
+class Deploy(Tour):
+    """Nothing but the deploy."""
+
+    first = FIRST
+    turn_s: float = 60.0
+
+    async def _events(self) -> None:
+        await self.deploy(self.turn_s, replicas=True)
+
+
+async def measure(directory: Path, turn_s: float, console: Console) -> Tour:
+    """The run. Raises TimeoutError or ProcessError if it cannot be finished."""
+    async with touring(directory, console, Deploy) as tour:
+        assert isinstance(tour, Deploy)
+        tour.turn_s = turn_s
+        await tour.run()
+        return tour
+
+
+def show(tour: Tour, turn_s: float) -> None:
+    """Print the table, and what failed."""
+    (deploy,) = tour.events
+    pause_ms = max(pauses_ms(tour.calls, deploy, tour.events, moved=moved) for moved in (True, False))
+    rows = (
+        ("calls", len(tour.calls)),
+        ("calls that failed", sum(bool(call.failure) for call in tour.calls)),
+        (f"turns of {turn_s:g} s", len(tour.long_turns)),
+        ("of these cancelled or failed", sum(map(bool, tour.long_turns))),
+        ("longest pause of an actor without such a turn, ms", pause_ms),
+        ("the deploy took, s", round((deploy.ended_ns - deploy.begun_ns) / 1e9)),
+    )
+    Console().print(terminal_table("rolling deploy of three hosts and three replicas", ("", "count"), rows))
+    for failure in tour.failures:
+        Console().print(failure)
+
+
+@click.command(help=__doc__)
+@click.option("--turn", "turn_s", type=click.FloatRange(1, 600), default=60, show_default=True, help="Seconds.")
+def main(turn_s: float) -> None:
+    """Measure, and print the table."""
+    show(measured(lambda folder: measure(folder, turn_s, Console(stderr=True))), turn_s)
+
+
+if __name__ == "__main__":
+    main()

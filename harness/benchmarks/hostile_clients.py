@@ -1,0 +1,174 @@
+"""`python -m harness.benchmarks.hostile_clients`: what clients that mean harm cost a replica, and whether others notice.
+
+A replica with TLS runs as a process, and so does each attacker. Meanwhile newcomers connect, one after the other, and
+ask a question. The table says how much memory the replica takes, and how long newcomers wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from pathlib import Path
+
+from rich.console import Console
+
+from callboard.protos.generated import admin_pb2
+from callboard.transport import StatusError, StreamCall
+from callboard.transport.identity import HostIdentity
+from callboard.transport.over_grpc import GrpcWire
+from callboard.transport.tls import RenewedCertificates, TlsFiles
+from harness.cluster.certificates import Authority, replica
+from harness.cluster.processes import HOST, Cluster, Process, ProcessError, ServerProcess, dialled, wait_until
+from harness.tools.documents import terminal_table
+
+ATTACK_S = 5.0
+ELSEWHERE = "127.0.0.2"
+"""The address of the attacker's computer."""
+SILENT = 3000
+"""Connections that one attacker keeps open."""
+STREAMS = 20_000
+LARGE_BYTES = 4_000_000
+SESSION = "/callboard.host.v1.Placement/Session"
+STATUS = "/callboard.admin.v1.Admin/Status"
+ANSWER_MS = 10_000
+PAUSE_S = 0.05
+BEGINS = "the attack begins"
+"""Printed by each attacker."""
+
+
+# -- attackers, each in a process of its own ---------------------------------------------------------------------------
+
+
+async def silent(port: int, _files: Path) -> None:
+    """Connections without a word, made again when the replica ends them. Needs no certificate."""
+    loop, open_ones = asyncio.get_running_loop(), list[socket.socket]()
+    while True:
+        if len(open_ones) >= SILENT:
+            open_ones.pop(0).close()
+        connection = socket.socket()
+        connection.setblocking(False)
+        connection.bind((ELSEWHERE, 0))
+        open_ones.append(connection)
+        with suppress(OSError):
+            await loop.sock_connect(connection, (HOST, port))
+
+
+async def streams(port: int, files: Path) -> None:
+    """Streams on which no message ever comes, with the certificate of a host."""
+    channel = GrpcWire().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_certificates(files))
+    held: list[StreamCall] = []
+    while True:
+        while len(held) < STREAMS:
+            held.append(channel.stream(SESSION))
+            if len(held) % 50 == 0:
+                await asyncio.sleep(0)
+        await asyncio.sleep(0.1)
+
+
+async def resets(port: int, files: Path) -> None:
+    """Streams that are reset as fast as they are opened."""
+    channel = GrpcWire().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_certificates(files))
+    while True:
+        for _ in range(50):
+            channel.stream(SESSION).close()
+        await asyncio.sleep(0)
+
+
+async def large(port: int, files: Path) -> None:
+    """The largest messages that a replica takes, without sense."""
+    channel = GrpcWire().dial(f"{HOST}:{port}", message_bytes=1 << 23, certificates=_certificates(files))
+    while True:
+        stream = channel.stream(SESSION)
+        with suppress(StatusError):
+            await stream.write(bytes(LARGE_BYTES))
+            await stream.read()
+        stream.close()
+
+
+ATTACKS: dict[str, Callable[[int, Path], Coroutine[None, None, None]]] = {
+    "silent connections": silent,
+    "silent streams": streams,
+    "streams that are reset": resets,
+    "large messages": large,
+}
+
+
+def _certificates(files: Path) -> RenewedCertificates:
+    return RenewedCertificates(TlsFiles(*(files / f"{kind}.pem" for kind in ("ca", "certificate", "key"))))
+
+
+# -- the replica and the newcomers -------------------------------------------------------------------------------------
+
+
+async def ask(server: ServerProcess, files: Path) -> bool:
+    """Connect as a newcomer does, and ask a question. Returns whether the replica answered."""
+    async with dialled(server.address, _certificates(files)) as channel:
+        with suppress(StatusError):
+            await channel.unary(STATUS, admin_pb2.StatusRequest().SerializeToString(), timeout_ms=ANSWER_MS)
+            return True
+    return False
+
+
+async def observe(server: ServerProcess, files: Path, attack: str) -> tuple[str, int, int, int, int]:
+    """Let one newcomer after the other connect for `ATTACK_S`. Returns a line of the table."""
+    memory, waited_s, refused, ends_s = 0, list[float](), 0, time.monotonic() + ATTACK_S
+    while time.monotonic() < ends_s:
+        began_s = time.monotonic()
+        refused += not await ask(server, files)
+        waited_s.append(time.monotonic() - began_s)
+        memory = max(memory, server.memory_bytes())
+        await asyncio.sleep(PAUSE_S)
+    return attack, memory >> 20, len(waited_s), refused, round(max(waited_s) * 1000)
+
+
+async def observe_attack(server: ServerProcess, files: Path, attack: str) -> tuple[str, int, int, int, int]:
+    """The same while an attacker runs. Raises ProcessError if the attacker ends by itself."""
+    line = [sys.executable, "-m", "harness.benchmarks.hostile_clients", attack, str(server.ports.grpc), str(files)]
+    attacker = Process(attack, line, files / f"{attack}.log")
+    attacker.start()
+    try:
+        await wait_until(lambda: not attacker.alive or BEGINS in attacker.log_tail(), what=BEGINS)
+        found = await observe(server, files, attack)
+        if not attacker.alive:
+            raise ProcessError(f"the attacker has ended\n{attacker.log_tail()}")
+        return found
+    finally:
+        attacker.kill()
+
+
+async def main() -> int:
+    """All attacks, one after the other. Returns the exit code: 0 if every newcomer was served."""
+    authority = Authority()
+    with tempfile.TemporaryDirectory(prefix="callboard-attack-") as folder:
+        files, own = Path(folder) / "attacker", Path(folder) / "tls"
+        authority.write(files, HostIdentity("evil", "evil"))
+        authority.write(own, replica("replica-1"))
+        names = {"ca": "ca", "cert": "certificate", "key": "key"}
+        flags = [f"--tls-{flag}-file={own / name}.pem" for flag, name in names.items()]
+        cluster = Cluster(1, directory=Path(folder) / "replica", flags=["--tls-enabled", *flags])
+        [server] = cluster.servers
+        try:
+            server.start()
+            await wait_until(lambda: ask(server, files), what="the replica answers")
+            found = [await observe(server, files, "none")]
+            for attack in ATTACKS:
+                found.append(await observe_attack(server, files, attack))
+                await wait_until(lambda: ask(server, files), what="the replica answers again")
+            found.append(await observe(server, files, "none, afterwards"))
+        finally:
+            await cluster.close()
+    headings = ("attack", "MiB at most", "newcomers", "not answered", "slowest, ms")
+    Console().print(terminal_table("what newcomers see, and the memory of the replica", headings, found))
+    return int(any(refused for _, _, _, refused, _ in found))
+
+
+if __name__ == "__main__":
+    if len(sys.argv) == 4:
+        print(BEGINS, flush=True)
+        asyncio.run(ATTACKS[sys.argv[1]](int(sys.argv[2]), Path(sys.argv[3])))
+    sys.exit(asyncio.run(main()))

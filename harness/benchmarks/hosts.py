@@ -1,0 +1,287 @@
+"""`python -m harness.benchmarks.hosts`: what it costs three replicas to keep many native hosts members.
+
+The hosts run the real protocol (`HostRunner`), each with a connection of its own, but serve no calls. They share two
+processes, and replicas and hosts share the processors of this computer. So hosts do without gRPC's library (module
+`lean_wire`), and compute a new table once for all of their process. They join in groups. Every second `--churn` hosts
+are replaced by others: in turns one dies without a word, and one leaves in order. A death moves its slots after the
+failure timeout.
+
+A renewal's cost is the processor time that a replica takes beyond that at rest, divided by all renewals that the leader
+answered meanwhile. Bytes are those of messages between hosts and replicas. Changes of leader are those since the
+first host joined: nobody asks for any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import logging
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Self, TypeVar
+
+import click
+from attrs import define, field, frozen
+from rich.console import Console
+from rich.table import Table
+
+from callboard.cli.dependent import dependent
+from callboard.core.hosts import host as native_host
+from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
+from callboard.core.hosts.host_events import Ended, EndReason
+from callboard.core.hosts.tables import changed_types, former_owners, patch
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, NativeHostRecord
+from callboard.core.state.versions import Policy
+from callboard.host.runtime.membership import HostRunner
+from callboard.protos import convert
+from callboard.protos.convert import delta_record
+from callboard.protos.generated import host_pb2
+from callboard.system import System
+from harness.cluster.load_client import LeanWire
+from harness.cluster.no_actors import NoActors
+from harness.cluster.processes import Cluster, ProcessError, ServerProcess, wait_until
+from harness.tools.documents import terminal_table
+
+Found = TypeVar("Found")
+NAMESPACE = "bench"
+PROCESSES = 2
+JOINING_AT_ONCE = 50
+"""Hosts of one process. The next ones wait as long again as these took, so that those that joined can renew in time."""
+SLOTS_PER_HOST = 4
+LEAVE_MS = 10_000
+KEPT_MAX = 64
+JOIN_S = 600.0
+SETTLE_S = 20.0
+"""After a start, until what it causes is over."""
+REST_S = 20.0
+"""How long replicas without hosts are measured."""
+
+
+# -- the hosts -----------------------------------------------------------------------------------------------------
+
+
+class CountedHost(NoActors):
+    """Counts what happens to the host's lease."""
+
+    def __init__(self, numbers: Counter[str]) -> None:
+        self.numbers = numbers
+
+    def load(self) -> host_pb2.Load:
+        """A number that rises, as in a host that works."""
+        return host_pb2.Load(actors=100, turns=time.monotonic_ns() // 1_000_000)
+
+    def carry_out(self, effect: ConnectionEffect) -> None:
+        """Count answers, and leases that ran out."""
+        super().carry_out(effect)
+        self.numbers["renewals"] += isinstance(effect, LeaseRenewed)
+        self.numbers["leases lost"] += isinstance(effect, Ended) and effect.reason is EndReason.LEASE
+
+
+def shared(compute: Callable[..., Found]) -> Callable[..., Found]:
+    """`compute(*tables)`, once for all hosts of this process: elsewhere each host has processors of its own."""
+    found: dict[object, Found] = {}
+
+    def find(*tables: object) -> Found:
+        key = tuple((getattr(each, "from_version", 0), getattr(each, "digest", b"")) for each in tables)
+        if key not in found:
+            found[key] = compute(*tables)
+            while len(found) > KEPT_MAX:
+                del found[next(iter(found))]
+        return found[key]
+
+    return find
+
+
+async def crowd(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
+    """Keep `hosts` hosts members, and replace `churn` of them a second once a line on standard input says so."""
+    logging.getLogger("callboard.host.runtime.stalls").setLevel(
+        logging.ERROR
+    )  # each host would say that the process waited
+    convert.delta_record = shared(delta_record)
+    for function in (patch, former_owners, changed_types):
+        setattr(native_host, function.__name__, shared(function))
+    counts, numbers = Counter[str](), itertools.count()
+    system, members = System(wire=LeanWire(counts)), []
+
+    async def join() -> None:
+        slots, name = CountedHost(counts), f"host-{part}-{next(numbers)}"
+        record = NativeHostRecord(name, f"{name}:7301", ("Cart",), process="-")
+        runner = slots.runner = HostRunner(
+            cluster=addresses,
+            namespace=NAMESPACE,
+            policy=Policy.EXCLUSIVE,
+            record=record,
+            carry_out=slots.carry_out,
+            load=slots.load,
+            system=system,
+        )
+        await runner.start()
+        members.append((runner, slots))
+
+    async def replace(number: int) -> None:
+        runner, slots = members.pop(0)
+        slots.numbers = Counter()  # that its lease runs out now is no loss
+        if number % 2:
+            await runner.leave(LEAVE_MS)
+        else:
+            await runner.stop()
+        await join()
+        counts["replaced"] += 1
+
+    async def report() -> None:
+        while True:
+            print(
+                json.dumps({**counts, "members": len(members), "cpu_ms": int(1000 * time.process_time())}), flush=True
+            )
+            await asyncio.sleep(1)
+
+    reporting = asyncio.ensure_future(report())
+    for first in range(0, hosts, JOINING_AT_ONCE):
+        began_s = time.monotonic()
+        await asyncio.gather(*(join() for _ in range(first, min(first + JOINING_AT_ONCE, hosts))))
+        await asyncio.sleep(time.monotonic() - began_s)
+    await asyncio.to_thread(sys.stdin.readline)
+    replacing = []
+    for number in itertools.count():
+        await asyncio.sleep(1 / churn if churn else 3600)
+        replacing.append(asyncio.ensure_future(replace(number)))
+        for task in [each for each in replacing if each.done()]:
+            replacing.remove(task)
+            task.result()
+    await reporting
+
+
+# -- the measurement -----------------------------------------------------------------------------------------------
+
+
+@define(eq=False)
+class Crowd:
+    """One process of hosts."""
+
+    process: asyncio.subprocess.Process
+    numbers: Counter[str] = field(factory=Counter)
+    """The newest line of its counts."""
+
+    @classmethod
+    async def start(cls, addresses: Sequence[str], part: int, hosts: int, churn: float) -> Self:
+        """Start a process whose hosts join."""
+        options = ("--part", str(part), "--hosts", str(hosts), "--churn", str(churn))
+        line = dependent(sys.executable, "-m", "harness.benchmarks.hosts", *options, *addresses)
+        pipes = asyncio.subprocess.PIPE
+        return cls(await asyncio.create_subprocess_exec(*line, stdin=pipes, stdout=pipes))
+
+    async def follow(self) -> None:
+        """Read its counts until it ends."""
+        assert self.process.stdout is not None
+        while line := await self.process.stdout.readline():
+            self.numbers = Counter(json.loads(line))
+        raise ProcessError(f"a process of hosts ended with exit code {await self.process.wait()}")
+
+    def begin_churn(self) -> None:
+        """Have it replace hosts from now on."""
+        assert self.process.stdin is not None
+        self.process.stdin.write(b"\n")
+
+
+@frozen
+class Reading:
+    """Totals at one moment: what the hosts count, and processor seconds by replica."""
+
+    at_s: float
+    numbers: Counter[str]
+    cpu_s: dict[str, float]
+
+    @classmethod
+    def take(cls, crowds: Sequence[Crowd], servers: Sequence[ServerProcess]) -> Self:
+        """Read them now."""
+        numbers = sum((crowd.numbers for crowd in crowds), Counter[str]())
+        return cls(time.monotonic(), numbers, {server.name: server.cpu_seconds() for server in servers})
+
+    def load_since(self, before: Reading) -> dict[str, float]:
+        """Processors that each replica used since then."""
+        seconds = self.at_s - before.at_s
+        return {name: (cpu_s - before.cpu_s[name]) / seconds for name, cpu_s in self.cpu_s.items()}
+
+
+async def measure(hosts: int, seconds: float, churn: float) -> Table:
+    """Start replicas and hosts, and return what they took in `seconds`."""
+    bits = min(SLOT_BITS_MAX, max(SLOT_BITS_DEFAULT, (SLOTS_PER_HOST * hosts - 1).bit_length()))
+    async with Cluster(flags=("--slot-bits", str(bits))) as cluster, asyncio.TaskGroup() as following:
+        await asyncio.sleep(SETTLE_S)
+        rest = Reading.take([], cluster.servers)
+        await asyncio.sleep(REST_S)
+        rest_load = Reading.take([], cluster.servers).load_since(rest)
+        epoch = (await cluster.servers[0].status()).epoch
+        share = [len(range(part, hosts, PROCESSES)) for part in range(PROCESSES)]
+        crowds = [
+            await Crowd.start(cluster.addresses, part, count, churn / PROCESSES) for part, count in enumerate(share)
+        ]
+        tasks = [following.create_task(crowd.follow()) for crowd in crowds]
+        joined = lambda: sum(crowd.numbers["members"] for crowd in crowds) >= hosts  # noqa: E731
+        took_s = await wait_until(joined, deadline_s=JOIN_S, what=f"{hosts} hosts have joined")
+        click.echo(f"{hosts} hosts joined within {took_s:.1f} s", err=True)
+        await asyncio.sleep(SETTLE_S)
+        leader = await cluster.leader()
+        for crowd in crowds:
+            crowd.begin_churn()
+        before = Reading.take(crowds, cluster.servers)
+        await asyncio.sleep(seconds)
+        after = Reading.take(crowds, cluster.servers)
+        epochs = (await cluster.servers[0].status()).epoch - epoch
+        load = after.load_since(before)
+        rows = [
+            (server.name, load[server.name], rest_load[server.name], server.memory_bytes() / 1e6)
+            for server in sorted(cluster.servers, key=lambda each: each is not leader)
+        ]
+        table = table_of(hosts, after.at_s - before.at_s, after.numbers - before.numbers, rows)
+        table.caption = f"changes of leader: {epochs}; {table.caption}"
+        for crowd, task in zip(crowds, tasks, strict=True):
+            task.cancel()
+            crowd.process.kill()
+            await crowd.process.wait()
+    return table
+
+
+def table_of(
+    hosts: int, seconds: float, numbers: Counter[str], replicas: Sequence[tuple[str, float, float, float]]
+) -> Table:
+    """Render the figures. `replicas`: name, processors used, those used at rest, and MB, of the leader first."""
+    rate = numbers["renewals"] / seconds
+    rows = [
+        (
+            f"{name}, {'follower' if at else 'leader'}",
+            *(f"{load:.3f}", f"{at_rest:.3f}", f"{1000 * (load - at_rest) / rate:.3f}", f"{memory_mb:.0f}"),
+        )
+        for at, (name, load, at_rest, memory_mb) in enumerate(replicas)
+    ]
+    headings = ("", "processors", "at rest", "ms for a renewal", "MB")
+    table = terminal_table(f"{hosts:,} hosts for {seconds:.0f} s: {rate:,.0f} renewals/s", headings, rows)
+    sent, received = (numbers[each] / seconds / hosts for each in ("sent", "received"))
+    table.caption = (
+        f"leases lost: {numbers['leases lost']}; hosts replaced: {numbers['replaced']}; "
+        f"bytes/s of a host: {sent:.0f} to replicas, {received:.0f} from them; "
+        f"processors of the hosts: {numbers['cpu_ms'] / 1000 / seconds:.2f}"
+    )
+    table.caption_justify = "left"
+    return table
+
+
+@click.command(help=__doc__)
+@click.option("--hosts", default=300, show_default=True, type=click.IntRange(2, 20_000))
+@click.option("--seconds", default=60.0, show_default=True, type=click.FloatRange(1))
+@click.option("--churn", default=0.0, show_default=True, type=click.FloatRange(0, 100), help="Hosts replaced a second.")
+@click.option("--part", type=int, hidden=True)
+@click.argument("addresses", nargs=-1, metavar="")
+def main(hosts: int, seconds: float, churn: float, part: int | None, addresses: tuple[str, ...]) -> None:
+    """Measure, and print the table."""
+    if part is not None:
+        asyncio.run(crowd(addresses, part, hosts, churn))
+        return
+    Console().print(asyncio.run(measure(hosts, seconds, churn)))
+
+
+if __name__ == "__main__":
+    main()

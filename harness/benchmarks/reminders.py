@@ -1,0 +1,154 @@
+"""`python -m harness.benchmarks.reminders`: how many jobs run twice when many reminders come at once, and a host is killed.
+
+One replica, three hosts and PostgreSQL run as processes. toxiproxy delays each answer of the database. Each job of
+tests/applications/jobs.py inserts a row: in one run with `PostgresStore.finish` in its transaction, in the other with
+`fence_check` only. After a third of the jobs one host is killed. After two thirds a lock stops the store's statements
+for longer than the store waits.
+
+It fails if a job is missing, if one counts twice with `finish`, or without it one that the killed host was not running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import asyncpg
+import click
+from attrs import frozen
+from rich.console import Console
+
+from callboard.host import ActorKey, PostgresStore, Reminder, run
+from harness.cluster.postgres import PostgresServer
+from harness.cluster.processes import HOST, Cluster, Process, kill_all, measured, wait_until
+from harness.faults.links import proxied
+from harness.tools.documents import terminal_table
+from tests.applications import jobs as application
+
+STALL_S = 7
+"""Longer than the store waits for a statement."""
+WORK_S = 0.2
+"""A job works for so long before its transaction, and after it: the kill meets jobs on both sides of their commit."""
+RUN_MAX_S = 1_800
+
+
+class Job(application.Job):
+    """A job whose reminder names the last statement of its transaction."""
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        print("began", self.context.actor_id, flush=True)
+        self.statement = getattr(PostgresStore, name)
+        await asyncio.sleep(WORK_S)
+        await super().on_reminder(name, payload)
+        await asyncio.sleep(WORK_S)
+
+    def last_statement(self) -> str:
+        return str(self.statement(self.context))
+
+
+async def serve(cluster: str, dsn: str) -> None:
+    """The program of a host."""
+    async with application.hosting(Job, dsn, cluster) as host:
+        await host.serve_until_signal()
+
+
+@frozen
+class Outcome:
+    """Of one run. `repeated`: jobs with several rows. `running`: jobs that the killed host had begun and not ended."""
+
+    statement: str
+    missing: int
+    repeated: frozenset[str]
+    running: frozenset[str]
+    seconds: float
+
+    @property
+    def is_right(self) -> bool:
+        """Whether the run kept the promises of the guide."""
+        return not self.missing and self.repeated <= (frozenset() if self.statement == "finish" else self.running)
+
+
+async def plan(dsn: str, statement: str, jobs: int) -> float:
+    """Set all reminders for one moment, by which hosts can have started. Returns it, in seconds since 1970."""
+    due_s, store = time.time() + 15 + jobs / 500, PostgresStore(dsn, timeout_ms=60_000)
+    await store.open()
+    for first in range(0, jobs, 100):
+        keys = (ActorKey("default", "Job", str(number)) for number in range(first, min(first + 100, jobs)))
+        reminders = (Reminder(key, statement, round(due_s * 1000), None, b"", "first") for key in keys)
+        await asyncio.gather(*(store.save_reminder(each, fence=0) for each in reminders))
+    await store.close()
+    return due_s
+
+
+async def one_run(directory: Path, server: PostgresServer, statement: str, jobs: int, latency_ms: int) -> Outcome:
+    """Raises TimeoutError or ProcessError if the run does not end."""
+    await asyncio.to_thread(directory.mkdir)
+    async with AsyncExitStack() as stack:
+        dsn, direct = server.new_database(), f"{HOST}:{server.port}"
+        database = await asyncpg.connect(dsn)
+        stack.push_async_callback(database.close)
+        await database.execute(application.TABLE)
+        cluster = await stack.enter_async_context(Cluster(1, directory=directory / "replicas"))
+        (link,) = (await stack.enter_async_context(proxied(directory, {("hosts", "database"): direct}))).values()
+        await asyncio.to_thread(link.proxy.add_toxic, type="latency", attributes={"latency": latency_ms})
+        due_s = await plan(dsn, statement, jobs)
+        program = [sys.executable, "-m", "harness.benchmarks.reminders", "--host"]
+        where = [cluster.addresses[0], dsn.replace(direct, link.address)]
+        hosts = [Process(name, [*program, *where], directory / f"{name}.log") for name in ("h1", "h2", "h3")]
+        stack.callback(kill_all, hosts)
+        for host in hosts:
+            host.start()
+
+        async def until_left(count: int) -> None:
+            async def few() -> bool:
+                await asyncio.sleep(0.2)  # spares the database
+                return hosts[1].pid > 0 and await database.fetchval("SELECT count(*) FROM callboard_reminder") <= count
+
+            await wait_until(few, deadline_s=RUN_MAX_S, what=f"{count} reminders are left")
+
+        await until_left(2 * jobs // 3)
+        hosts[0].kill()
+        left = {row["id"] for row in await database.fetch("SELECT id FROM callboard_reminder")}
+        began = {line.removeprefix("began ") for line in hosts[0].log_path.read_text().splitlines()}
+        await until_left(jobs // 3)
+        await database.execute(f"BEGIN; LOCK callboard_actor; SELECT pg_sleep({STALL_S}); COMMIT")
+        await until_left(0)
+        seconds = time.time() - due_s
+        rows = dict(await database.fetch("SELECT job, count(*) FROM result GROUP BY job"))
+    repeated = frozenset(job for job, count in rows.items() if count > 1)
+    return Outcome(statement, jobs - len(rows), repeated, frozenset(began & left), seconds)
+
+
+async def measure(directory: Path, jobs: int, latency_ms: int) -> list[Outcome]:
+    """Run with each of the two statements."""
+    with PostgresServer() as server:
+        return [await one_run(directory / each, server, each, jobs, latency_ms) for each in ("finish", "fence_check")]
+
+
+@click.command(help=__doc__)
+@click.option("--jobs", type=click.IntRange(100), default=10_000, show_default=True)
+@click.option("--latency-ms", type=click.IntRange(0, 1000), default=5, show_default=True, help="Of each answer.")
+@click.option("--host", nargs=2, hidden=True, help="Be a host: cluster, dsn.")
+def main(jobs: int, latency_ms: int, host: tuple[str, str] | None) -> None:
+    """Measure, and print the table."""
+    if host:
+        run(serve(*host))
+        return
+    found = measured(lambda folder: measure(folder, jobs, latency_ms))
+    headings = ("transaction has", "missing", "repeated", "ran in killed host", "seconds")
+    rows = [
+        (each.statement, each.missing, len(each.repeated), len(each.running), round(each.seconds)) for each in found
+    ]
+    title = f"{jobs:,} reminders at once, {latency_ms} ms to the database, one host killed"
+    Console().print(terminal_table(title, headings, rows))
+    for each in found:
+        if not each.is_right:
+            others = sorted(each.repeated - each.running or each.repeated)[:10]
+            raise click.ClickException(f"with {each.statement}, {each.missing} jobs are missing; repeated: {others}")
+
+
+if __name__ == "__main__":
+    main()

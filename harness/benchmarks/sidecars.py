@@ -1,0 +1,207 @@
+"""`make bench-sidecars`: how soon do sidecars that start, come and go all hold the same table, and at what cost?
+
+Three replicas of callboard and, if DAPR_PLACEMENT names a binary of it, three of Dapr's own placement service get the
+same load in turns. Time counts from the start of the last sidecar. Processor time is that of all replicas, memory that
+of the largest one at its peak. Each sidecar has its own connection and acknowledges every order, as daprd 1.18 does.
+Replicas and sidecars share the processors of this computer. Dapr 1.18.3 answers health checks on all its addresses,
+whatever --healthz-listen-address says; everything else stays on 127.0.0.1.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
+
+import aiohttp
+import click
+from attrs import frozen
+from rich.console import Console
+
+from harness.cluster.processes import HOST, Cluster, Ports, ProcessError, ServerProcess
+from harness.dapr.crowd import Crowd
+from harness.tools.documents import terminal_table
+
+OURS, DAPRS = "ours", "Dapr"
+ACTOR_TYPES = tuple(f"actor-type-{number:02}" for number in range(100))
+DEADLINE_S = 60.0
+WITHIN_S = 3.0
+LAST_ACKNOWLEDGEMENTS_S = 0.2
+"""After so long the servers have read what the last sidecar said."""
+
+
+class DaprPlacement(ServerProcess):
+    """A replica of Dapr's placement service, with the flags that both services have."""
+
+    def __init__(self, binary: Path, name: str, ports: Ports, directory: Path, peers: str) -> None:
+        super().__init__(name, ports, directory)
+        self.command = [
+            *(
+                str(binary),
+                "--id",
+                name,
+                "--initial-cluster",
+                peers,
+                "--listen-address",
+                HOST,
+                "--port",
+                str(ports.grpc),
+            ),
+            *("--healthz-port", str(ports.healthz), "--metrics-port", str(ports.metrics)),
+            *("--healthz-listen-address", HOST, "--metrics-listen-address", HOST),
+        ]
+
+    async def ready(self, _tls: object = None) -> bool:
+        """Whether it serves. Raises ProcessError if the process has ended."""
+        _ = self.pid
+        try:
+            return (await self.http("/healthz"))[0] == 200
+        except (aiohttp.ClientError, TimeoutError):
+            return False
+
+
+class DaprCluster(Cluster):
+    """Replicas of Dapr's placement service."""
+
+    def __init__(self, binary: Path) -> None:
+        super().__init__()
+        peers = ",".join(f"{server.name}={HOST}:{server.ports.consensus}" for server in self.servers)
+        self.servers = [
+            DaprPlacement(binary, server.name, server.ports, self.directory / server.name, peers)
+            for server in self.servers
+        ]
+
+
+@frozen
+class Cost:
+    """What one step took."""
+
+    seconds: float
+    cpu_s: float
+    memory_mb: float
+
+
+def peak_memory_mb(pid: int) -> float:
+    """Most resident memory that a process ever had, in MB (10^6 bytes)."""
+    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
+        if line.startswith("VmHWM:"):
+            return int(line.split()[1]) * 1024 / 1e6
+    raise LookupError(f"/proc/{pid}/status has no VmHWM")
+
+
+class Measurement:
+    """Sidecars at one cluster."""
+
+    def __init__(self, cluster: Cluster, types: int) -> None:
+        self.cluster = cluster
+        self.crowd = Crowd(cluster.addresses, lambda _number: ACTOR_TYPES[:types])
+        self.costs: dict[str, Cost] = {}
+        self._cpu_s = 0.0
+
+    def begin(self) -> None:
+        """Note what the replicas have used so far."""
+        self._cpu_s = self._cpu()
+
+    async def end(self, what: str) -> None:
+        """Wait until all sidecars hold the same table, and note the cost as that of `what`."""
+        try:
+            seconds = await self.crowd.agreed(DEADLINE_S)
+        except TimeoutError:
+            seconds = DEADLINE_S
+        await asyncio.sleep(LAST_ACKNOWLEDGEMENTS_S)
+        memory_mb = max(peak_memory_mb(server.pid) for server in self.cluster.servers)
+        self.costs[what] = Cost(seconds, self._cpu() - self._cpu_s, memory_mb)
+
+    def _cpu(self) -> float:
+        return sum(server.cpu_seconds() for server in self.cluster.servers)
+
+
+async def measure(binary: Path | None, sidecars: int, types: int) -> dict[str, Cost]:
+    """All steps, at fresh clusters of callboard or of `binary`."""
+    costs: dict[str, Cost] = {}
+    for within_s, what in ((0.0, "at once"), (WITHIN_S, f"in {WITHIN_S:g} s")):
+        async with Cluster() if binary is None else DaprCluster(binary) as cluster:
+            step = Measurement(cluster, types)
+            try:
+                step.crowd.join([0])  # until the replicas have a leader
+                await step.crowd.agreed(DEADLINE_S)
+                step.begin()
+                step.crowd.join(range(1, sidecars), within_s)
+                await step.end(what)
+                if within_s and step.costs[what].seconds < DEADLINE_S:
+                    step.begin()
+                    step.crowd.join([sidecars])
+                    await step.end("one more")
+                    step.begin()
+                    step.crowd.leave(sidecars)
+                    await step.end("one goes")
+            finally:
+                step.crowd.close()
+            costs |= step.costs
+    return costs
+
+
+Results = dict[tuple[int, int, str], dict[str, list[Cost]]]
+"""By sidecars, types and step: what each service took, run by run."""
+
+
+def rows(results: Results, sides: Sequence[str]) -> Iterator[list[str]]:
+    """Medians of all runs, and after two services their ratio."""
+    for (sidecars, types, what), costs in results.items():
+        cells = [f"{sidecars} x {types}", what]
+        for field, form in (("seconds", ".2f"), ("cpu_s", ".2f"), ("memory_mb", ".0f")):
+            values = [median(getattr(cost, field) for cost in costs[side]) if costs[side] else None for side in sides]
+            cells += ["-" if value is None else format(value, form) for value in values]
+            if len(sides) == 2:
+                ours, daprs = values
+                cells.append("-" if not ours or not daprs else f"{ours / daprs:.2f}")
+        yield cells
+
+
+def show(results: Results, sides: Sequence[str]) -> None:
+    """Print the table."""
+    columns = (*sides, "") if len(sides) == 2 else sides
+    headings = [f"{column}\n{unit}" if column else "ratio" for unit in ("s", "cpu s", "MB") for column in columns]
+    title = f"Sidecars x types of each; {os.cpu_count()} processors; medians; {DEADLINE_S:g} s: not within this time"
+    Console().print(terminal_table(title, ("", "", *headings), rows(results, sides), words=2))
+
+
+@click.command(help=__doc__)
+@click.option("--sidecars", type=click.IntRange(2, 60_000), multiple=True, default=(100, 300, 1000), show_default=True)
+@click.option("--types", type=click.IntRange(1, len(ACTOR_TYPES)), multiple=True, default=(1, 10), show_default=True)
+@click.option("--runs", type=click.IntRange(1), default=3, show_default=True, help="Of each service, in turns.")
+@click.option(
+    "--placement",
+    envvar="DAPR_PLACEMENT",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A binary of Dapr's placement service.  [environment: DAPR_PLACEMENT]",
+)
+def main(sidecars: tuple[int, ...], types: tuple[int, ...], runs: int, placement: Path | None) -> None:
+    """Measure, and print the table."""
+    binaries: dict[str, Path | None] = {OURS: None}
+    if placement is None:
+        click.echo(
+            "Only callboard is measured. To compare: make bench-sidecars DAPR_PLACEMENT=path/to/placement", err=True
+        )
+    elif not os.access(placement, os.X_OK):
+        raise click.BadParameter(f"{placement} is not executable", param_hint="--placement or DAPR_PLACEMENT")
+    else:
+        binaries[DAPRS] = placement.resolve()
+    results: Results = {}
+    for count, each in [(count, each) for count in sidecars for each in types]:
+        for run in range(runs):
+            for side in sorted(binaries, reverse=run % 2 == 1):
+                click.echo(f"{count} sidecars with {each} types, run {run + 1}: {side} ...", err=True)
+                try:
+                    costs = asyncio.run(measure(binaries[side], count, each))
+                except (TimeoutError, ProcessError) as error:
+                    raise click.ClickException("\n".join([str(error), *getattr(error, "__notes__", [])])) from None
+                for what, cost in costs.items():
+                    results.setdefault((count, each, what), {name: [] for name in binaries})[side].append(cost)
+    show(results, list(binaries))
+
+
+if __name__ == "__main__":
+    main()

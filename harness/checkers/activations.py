@@ -1,0 +1,160 @@
+"""Checkers of what hosts ran: `SingleActivation`, `TurnBased`, and exactly one activation after the heal
+(`EventuallyServed`).
+
+Turns are recorded by the actors themselves with two readings of the computer's clock that lie inside the turn, so the
+interval between them is surely part of it: two that overlap are a proof, not a suspicion.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
+
+from attrs import evolve, frozen
+from msgspec import convert
+
+from harness.checkers.history import History, Operation, Outcome
+from harness.checkers.verdict import CheckResult, Verdict, looked_at
+
+TURN = "turn"
+"""Note of one turn: host, incarnation, actor, fence, begun_ns, ended_ns, chain (of calls, if reentrant)."""
+DEFINITE = "definite "
+"""In a live run, the text of a definite error begins so. Other failed calls had no effect, but may have had a turn."""
+NO_TURNS = "no actor had a turn"
+
+
+@frozen
+class Turn:
+    """One turn of one actor in one incarnation of a host. `fence` is 0 where the policy has none."""
+
+    actor: str
+    host: str
+    incarnation: int
+    begun_ns: int
+    ended_ns: int
+    fence: int = 0
+    chain: str = ""
+    slot: int = -1
+    """Only the hosts of live runs note the actor's slot."""
+
+    @property
+    def place(self) -> tuple[str, int]:
+        """Host and incarnation."""
+        return (self.host, self.incarnation)
+
+    def __str__(self) -> str:
+        return (
+            f"{self.actor} in {self.host}/{self.incarnation} under fence {self.fence}: "
+            f"[{self.begun_ns / 1e6:.3f}, {self.ended_ns / 1e6:.3f}] ms"
+        )
+
+
+def turns_of(history: History) -> dict[str, list[Turn]]:
+    """Turns by actor, in the order in which they began."""
+    by_actor: dict[str, list[Turn]] = {}
+    for note in history.notes_of(TURN):
+        turn = convert(note.fields, Turn)
+        by_actor.setdefault(turn.actor, []).append(turn)
+    for turns in by_actor.values():
+        turns.sort(key=lambda turn: (turn.begun_ns, turn.ended_ns))
+    return by_actor
+
+
+def check_single_activation(history: History) -> CheckResult:
+    """No two incarnations run turns of one actor at once, and no turn begins under a fence after a turn under a higher
+    fence of the same actor began: a zombie that acts late, which intervals that do not overlap cannot show."""
+    by_actor = turns_of(history)
+    overlaps, stale = list(_overlaps(by_actor, same_place=False)), list(_stale(by_actor))
+    figures = _figures(by_actor) | {"duplicates": len(overlaps) + len(stale)}
+    for what, pairs in (
+        ("two incarnations run one actor at once", overlaps),
+        ("a turn under an older fence after one under a newer", stale),
+    ):
+        if pairs:
+            first, second = pairs[0]
+            lines = (what, f"  {first}", f"  {second}")
+            return CheckResult("single_activation", Verdict.INVALID, lines, figures)
+    return looked_at("single_activation", "turns", figures, NO_TURNS)
+
+
+def _stale(by_actor: Mapping[str, Sequence[Turn]]) -> Iterable[tuple[Turn, Turn]]:
+    """Turns that began after a turn under a higher fence, each after that one."""
+    for turns in by_actor.values():
+        highest: Turn | None = None
+        for turn in turns:
+            if highest is not None and turn.fence < highest.fence and turn.begun_ns > highest.begun_ns:
+                yield highest, turn
+            if highest is None or turn.fence > highest.fence:
+                highest = turn
+
+
+def check_definite(history: History) -> CheckResult:
+    """`DefiniteOrUnknown`: no turn has run for an operation that was reported as surely not begun."""
+    failed: dict[str, Operation] = {
+        str(operation.number): operation for operation in history.operations if operation.outcome is Outcome.FAIL
+    }
+    for note in history.notes_of(TURN):
+        operation = failed.get(note.fields.get("token", ""))
+        if operation is not None:
+            host = note.fields["host"]
+            text = f"operation {operation.number} had a turn in {host}, and failed with {operation.error}"
+            return CheckResult("definite", Verdict.INVALID, (text,), {"failed": len(failed)})
+    return CheckResult("definite", Verdict.VALID, (), {"failed": len(failed)})
+
+
+def check_one_turn(history: History) -> CheckResult:
+    """`DefiniteOrUnknown`: no client repeats a call whose method has begun, or reports a definite error for that call,
+    even if the turn saved nothing."""
+    turns = Counter(note.fields["token"] for note in history.notes_of(TURN) if note.fields.get("token"))
+    figures = {"calls": len(turns)}
+    definite = tuple(each for each in history.operations if each.error.startswith(DEFINITE))
+    problems = [f"operation {token} had {count} turns" for token, count in turns.items() if count > 1]
+    problems += check_definite(evolve(history, operations=definite)).explanation
+    if problems:
+        return CheckResult("one_turn", Verdict.INVALID, tuple(problems[:20]), figures)
+    return looked_at("one_turn", "calls", figures, NO_TURNS)
+
+
+def check_turn_based(history: History) -> CheckResult:
+    """Within one incarnation turns of one actor follow each other, except along one chain of calls."""
+    by_actor = turns_of(history)
+    figures = _figures(by_actor)
+    for first, second in _overlaps(by_actor, same_place=True):
+        if not first.chain or first.chain != second.chain:
+            lines = ("two turns of one actor at once in one host", f"  {first}", f"  {second}")
+            return CheckResult("turn_based", Verdict.INVALID, lines, figures)
+    return looked_at("turn_based", "turns", figures, NO_TURNS)
+
+
+def check_exactly_one(history: History) -> CheckResult:
+    """After everything has settled, each actor that is called then runs, and in one place only."""
+    by_actor, figures = turns_of(history), {"actors": 0}
+    for settled in history.notes_of("settled"):
+        for actor in settled.fields["actors"]:
+            figures["actors"] += 1
+            places = {turn.place: turn for turn in by_actor.get(actor, ()) if turn.begun_ns >= settled.at_ns}
+            if len(places) != 1:
+                what = "nowhere" if not places else f"in {len(places)} places"
+                text = f"actor {actor} runs {what} after everything had settled"
+                return CheckResult(
+                    "exactly_one", Verdict.INVALID, (text, *(f"  {turn}" for turn in places.values())), figures
+                )
+    return looked_at("exactly_one", "actors", figures, "the run did not get that far")
+
+
+def _overlaps(by_actor: Mapping[str, Sequence[Turn]], *, same_place: bool) -> Iterable[tuple[Turn, Turn]]:
+    """Sweep along time: each turn against those that are still open."""
+    for turns in by_actor.values():
+        still_open: list[Turn] = []
+        for turn in turns:
+            still_open = [other for other in still_open if other.ended_ns > turn.begun_ns]
+            for other in still_open:
+                if (other.place == turn.place) is same_place:
+                    yield other, turn
+            still_open.append(turn)
+
+
+def _figures(by_actor: Mapping[str, Sequence[Turn]]) -> dict[str, int]:
+    moves = sum(before.place != after.place for turns in by_actor.values() for before, after in pairwise(turns))
+    return {"actors": len(by_actor), "turns": sum(map(len, by_actor.values())), "moves": moves}

@@ -1,0 +1,66 @@
+"""Sequential specifications of one object each, for the linearizability checkers. `LinearizableMembership` is a history
+of writes and reads of the marks of hosts that `Register` accepts."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Protocol, cast
+
+from harness.checkers.history import Operation
+
+
+class _Illegal:
+    """The state after an operation that cannot have happened."""
+
+
+ILLEGAL = _Illegal()
+State = Hashable
+
+
+class Model(Protocol):
+    """States are hashable values; `step` gives the state after an operation, or ILLEGAL."""
+
+    initial: State
+
+    def step(self, state: State, operation: Operation) -> State:
+        """The state after `operation` in `state`. An operation of unknown outcome fits whatever it would have seen."""
+
+    def is_read(self, operation: Operation) -> bool:
+        """Return whether the operation changes nothing: of unknown outcome it says nothing and is left out."""
+
+
+class Register:
+    """Functions `write(value)` and `read() -> value`. Begins as None."""
+
+    initial: State = None
+
+    def step(self, state: State, operation: Operation) -> State:
+        match operation.function:
+            case "write":
+                return cast("State", operation.argument)
+            case "read":
+                return state if operation.result == state else ILLEGAL
+        raise ValueError(f"a register has no function {operation.function!r}")
+
+    def is_read(self, operation: Operation) -> bool:
+        return operation.function == "read"
+
+
+class AppendList:
+    """Functions `append(value)`, which may return the list after it, and `read() -> list`. Begins empty."""
+
+    initial: State = ()
+
+    def step(self, state: State, operation: Operation) -> State:
+        assert isinstance(state, tuple)
+        match operation.function:
+            case "append":
+                after = (*state, operation.argument)
+                seen = operation.result
+                return ILLEGAL if seen is not None and tuple(seen) != after else after
+            case "read":
+                return state if operation.result is not None and tuple(operation.result) == state else ILLEGAL
+        raise ValueError(f"a list has no function {operation.function!r}")
+
+    def is_read(self, operation: Operation) -> bool:
+        return operation.function == "read"

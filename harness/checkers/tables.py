@@ -1,0 +1,28 @@
+"""The checker of tables: `TableMonotonic` and `TableAgreement`."""
+
+from __future__ import annotations
+
+from harness.checkers.history import History
+from harness.checkers.verdict import CheckResult, Verdict, looked_at
+
+
+def check_tables(history: History) -> CheckResult:
+    """No connection or incarnation gets an older or equal version after a newer one, and one version has one digest: at
+    the replicas, on the suite's own watches and at hosts."""
+    newest: dict[tuple[str, int], int] = {}
+    digests: dict[int, tuple[str, str]] = {}
+    figures = {"installed": 0}
+    for note in history.notes_of("table"):
+        figures["installed"] += 1
+        host, version, digest = note.fields["host"], note.fields["version"], note.fields["digest"]
+        who = (host, note.fields["incarnation"])
+        first, at = digests.setdefault(version, (digest, host))
+        problem = ""
+        if version <= newest.get(who, -1):
+            problem = f"{host}/{who[1]} installs version {version} after {newest[who]}"
+        elif digest != first:
+            problem = f"version {version} has digest {first} at {at} and {digest} at {host}"
+        if problem:
+            return CheckResult("tables", Verdict.INVALID, (problem,), figures)
+        newest[who] = version
+    return looked_at("tables", "installed", figures, "no table was installed")

@@ -1,1 +1,0 @@
-"""Tools that check specifications and tests, and know nothing of callboard."""

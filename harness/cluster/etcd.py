@@ -1,0 +1,197 @@
+"""Real etcd clusters on loopback, for tests, faults and benchmarks. They die with the process that started them.
+
+Administration (health, users, values) goes over etcd's own JSON gateway, not over the client under test.
+"""
+
+from __future__ import annotations
+
+import json
+import ssl
+import time
+import urllib.error
+import urllib.request
+from base64 import b64encode
+from pathlib import Path
+from typing import Any, Self
+
+from attrs import define, field
+
+from callboard.transport.tls import ClientTlsFiles
+from harness.cluster.processes import DEADLINE_S, HOST, PortLease, Process, kill_all
+from harness.cluster.programs import program
+
+
+class EtcdMember(Process):
+    """One member. `port` is for clients."""
+
+    def __init__(self, name: str, port: int, command: list[str], directory: Path) -> None:
+        super().__init__(name, command, directory / f"{name}.log")
+        self.port = port
+
+    @property
+    def endpoint(self) -> str:
+        """host:port for clients."""
+        return f"{HOST}:{self.port}"
+
+
+@define
+class EtcdCluster:
+    """A cluster of `size` members under `directory`. `with EtcdCluster(...)` starts it and waits until it answers."""
+
+    directory: Path
+    size: int = 1
+    tls: ClientTlsFiles | None = None
+    """For clients: the members show `certificate` and ask for one signed by `ca`."""
+    arguments: tuple[str, ...] = ()
+    members: list[EtcdMember] = field(init=False, factory=list)
+    _lease: PortLease = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        etcd = program("etcd", "sudo apt-get install etcd-server")
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self._lease = PortLease(2 * self.size)
+        names = [f"etcd-{number}" for number in range(1, self.size + 1)]
+        peers = dict(zip(names, (f"http://{HOST}:{port}" for port in self._lease.ports[self.size :]), strict=True))
+        common = [
+            "--initial-cluster=" + ",".join(f"{name}={url}" for name, url in peers.items()),
+            f"--initial-cluster-token={self.directory.name}",
+            "--heartbeat-interval=50",
+            "--election-timeout=500",
+            "--logger=zap",
+            "--log-outputs=stderr",
+            *self.arguments,
+        ]
+        if self.tls is not None:
+            common += [
+                f"--cert-file={self.tls.certificate}",
+                f"--key-file={self.tls.key}",
+                f"--trusted-ca-file={self.tls.ca}",
+                "--client-cert-auth=true",
+            ]
+        for name, port in zip(names, self._lease.ports, strict=False):
+            own = [
+                f"--name={name}",
+                f"--data-dir={self.directory / name}",
+                f"--listen-client-urls={self._scheme}://{HOST}:{port}",
+                f"--advertise-client-urls={self._scheme}://{HOST}:{port}",
+                f"--listen-peer-urls={peers[name]}",
+                f"--initial-advertise-peer-urls={peers[name]}",
+            ]
+            self.members.append(EtcdMember(name, port, [etcd, *own, *common], self.directory))
+
+    @property
+    def _scheme(self) -> str:
+        return "http" if self.tls is None else "https"
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """host:port of every member."""
+        return tuple(member.endpoint for member in self.members)
+
+    @property
+    def flags(self) -> tuple[str, ...]:
+        """The flag with which replicas find this cluster."""
+        return (f"--etcd-endpoints={','.join(self.endpoints)}",)
+
+    def __enter__(self) -> Self:
+        try:
+            for member in self.members:
+                member.start()
+            self.wait_healthy()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        kill_all(self.members)
+        self._lease.release()
+
+    def wait_healthy(self) -> None:
+        """Wait until every running member answers with a quorum. Raises ProcessError if one ends."""
+        deadline = time.monotonic() + DEADLINE_S
+        for number, member in enumerate(self.members):
+            while member.wanted and member.pid and not self.is_healthy(number):
+                assert time.monotonic() < deadline, f"{member.name} does not answer\n{member.log_tail()}"
+                time.sleep(0.02)
+
+    def leader(self) -> int:
+        """Number of the member that leads etcd itself."""
+        for number in range(self.size):
+            status = self.gateway("/v3/maintenance/status", {}, member=number)
+            if status["header"]["member_id"] == status["leader"]:
+                return number
+        raise AssertionError("no member leads")
+
+    def gateway(self, path: str, body: dict[str, Any], *, member: int = 0) -> Any:
+        """POST to etcd's JSON gateway and return what it answers."""
+        headers = {"Content-Type": "application/json"}
+        url = f"{self._scheme}://{self.members[member].endpoint}{path}"
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers)  # noqa: S310 - our own address
+        opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self._ssl_context())
+        )
+        with opener.open(request, timeout=5) as answer:
+            return json.load(answer)
+
+    def add_user(self, user: str, password: str, *, prefix: str, root_password: str) -> None:
+        """Turn authentication on, with `user` allowed to read and write the keys that start with `prefix` only."""
+        self.gateway("/v3/auth/user/add", {"name": "root", "password": root_password})
+        self.gateway("/v3/auth/role/add", {"name": "root"})
+        self.gateway("/v3/auth/user/grant", {"user": "root", "role": "root"})
+        self.gateway("/v3/auth/user/add", {"name": user, "password": password})
+        self.gateway("/v3/auth/role/add", {"name": "keeper"})
+        start, end = prefix.encode(), prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
+        permission = {"permType": "READWRITE", "key": _base64(start), "range_end": _base64(end)}
+        self.gateway("/v3/auth/role/grant", {"name": "keeper", "perm": permission})
+        self.gateway("/v3/auth/user/grant", {"user": user, "role": "keeper"})
+        self.gateway("/v3/auth/enable", {})
+
+    def compact(self) -> None:
+        """Forget all history, as an operator or another program may do at any time."""
+        revision = self.gateway("/v3/kv/range", {"key": _base64(b"none")})["header"]["revision"]
+        try:
+            self.gateway("/v3/kv/compaction", {"revision": revision})
+        except urllib.error.HTTPError as error:
+            with error:
+                if b"has been compacted" not in error.read():
+                    raise
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """Write a key, past the client under test."""
+        self.gateway("/v3/kv/put", {"key": _base64(key), "value": _base64(value)})
+
+    def keys(self, prefix: bytes) -> int:
+        """How many keys start with `prefix`."""
+        end = prefix[:-1] + bytes([prefix[-1] + 1])
+        body = {"key": _base64(prefix), "range_end": _base64(end), "count_only": True}
+        return int(self.gateway("/v3/kv/range", body).get("count", 0))
+
+    def delete(self, prefix: bytes) -> None:
+        """Delete all keys that start with `prefix`."""
+        end = prefix[:-1] + bytes([prefix[-1] + 1])
+        self.gateway("/v3/kv/deleterange", {"key": _base64(prefix), "range_end": _base64(end)})
+
+    def is_healthy(self, number: int) -> bool:
+        """Whether a member answers with a quorum."""
+        try:
+            self.gateway("/v3/kv/range", {"key": _base64(b"none")}, member=number)
+        except urllib.error.HTTPError as error:
+            error.close()
+            # 400 and 401: authentication is on and we have no token, so it does answer.
+            return error.code in {400, 401, 403}
+        except (OSError, ValueError):
+            return False
+        return True
+
+    def _ssl_context(self) -> ssl.SSLContext | None:
+        if self.tls is None:
+            return None
+        context = ssl.create_default_context(cafile=str(self.tls.ca))
+        if self.tls.certificate is not None:
+            context.load_cert_chain(self.tls.certificate, self.tls.key)
+        return context
+
+
+def _base64(value: bytes) -> str:
+    return b64encode(value).decode()

@@ -1,0 +1,150 @@
+"""`LeanWire`: a client's side of gRPC for thousands of hosts in one process.
+
+gRPC's library takes several times the processor time of a host's whole protocol, which hosts on computers of their own
+do not take from the replicas. So this module writes and reads HTTP/2 itself, as far as replicas without TLS need it.
+Each call has a connection of its own, as each host has. To a replica it looks like gRPC's library.
+
+It does not look at the windows of the replica: hosts write little, and replicas read it at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, cast
+
+from callboard.transport import Code, StatusError
+from callboard.transport.over_grpc import GrpcChannel, GrpcServer
+from callboard.util.addresses import parse_host_port
+
+DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
+"""Types of frames (RFC 9113)."""
+ACK = END_STREAM = 0x1
+END_HEADERS = 0x4
+FRAME_HEADER_BYTES = 9
+MESSAGE_HEADER_BYTES = 5
+WINDOW_BYTES = 2**31 - 1
+"""What a replica may send in one call, since this client opens no window again: years of renewals."""
+
+
+def frame(kind: int, payload: bytes, flags: int = 0, stream: int = 0) -> bytes:
+    """One frame of HTTP/2."""
+    return b"%b%c%c%b%b" % (len(payload).to_bytes(3, "big"), kind, flags, stream.to_bytes(4, "big"), payload)
+
+
+def opening(method: str) -> bytes:
+    """What a client sends first: settings, windows, and the headers of its call, none of them compressed."""
+    headers = [(":method", "POST"), (":scheme", "http"), (":path", method), (":authority", "replica")]
+    headers += [("te", "trailers"), ("content-type", "application/grpc")]
+    encoded = b"".join(b"\0%c%b%c%b" % (len(name), name.encode(), len(text), text.encode()) for name, text in headers)
+    initial_window = (4).to_bytes(2, "big") + WINDOW_BYTES.to_bytes(4, "big")
+    return b"".join(
+        (
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+            frame(SETTINGS, initial_window),
+            frame(WINDOW_UPDATE, (WINDOW_BYTES - 65_535).to_bytes(4, "big")),
+            frame(HEADERS, encoded, END_HEADERS, 1),
+        )
+    )
+
+
+def complete(received: bytearray, header_bytes: int, length: slice) -> Iterator[bytes]:
+    """Take the complete frames, or messages, out of what was received. `length`: where their header says how long the
+    rest is."""
+    while len(received) >= header_bytes:
+        end = header_bytes + int.from_bytes(received[length], "big")
+        if len(received) < end:
+            return
+        yield bytes(received[:end])
+        del received[:end]
+
+
+class LeanCall(asyncio.Protocol):
+    """See `callboard.transport.StreamCall`. `counts`: gets the bytes of messages, as `sent` and `received`."""
+
+    def __init__(self, address: str, method: str, counts: Counter[str]) -> None:
+        self._method = method
+        self._counts = counts
+        self._transport: asyncio.Transport | None = None
+        self._frames, self._data = bytearray(), bytearray()
+        """What has come of the next frame, and of the next message."""
+        self._messages: asyncio.Queue[bytes | StatusError] = asyncio.Queue()
+        self._connecting = asyncio.ensure_future(self._connect(address))
+
+    async def _connect(self, address: str) -> None:
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: self, *parse_host_port(address))
+        except OSError as error:
+            self.connection_lost(error)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See `asyncio.Protocol`."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.write(opening(self._method))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """See `asyncio.Protocol`."""
+        self._end(f"the connection ended: {error}")
+
+    def _end(self, reason: str) -> None:
+        self._messages.put_nowait(StatusError(Code.UNAVAILABLE, reason))
+
+    def data_received(self, data: bytes) -> None:
+        """See `asyncio.Protocol`."""
+        self._frames += data
+        for each in complete(self._frames, FRAME_HEADER_BYTES, slice(0, 3)):
+            kind, flags, payload = each[3], each[4], each[FRAME_HEADER_BYTES:]
+            if kind == DATA:
+                self._take(payload)
+            elif kind in {SETTINGS, PING} and not flags & ACK and self._transport is not None:
+                self._transport.write(frame(kind, payload if kind == PING else b"", ACK))
+            elif kind in {RESET, GO_AWAY} or (kind == HEADERS and flags & END_STREAM):
+                self._end(f"the replica ended the call: {payload!r}")  # a status is legible there, though compressed
+
+    def _take(self, data: bytes) -> None:
+        self._data += data
+        for each in complete(self._data, MESSAGE_HEADER_BYTES, slice(1, 5)):
+            self._messages.put_nowait(each[MESSAGE_HEADER_BYTES:])
+            self._counts["received"] += len(each) - MESSAGE_HEADER_BYTES
+
+    async def read(self) -> bytes | None:
+        """See `StreamCall`."""
+        message = await self._messages.get()
+        if isinstance(message, StatusError):
+            raise message
+        return message
+
+    async def write(self, message: bytes) -> None:
+        """See `StreamCall`."""
+        if self._transport is None:
+            await asyncio.shield(self._connecting)
+        if self._transport is not None:
+            self._transport.write(frame(DATA, b"\0%b%b" % (len(message).to_bytes(4, "big"), message), 0, 1))
+            self._counts["sent"] += len(message)
+
+    async def end_writing(self) -> None:
+        """See `StreamCall`."""
+        if self._transport is not None:
+            self._transport.write(frame(DATA, b"", END_STREAM, 1))
+
+    def close(self) -> None:
+        """See `StreamCall`."""
+        self._connecting.cancel()
+        if self._transport is not None:
+            self._transport.abort()
+
+
+class LeanWire:
+    """gRPC, but for streams of clients."""
+
+    bind = GrpcServer
+
+    def __init__(self, counts: Counter[str]) -> None:
+        self._counts = counts
+
+    def dial(self, address: str, **options: Any) -> GrpcChannel:
+        """See `Wire`."""
+        channel = GrpcChannel(address, **options)
+        channel.stream = lambda method: LeanCall(address, method, self._counts)  # type: ignore[method-assign]
+        return channel

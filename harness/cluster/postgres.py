@@ -1,0 +1,200 @@
+"""A real PostgreSQL server on loopback, for tests of the state store. It dies with the process that started it.
+
+PostgreSQL refuses to run as root; then it runs as the user `postgres` of Debian's package, in a directory of its own.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import Self
+
+from harness.cluster.processes import DEADLINE_S, HOST, PortLease, Process, ProcessError
+from harness.cluster.programs import MissingError, program
+
+INSTALLED = Path("/usr/lib/postgresql")
+UNPRIVILEGED = ("postgres", "nobody")
+SETTINGS = {"listen_addresses": HOST, "unix_socket_directories": "", "fsync": "off", "ssl": "off", "autovacuum": "off"}
+
+
+def find_postgres() -> Path:
+    """The directory of PostgreSQL's programs.
+
+    Raises:
+        MissingError: there is none.
+    """
+    on_path = shutil.which("postgres")
+    places = [Path(on_path).resolve().parent] if on_path is not None else []
+    places += sorted(INSTALLED.glob("*/bin"), key=lambda place: int(place.parent.name), reverse=True)
+    for place in places:
+        if (place / "postgres").exists() and (place / "initdb").exists():
+            return place
+    raise MissingError("no postgres: sudo apt-get install postgresql")
+
+
+class PostgresServer:
+    """`with PostgresServer() as server:` makes a cluster, starts it, and waits until it answers."""
+
+    def __init__(self) -> None:
+        self._programs = find_postgres()
+        self._lease = PortLease(1)
+        self.port = self._lease.ports[0]
+        self._directory = Path(tempfile.mkdtemp(prefix="callboard-postgres-"))
+        data = str(self._directory / "data")
+        options = [word for name, value in SETTINGS.items() for word in ("-c", f"{name}={value}")]
+        command = self._command("postgres", "-D", data, "-p", str(self.port), *options)
+        self._process = Process("PostgreSQL", command, self._directory / "log")
+        self._make = ("-D", data, "-A", "trust", "-U", "callboard", "-E", "UTF8", "--locale=C", "--no-sync")
+        self._connect = ("-h", HOST, "-p", str(self.port), "-U", "callboard")
+        self._databases = 0
+
+    def __enter__(self) -> Self:
+        try:
+            if os.geteuid() == 0:
+                user = _unprivileged()
+                os.chown(self._directory, user.pw_uid, user.pw_gid)
+            self._make_data()
+            self.start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def _make_data(self) -> None:
+        self._run("initdb", *self._make)
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+        self._lease.release()
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    def new_database(self) -> str:
+        """Make a database; returns its dsn."""
+        self._databases += 1
+        name = f"state_{self._databases}"
+        self._run("createdb", *self._connect, name)
+        return self.dsn(name)
+
+    def dsn(self, database: str) -> str:
+        """Of one database."""
+        return f"postgresql://callboard@{HOST}:{self.port}/{database}"
+
+    def sql(self, *statements: str) -> str:
+        """Run statements in the database `postgres`, each in a transaction of its own. Returns what they print."""
+        return self._run("psql", *self._connect, "-XAtq", *(f"--command={each}" for each in statements), "postgres")
+
+    def await_true(self, query: str) -> None:
+        """Wait until a query yields true."""
+        deadline = time.monotonic() + DEADLINE_S
+        while self.sql(query) != "t":
+            assert time.monotonic() < deadline, f"never true: {query}"
+            time.sleep(0.02)
+
+    def start(self) -> None:
+        """Start on the data of before, and wait until the server answers."""
+        self._process.start()
+        self.await_answer(self._process, self.port)
+
+    def await_answer(self, process: Process, port: int) -> None:
+        """Wait until a process answers as PostgreSQL does."""
+        deadline = time.monotonic() + DEADLINE_S
+        ready = [str(self._programs / "pg_isready"), "-h", HOST, "-p", str(port), "-U", "callboard", "-d", "postgres"]
+        while process.pid and subprocess.run(ready, check=False, cwd="/", stdout=subprocess.DEVNULL).returncode != 0:
+            assert time.monotonic() < deadline, f"{process.name} does not answer\n{process.log_tail()}"
+            time.sleep(0.02)
+
+    def stop(self) -> None:
+        """Stop at once, without a checkpoint: connections end, what was committed stays."""
+        self._process.kill(signal.SIGQUIT)
+
+    def _command(self, program: str, *arguments: str) -> list[str]:
+        return _unprivileged_command(self._programs / program, *arguments)
+
+    def _run(self, program: str, *arguments: str) -> str:
+        done = subprocess.run(self._command(program, *arguments), capture_output=True, text=True, check=False, cwd="/")
+        assert done.returncode == 0, f"{program}: {done.stderr.strip()}"
+        return done.stdout.strip()
+
+
+class Standby(PostgresServer):
+    """`with Standby(primary) as standby:` copies a server, and follows it asynchronously."""
+
+    def __init__(self, primary: PostgresServer) -> None:
+        super().__init__()
+        self._primary = primary
+
+    def _make_data(self) -> None:
+        options = ("-D", str(self._directory / "data"), "-R", "-X", "stream", "-c", "fast", "--no-sync")
+        self._run("pg_basebackup", *self._connect, f"--port={self._primary.port}", *options)
+
+    def cut_off(self) -> None:
+        """Receive what the primary has committed until now, and then nothing more."""
+        self.await_true(f"SELECT pg_last_wal_replay_lsn() >= '{self._primary.sql('SELECT pg_current_wal_lsn()')}'")
+        self.sql("ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
+        self.await_true("SELECT count(*) = 0 FROM pg_stat_wal_receiver")
+
+    def take_over(self) -> None:
+        """Stop the primary, and take its place, on a new timeline."""
+        self._primary.stop()
+        assert self.sql("SELECT pg_promote()") == "t", "the standby was not promoted"
+
+
+class PgBouncer:
+    """`with PgBouncer(server) as pooler:` runs a real PgBouncer that pools transactions. `options`: more lines of its
+    settings. Three connections to the server are for all clients."""
+
+    def __init__(self, server: PostgresServer, *options: str) -> None:
+        pooler = program("pgbouncer", "sudo apt-get install pgbouncer")
+        self._server = server
+        self._lease = PortLease(1)
+        self._directory = Path(tempfile.mkdtemp(prefix="callboard-pgbouncer-"))
+        self._directory.chmod(0o755)
+        settings = self._directory / "pgbouncer.ini"
+        settings.write_text(
+            f"[databases]\n* = host={HOST} port={server.port} user=callboard\n"
+            f"[pgbouncer]\nlisten_addr = {HOST}\nlisten_port = {self._lease.ports[0]}\nunix_socket_dir =\n"
+            "auth_type = any\npool_mode = transaction\ndefault_pool_size = 3\nmax_client_conn = 100\n"
+            + "".join(f"{option}\n" for option in options)
+        )
+        command = _unprivileged_command(Path(pooler), str(settings))
+        self._process = Process("PgBouncer", command, self._directory / "log")
+
+    def dsn(self, dsn: str) -> str:
+        """The address by which a database of the server is reached through the pooler."""
+        return dsn.replace(f":{self._server.port}/", f":{self._lease.ports[0]}/")
+
+    def __enter__(self) -> Self:
+        self._process.start()
+        self._server.await_answer(self._process, self._lease.ports[0])
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._lease.release()
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def _unprivileged() -> pwd.struct_passwd:
+    for name in UNPRIVILEGED:
+        try:
+            return pwd.getpwnam(name)
+        except KeyError:
+            continue
+    raise ProcessError(f"PostgreSQL does not run as root, and there is none of the users {', '.join(UNPRIVILEGED)}")
+
+
+def _unprivileged_command(program: Path, *arguments: str) -> list[str]:
+    """Return the command line of a program; as root, of one that runs as another user. The kernel forgets that the
+    process ends with its parent when the user changes."""
+    command = [str(program), *arguments]
+    if os.geteuid() != 0:
+        return command
+    user = _unprivileged()
+    changed = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups", "--pdeathsig", "KILL"]
+    return [shutil.which("setpriv") or "setpriv", *changed, *command]

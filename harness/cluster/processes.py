@@ -1,0 +1,528 @@
+"""Starts, watches, stops and kills processes: any program (`Process`), one replica, and clusters of replicas."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import random
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, Self, TypeVar
+
+import aiohttp
+import click
+from attrs import frozen
+from prometheus_client.parser import text_string_to_metric_families
+
+from callboard.cli.dependent import dependent
+from callboard.protos.convert import MESSAGE_BYTES_MAX
+from callboard.protos.generated import admin_pb2
+from callboard.transport import Channel, StatusError
+from callboard.transport.over_grpc import GrpcWire
+from callboard.transport.tls import RenewedCertificates
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+HOST = "127.0.0.1"
+PORTS = range(20_000, 32_000)
+"""Below the range from which the kernel takes ports for outgoing connections, so that none of those gets in the way."""
+POLL_S = 0.05
+HTTP_TIMEOUT_S = 10.0
+DEADLINE_S = 300.0
+"""How long tests and runs wait for another process or task. On a slow and busy computer too only a hang reaches it."""
+ADMIN_TIMEOUT_MS = 10_000
+STATUS_TIMEOUT_S = 2.0
+LOG_TAIL_LINES = 15
+ENVIRONMENT = {
+    "PYTHONPATH": f"{REPOSITORY / 'impl'}{os.pathsep}{REPOSITORY}",
+    "LANG": "C.UTF-8",
+    "PYTHONFAULTHANDLER": "1",
+    "SSL_CERT_FILE": os.devnull,  # aiohttp reads all authorities of the system when it is imported; nobody needs them
+}
+"""Of every process."""
+CALLBOARD = ("callboard.cli.main",)
+"""The module of callboard's commands."""
+ADMIN = "/callboard.admin.v1.Admin/"
+
+Condition = Callable[[], bool | Awaitable[bool]]
+Measured = TypeVar("Measured")
+
+
+class ProcessError(RuntimeError):
+    """A process did not do what it was started for; the message has the end of its log."""
+
+
+async def command(*arguments: str, program: Sequence[str] = CALLBOARD) -> subprocess.CompletedProcess[str]:
+    """Run a command of callboard as a process."""
+    line = [sys.executable, "-m", *program, *arguments]
+    return await asyncio.to_thread(
+        subprocess.run, line, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+    )
+
+
+async def wait_until(condition: Condition, *, deadline_s: float = DEADLINE_S, what: str) -> float:
+    """Wait until `condition()` is true. Returns the seconds that it took; raises TimeoutError that names `what`."""
+    loop = asyncio.get_running_loop()
+    start = loop.time()
+    while True:
+        answer = condition()
+        if answer if isinstance(answer, bool) else await answer:
+            return loop.time() - start
+        if loop.time() - start > deadline_s:
+            raise TimeoutError(f"{what}: not within {deadline_s} s")
+        await asyncio.sleep(POLL_S)
+
+
+def is_frozen(pid: int) -> bool:
+    """Whether SIGSTOP has stopped a process: the kernel stops its threads one after the other."""
+    try:
+        threads = [(thread / "stat").read_text() for thread in Path(f"/proc/{pid}/task").iterdir()]
+    except OSError:
+        return False
+    return {stat.rpartition(")")[2].split()[0] for stat in threads} == {"T"}
+
+
+@frozen
+class Ended:
+    """A process that ended although nobody had told it to. `expected`: a fault was there to make it end."""
+
+    code: int
+    expected: bool
+
+
+class Process:
+    """A program that runs as a process: a replica, a host, a member of etcd, a proxy server.
+
+    `start` may be called again once the program has ended. The program dies with the process that started it. It gets
+    no PATH, no HOME and an unwritable working directory; its output goes on in one file.
+    """
+
+    def __init__(
+        self, name: str, command: Sequence[str], log_path: Path, environment: Mapping[str, str] | None = None
+    ) -> None:
+        self.name = name
+        self.command = list(command)
+        self.log_path = log_path
+        self.environment = dict(environment or {})
+        self.started_ns = 0
+        """When the program was started last; 0 if never."""
+        self.wanted = False
+        """Whether the program was started, and neither killed nor told to end since."""
+        self.may_end = False
+        """Whether a fault is there to make the program end by itself."""
+        self.listener: Callable[[str], None] = lambda _what: None
+        """Is told what is done to the program: it is started, stopped, continued, leaving or killed."""
+        self._process: subprocess.Popen[bytes] | None = None
+        self._unasked: list[Ended] = []
+
+    @property
+    def pid(self) -> int:
+        """Of the running program. Raises ProcessError if it does not run."""
+        if self._process is None or self._process.poll() is not None:
+            raise ProcessError(f"{self.name} does not run\n{self.log_tail()}")
+        return self._process.pid
+
+    @property
+    def alive(self) -> bool:
+        """True if the program runs (or is stopped by SIGSTOP)."""
+        return self._process is not None and self._process.poll() is None
+
+    @property
+    def exit_code(self) -> int | None:
+        """Of the program that was started last; None while it runs, or if there was none."""
+        return None if self._process is None else self._process.poll()
+
+    @property
+    def frozen(self) -> bool:
+        """True if SIGSTOP has stopped the program."""
+        return self._process is not None and self.alive and is_frozen(self._process.pid)
+
+    def start(self) -> None:
+        """Start the program; returns before it is ready. Raises ProcessError if it runs already."""
+        if self.alive:
+            raise ProcessError(f"{self.name} runs already, as process {self.pid}")
+        self._note_end()
+        self.listener("started")
+        self.wanted, self.started_ns = True, time.monotonic_ns()
+        with self.log_path.open("ab") as log:
+            self._process = subprocess.Popen(
+                dependent(*self.command),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env=ENVIRONMENT | self.environment,
+                cwd="/proc/self",
+                start_new_session=True,
+            )
+
+    async def start_again(self) -> None:
+        """Start the program if it does not run, or once it has ended if it was told to end."""
+        if self.alive and not self.wanted:
+            await self.wait_exit()
+        if not self.alive:
+            self.start()
+
+    def terminate(self, number: signal.Signals = signal.SIGTERM) -> None:
+        """Send a signal that is to end the program, and do not wait. Does nothing if the program does not run."""
+        self._note_end()
+        self.wanted = False
+        if self.alive:
+            self.listener("killed" if number is signal.SIGKILL else "leaving")
+            os.kill(self.pid, number)
+
+    def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
+        """Kill the program, and wait until it is gone. Does nothing if the program does not run."""
+        self.terminate(number)
+        self.reap()
+
+    def reap(self) -> None:
+        """Wait until the program is gone, which was killed."""
+        if self._process is not None:
+            self._process.wait(DEADLINE_S)
+
+    async def stop(self) -> int:
+        """Tell the program to end, and wait. Returns the exit code; kills, and raises ProcessError, if it does not."""
+        self.terminate()
+        try:
+            return await self.wait_exit()
+        except ProcessError:
+            self.kill()
+            raise
+
+    async def wait_exit(self, *, deadline_s: float = DEADLINE_S) -> int:
+        """Wait until the program has ended. Returns the exit code; raises ProcessError if it does not end."""
+        try:
+            await wait_until(lambda: not self.alive, deadline_s=deadline_s, what="its end")
+        except TimeoutError:
+            raise ProcessError(f"{self.name} still runs after {deadline_s} s\n{self.log_tail()}") from None
+        if self.exit_code is None:
+            raise ProcessError(f"{self.name} does not run: it was never started")
+        return self.exit_code
+
+    async def suspend(self) -> None:
+        """Send SIGSTOP, and wait until no thread of the program runs. Raises ProcessError if it does not run."""
+        os.kill(self.pid, signal.SIGSTOP)
+        await wait_until(lambda: self.frozen, what=f"{self.name} is stopped")
+        self.listener("stopped")
+
+    def resume(self) -> None:
+        """Let the program go on (SIGCONT), if it is stopped."""
+        if self.frozen:
+            os.kill(self.pid, signal.SIGCONT)
+            self.listener("continued")
+
+    def take_unasked(self) -> list[Ended]:
+        """Return the ends that nobody asked for, each once."""
+        self._note_end()
+        found, self._unasked = self._unasked, []
+        return found
+
+    def _note_end(self) -> None:
+        """Note whether the program has ended without having been told to. Called before what would hide that."""
+        if self.wanted and self.exit_code is not None:
+            self.wanted = False
+            self._unasked.append(Ended(self.exit_code, self.may_end))
+
+    def cpu_seconds(self) -> float:
+        """Processor time that the process has used, of user and system together."""
+        times = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(times[11]) + int(times[12])) / os.sysconf("SC_CLK_TCK")
+
+    def memory_bytes(self) -> int:
+        """Resident memory now."""
+        return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+    def log_tail(self) -> str:
+        """The last lines that the program wrote."""
+        with suppress(OSError):
+            lines = self.log_path.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
+            return "\n".join(f"  {self.name}| {line}" for line in lines)
+        return f"  {self.name}| (no log)"
+
+
+def measured(measure: Callable[[Path], Coroutine[Any, Any, Measured]]) -> Measured:
+    """Run a benchmark in a folder of its own. Raises ClickException if it could not be finished."""
+    with tempfile.TemporaryDirectory(prefix="callboard-bench-") as folder:
+        try:
+            return asyncio.run(measure(Path(folder)))
+        except (TimeoutError, ProcessError) as error:
+            raise click.ClickException(f"the benchmark could not be finished: {error}") from None
+
+
+def kill_all(processes: Iterable[Process]) -> None:
+    """Kill processes, all before the first is waited for."""
+    found = list(processes)
+    for process in found:
+        process.terminate(signal.SIGKILL)
+    for process in found:
+        process.reap()
+
+
+class PortLease:
+    """Ports that no other lease on this computer has: each is held by a locked file until `release` or exit."""
+
+    def __init__(self, count: int) -> None:
+        self._files: list[IO[bytes]] = []
+        self.ports: list[int] = []
+        folder = Path(tempfile.gettempdir()) / f"callboard-ports-{os.getuid()}"
+        folder.mkdir(exist_ok=True)
+        for port in random.sample(PORTS, len(PORTS)):
+            if len(self.ports) == count:
+                return
+            if self._take(folder / str(port)):
+                if _is_free(port):
+                    self.ports.append(port)
+                else:
+                    self._files.pop().close()
+        self.release()
+        raise ProcessError(f"found no {count} free ports from {PORTS.start} to {PORTS.stop - 1}")
+
+    def _take(self, path: Path) -> bool:
+        file = path.open("wb")
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            file.close()
+            return False
+        self._files.append(file)
+        return True
+
+    def release(self) -> None:
+        """Let others have the ports."""
+        for file in self._files:
+            file.close()
+        self._files.clear()
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        try:
+            probe.bind((HOST, port))
+        except OSError:
+            return False
+        return True
+
+
+@asynccontextmanager
+async def dialled(address: str, certificates: RenewedCertificates | None = None) -> AsyncIterator[Channel]:
+    """Give the body a channel to a server, and close it after that."""
+    channel = GrpcWire().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
+    try:
+        yield channel
+    finally:
+        await channel.close()
+
+
+@frozen
+class Ports:
+    """The ports on which one replica listens."""
+
+    grpc: int
+    consensus: int
+    healthz: int
+    metrics: int
+
+
+class ServerProcess(Process):
+    """One replica of callboard."""
+
+    def __init__(
+        self,
+        name: str,
+        ports: Ports,
+        directory: Path,
+        flags: Sequence[str] = (),
+        environment: Mapping[str, str] | None = None,
+        *,
+        program: Sequence[str] = CALLBOARD,
+    ) -> None:
+        self.ports = ports
+        self.data_dir = directory / "data"
+        self.data_dir.mkdir(parents=True, exist_ok=True)
+        command = [
+            *(sys.executable, "-m", *program, "serve"),
+            *("--id", name, "--data-dir", str(self.data_dir), "--listen-address", HOST),
+            *("--port", str(ports.grpc), "--healthz-port", str(ports.healthz), "--metrics-port", str(ports.metrics)),
+            *flags,
+        ]
+        super().__init__(name, command, directory / "log.txt", environment)
+
+    @property
+    def address(self) -> str:
+        """Of its gRPC services."""
+        return f"{HOST}:{self.ports.grpc}"
+
+    async def http(self, path: str, tls: ssl.SSLContext | None = None) -> tuple[int, str]:
+        """GET on the healthz port: status and body. Raises aiohttp.ClientError or TimeoutError."""
+        timeout = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S)
+        url = f"{'https' if tls else 'http'}://{HOST}:{self.ports.healthz}{path}"
+        async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url, ssl=tls or True) as response:
+            return response.status, await response.text()
+
+    async def ready(self, tls: ssl.SSLContext | None = None) -> bool:
+        """Return whether /readyz says yes. Raises ProcessError if the process has ended."""
+        _ = self.pid
+        with suppress(aiohttp.ClientError, TimeoutError):
+            status, _text = await self.http("/readyz", tls)
+            return status == 200
+        return False
+
+    async def metrics(self) -> dict[tuple[str, str], float]:
+        """Samples by (name, value of its namespace label or ""); of histograms the sums over other labels.
+
+        Empty if the process does not answer.
+        """
+        samples: dict[tuple[str, str], float] = {}
+        with suppress(aiohttp.ClientError, TimeoutError):
+            _status, text = await self.http("/metrics")
+            for family in text_string_to_metric_families(text):
+                for sample in family.samples:
+                    if not sample.name.endswith("_bucket"):
+                        labels = sample.labels
+                        key = (sample.name, labels.get("namespace") or labels.get("host_namespace") or "")
+                        samples[key] = samples.get(key, 0.0) + sample.value
+        return samples
+
+    async def status(self, *, linearizable: bool = False) -> admin_pb2.StatusReply:
+        """Ask for what `callboard status` shows. Raises StatusError."""
+        request = admin_pb2.StatusRequest(linearizable=linearizable)
+        return admin_pb2.StatusReply.FromString(await self.admin("Status", request.SerializeToString()))
+
+    async def members(self, namespace: str = "") -> list[admin_pb2.Member]:
+        """Ask for what `callboard members` shows. Raises StatusError."""
+        request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=True)
+        answer = await self.admin("ListMembers", request.SerializeToString())
+        return list(admin_pb2.ListMembersReply.FromString(answer).members)
+
+    async def owner(self, namespace: str, actor_type: str, actor_id: str) -> str:
+        """Ask for what `callboard lookup` shows. Raises StatusError."""
+        request = admin_pb2.LookupRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
+        answer = await self.admin("Lookup", request.SerializeToString())
+        return admin_pb2.LookupReply.FromString(answer).host
+
+    async def admin(self, method: str, request: bytes) -> bytes:
+        """One call of the admin service. Raises StatusError."""
+        async with dialled(self.address) as channel:
+            return await channel.unary(ADMIN + method, request, timeout_ms=ADMIN_TIMEOUT_MS)
+
+
+async def find_leader(servers: Sequence[ServerProcess]) -> ServerProcess | None:
+    """Return the leading replica, in the newest epoch of those that say so; None if nobody says so soon."""
+
+    async def epoch(server: ServerProcess) -> int:
+        with suppress(StatusError, TimeoutError):
+            if server.alive and not server.frozen:
+                async with asyncio.timeout(STATUS_TIMEOUT_S):
+                    status = await server.status()
+                return int(status.epoch) if status.leading else 0
+        return 0
+
+    epochs = await asyncio.gather(*map(epoch, servers))
+    newest = max(zip(epochs, servers, strict=True), key=lambda claim: claim[0])
+    return newest[1] if newest[0] else None
+
+
+class Cluster:
+    """Replicas of one group. An async context manager: starts all, waits until they are ready, kills all at the end.
+
+    Directory and ports stay the same over restarts. Without `directory` a temporary one is made, and removed unless
+    the body raised. `flags` go to every replica; `environment` is added to the little that a process gets.
+    """
+
+    def __init__(
+        self,
+        replicas: int = 3,
+        engine: str = "pysyncobj",
+        *,
+        directory: Path | None = None,
+        flags: Sequence[str] = (),
+        environment: Mapping[str, str] | None = None,
+        program: Sequence[str] = CALLBOARD,
+    ) -> None:
+        self.keep = False
+        """Whether a temporary directory stays when this ends, for its logs."""
+        self._temporary = directory is None
+        self.directory = directory or Path(tempfile.mkdtemp(prefix="callboard-cluster-"))
+        self._lease = PortLease(4 * replicas)
+        numbers = iter(self._lease.ports)
+        names = [f"replica-{number}" for number in range(1, replicas + 1)]
+        ports = {name: Ports(next(numbers), next(numbers), next(numbers), next(numbers)) for name in names}
+        peers = ",".join(f"{name}={HOST}:{ports[name].consensus}" for name in names)
+        common = ("--initial-cluster", peers, "--engine", engine, *flags)
+        self.servers = [
+            ServerProcess(name, ports[name], self.directory / name, common, environment, program=program)
+            for name in names
+        ]
+
+    @property
+    def addresses(self) -> list[str]:
+        """gRPC addresses of all replicas, running or not."""
+        return [server.address for server in self.servers]
+
+    async def __aenter__(self) -> Self:
+        try:
+            self.start()
+            await self.wait_ready()
+        except BaseException:
+            self.keep = True
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.keep = self.keep or kind is not None
+        await self.close()
+
+    def start(self) -> None:
+        """Start every replica that does not run."""
+        for server in self.servers:
+            if not server.alive:
+                server.start()
+
+    async def wait_ready(self) -> float:
+        """Wait until all replicas that should run are ready. Returns seconds; raises ProcessError if one has ended."""
+
+        async def all_ready() -> bool:
+            return all([await server.ready() for server in self.servers if server.wanted])
+
+        with self._explained():
+            return await wait_until(all_ready, what="replicas are ready")
+
+    async def leader(self, *, deadline_s: float = DEADLINE_S) -> ServerProcess:
+        """The leading replica; waits until there is one. Raises TimeoutError."""
+        found: list[ServerProcess | None] = []
+
+        async def known() -> bool:
+            found[:] = [await find_leader(self.servers)]
+            return found[0] is not None
+
+        with self._explained():
+            await wait_until(known, deadline_s=deadline_s, what="a leading replica")
+        assert found[0] is not None
+        return found[0]
+
+    async def close(self) -> None:
+        """Kill all, give the ports back, and remove a temporary directory unless it is to be kept."""
+        kill_all(self.servers)
+        self._lease.release()
+        if self._temporary and not self.keep:
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        """Add the ends of all logs to an error."""
+        try:
+            yield
+        except (TimeoutError, ProcessError) as error:
+            tails = "\n".join(server.log_tail() for server in self.servers)
+            error.add_note(f"logs are in {self.directory}\n{tails}")
+            raise

@@ -1,0 +1,171 @@
+"""A simulated sidecar without its sockets: what both generations of daprd have in common.
+
+`handle(event, now)` returns the effects that the sidecar wants; there is no clock, no task and no I/O here, and
+the only randomness is the jitter drawn from the generator that it is given. What differs between generations
+is in `modern` (1.18: acknowledges orders) and `heartbeat` (1.16: repeats its report every second).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from enum import StrEnum
+from random import Random
+
+from attrs import evolve
+
+from harness.dapr.events import (
+    CloseSend,
+    Dial,
+    Effect,
+    Event,
+    OpenFailed,
+    OrderReceived,
+    ShutdownAsked,
+    SidecarSettings,
+    SidecarSpec,
+    Started,
+    StreamEnded,
+    StreamOpened,
+    TimerFired,
+    TypesChanged,
+)
+from harness.dapr.tables import Order, Tables
+
+
+class Connection(StrEnum):
+    """The state of the sidecar's one stream."""
+
+    NONE = "none"
+    DIALLING = "dialling"
+    OPEN = "open"
+    CLOSING = "closing"
+    """It sent its half-close and waits for the server to end the response side; daprd has no deadline here."""
+    STOPPED = "stopped"
+
+
+class SidecarProtocol(ABC):
+    """State and rules of one simulated sidecar. Read its public attributes freely; change them never."""
+
+    def __init__(self, spec: SidecarSpec, addresses: int, settings: SidecarSettings, random: Random) -> None:
+        if addresses < 1:
+            raise ValueError("addresses: a sidecar needs at least one placement address, not 0")
+        self.spec = spec
+        self.settings = settings
+        self.connection = Connection.NONE
+        self.attempt = 0
+        self.served = False
+        """Whether the current stream has brought an order yet."""
+        self.ready = False
+        self.tables: Tables | None = None
+        self.table_version = 0
+        self._addresses = addresses
+        self._random = random
+        self._stopping = False
+
+    # What differs between generations.
+
+    @property
+    @abstractmethod
+    def locked(self) -> bool:
+        """True if the sidecar holds calls back (of any actor type)."""
+
+    @property
+    @abstractmethod
+    def wedged(self) -> bool:
+        """True if the sidecar is locked and no order of an ordinary round will ever unlock it."""
+
+    @abstractmethod
+    def _opened(self, now: float) -> list[Effect]: ...
+
+    @abstractmethod
+    def _ordered(self, order: Order, now: float) -> list[Effect]: ...
+
+    @abstractmethod
+    def _timer(self, timer: str, now: float) -> list[Effect]: ...
+
+    @abstractmethod
+    def _types_changed(self) -> list[Effect]: ...
+
+    @abstractmethod
+    def _lost(self) -> list[Effect]: ...
+
+    @abstractmethod
+    def _pause(self, reason: str) -> float: ...
+
+    # What does not.
+
+    @property
+    def digest(self) -> str:
+        """Digest of the installed tables; empty if there are none."""
+        return "" if self.tables is None else self.tables.digest
+
+    @property
+    def settled(self) -> bool:
+        """Connected, told everything that it was promised, and serving."""
+        return self.connection is Connection.OPEN and self.served and self.ready and not self.locked
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """Let `event` happen at monotonic time `now`, in seconds."""
+        match event:
+            case Started():
+                return self._dial(0.0) if self.connection is Connection.NONE else []
+            case ShutdownAsked():
+                return self._shut_down()
+            case TypesChanged(actor_types):
+                self.spec = evolve(self.spec, actor_types=actor_types)
+                return self._types_changed() if self.connection is Connection.OPEN else []
+            case TimerFired(timer):
+                return self._timer(timer, now)
+            case StreamOpened(attempt) | OpenFailed(attempt) | OrderReceived(attempt) | StreamEnded(attempt):
+                return self._on_stream(event, now) if attempt == self.attempt else []
+
+    def _on_stream(self, event: StreamOpened | OpenFailed | OrderReceived | StreamEnded, now: float) -> list[Effect]:
+        match event:
+            case StreamOpened():
+                self.connection = Connection.OPEN
+                return self._opened(now)
+            case OpenFailed():
+                return self._gone("open_failed")
+            case OrderReceived(order=order):
+                if self.connection is not Connection.OPEN:
+                    return []
+                self.served = True
+                return self._ordered(order, now)
+            case StreamEnded():
+                return self._gone("lost" if self.served else "refused")
+
+    def _gone(self, reason: str) -> list[Effect]:
+        """The stream is over, for whatever reason: try the next address."""
+        self.served = False
+        effects = self._lost()
+        if self._stopping:
+            self.connection = Connection.STOPPED
+            return effects
+        return effects + self._dial(self._pause(reason))
+
+    def _dial(self, pause_s: float) -> list[Effect]:
+        self.connection = Connection.DIALLING
+        self.attempt += 1
+        return [Dial(self.attempt, (self.attempt - 1) % self._addresses, pause_s)]
+
+    def _close(self) -> list[Effect]:
+        """Give the stream up. It counts as ended only when the server ends the response side."""
+        self.connection = Connection.CLOSING
+        return [CloseSend()]
+
+    def _shut_down(self) -> list[Effect]:
+        self._stopping = True
+        if self.connection is Connection.OPEN:
+            return self._close()
+        if self.connection is not Connection.CLOSING:
+            self.connection = Connection.STOPPED
+            self.attempt += 1  # whatever still happens on the old stream is nobody's business
+        return []
+
+    def _install(self, tables: Tables, version: int) -> None:
+        """Put new tables in force."""
+        self.tables = tables
+        self.table_version = version
+
+    def _jittered(self, pause_s: float) -> float:
+        return pause_s * self._random.uniform(0.5, 1.5)

@@ -1,0 +1,210 @@
+"""The streams of a simulated sidecar: feeds a protocol with what happens on them, and on timers."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import lru_cache
+
+from attrs import field, frozen
+
+from callboard.server.dapr.generated.placement_pb2 import Host, HostOperation
+from callboard.transport import Channel, Code, StatusError, StreamCall, Wire
+from callboard.transport.over_grpc import GrpcWire
+from harness.dapr.checks import WireChecks
+from harness.dapr.events import (
+    CancelTimer,
+    CloseSend,
+    Dial,
+    Effect,
+    Event,
+    OpenFailed,
+    OrderReceived,
+    Report,
+    Send,
+    SetTimer,
+    ShutdownAsked,
+    SidecarSpec,
+    Started,
+    StreamEnded,
+    StreamOpened,
+    TimerFired,
+    TypesChanged,
+)
+from harness.dapr.protocol import Connection, SidecarProtocol
+from harness.dapr.tables import BadOrder, read_order
+
+METHOD = "/dapr.proto.placement.v1.Placement/ReportDaprStatus"
+API_LEVEL = 20
+MESSAGE_BYTES = 4 * 1024 * 1024
+"""gRPC's default limit: daprd sets no other."""
+
+
+@lru_cache(maxsize=4096)
+def _full_host(spec: SidecarSpec, operation: str) -> bytes:
+    return Host(
+        name=spec.name,
+        id=spec.app_id,
+        namespace=spec.namespace,
+        entities=spec.actor_types,
+        api_level=API_LEVEL,
+        operation=HostOperation.Value(operation),
+    ).SerializeToString()
+
+
+def encode(report: Report) -> bytes:
+    """The bytes of one message to the server. Acknowledgements name no host and no actor types."""
+    if report.host is not None:
+        return _full_host(report.host, report.operation)
+    return Host(
+        id=report.app_id,
+        namespace=report.namespace,
+        operation=HostOperation.Value(report.operation),
+        version=report.version,
+    ).SerializeToString()
+
+
+@frozen
+class Connector:
+    """Opens streams to placement addresses, each on a connection of its own, as from as many processes."""
+
+    addresses: tuple[str, ...]
+    wire: Wire = field(factory=GrpcWire)
+
+    def open(self, index: int) -> tuple[StreamCall, Channel]:
+        """A stream to the address with this index, and the channel to close after it."""
+        channel = self.wire.dial(self.addresses[index], message_bytes=MESSAGE_BYTES)
+        return channel.stream(METHOD), channel
+
+
+def _is_open_failure(error: StatusError) -> bool:
+    """Return whether no server was there to refuse the stream: the state in which daprd cannot even open it."""
+    return error.code == Code.UNAVAILABLE and ("onnect" in error.text or "socket" in error.text.lower())
+
+
+class Sidecar:
+    """One simulated sidecar on real connections. `protocol` holds everything that there is to observe.
+
+    Use it in one event loop. `checks` see every order.
+    """
+
+    def __init__(self, protocol: SidecarProtocol, connector: Connector, checks: WireChecks) -> None:
+        self.protocol = protocol
+        self._connector = connector
+        self._checks = checks
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._outbox: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self._task: asyncio.Task[None] | None = None
+        self._killed = False
+
+    @property
+    def name(self) -> str:
+        """Its name on the ring."""
+        return self.protocol.spec.name
+
+    def start(self) -> None:
+        """Begin to connect."""
+        self._feed(Started())
+
+    def change_types(self, *actor_types: str) -> None:
+        """The application registers other actor types."""
+        self._feed(TypesChanged(actor_types))
+
+    async def stop(self, *, deadline_s: float = 10.0) -> None:
+        """Like SIGTERM: half-close, and wait until the server has ended the stream.
+
+        Raises TimeoutError if it did not within `deadline_s`; the sidecar is killed then.
+        """
+        task = self._task
+        self._feed(ShutdownAsked())
+        try:
+            if self.protocol.connection is Connection.CLOSING and task is not None:
+                await asyncio.wait_for(asyncio.shield(task), deadline_s)
+        except TimeoutError:
+            raise TimeoutError(
+                f"{self.name}: the server kept the stream open {deadline_s} s after half-close"
+            ) from None
+        finally:
+            await self.kill()
+
+    async def kill(self) -> None:
+        """Like SIGKILL: the connection breaks without a last message."""
+        self._killed = True
+        for timer in self._timers.values():
+            timer.cancel()
+        self._timers.clear()
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+
+    def _feed(self, event: Event) -> None:
+        if self._killed:
+            return
+        for effect in self.protocol.handle(event, asyncio.get_running_loop().time()):
+            self._perform(effect)
+
+    def _perform(self, effect: Effect) -> None:
+        loop = asyncio.get_running_loop()
+        match effect:
+            case Dial(attempt, index, after_s):
+                self._outbox = asyncio.Queue()
+                self._task = asyncio.create_task(self._converse(attempt, index, after_s, self._outbox))
+            case Send(report):
+                self._outbox.put_nowait(encode(report))
+            case CloseSend():
+                self._outbox.put_nowait(None)
+            case SetTimer(timer, at):
+                self._cancel(timer)
+                self._timers[timer] = loop.call_at(at, self._fire, timer)
+            case CancelTimer(timer):
+                self._cancel(timer)
+
+    def _cancel(self, timer: str) -> None:
+        handle = self._timers.pop(timer, None)
+        if handle is not None:
+            handle.cancel()
+
+    def _fire(self, timer: str) -> None:
+        self._timers.pop(timer, None)
+        self._feed(TimerFired(timer))
+
+    async def _converse(self, attempt: int, index: int, after_s: float, outbox: asyncio.Queue[bytes | None]) -> None:
+        if after_s > 0:
+            await asyncio.sleep(after_s)
+        stream, channel = self._connector.open(index)
+        writer = asyncio.create_task(_write(stream, outbox))
+        event: Event = StreamEnded(attempt)
+        try:
+            self._feed(StreamOpened(attempt))
+            event = await self._read(stream, attempt)
+        finally:
+            writer.cancel()
+            stream.close()
+            await channel.close()
+        self._feed(event)
+
+    async def _read(self, stream: StreamCall, attempt: int) -> Event:
+        """Feed every order; return the event that describes the end of the stream."""
+        try:
+            while True:
+                message = await stream.read()
+                if message is None:
+                    return StreamEnded(attempt)
+                order = read_order(message)
+                self._checks.saw(self.protocol.spec, attempt, order)
+                self._feed(OrderReceived(attempt, order))
+        except BadOrder:
+            return StreamEnded(attempt)
+        except StatusError as error:
+            failed = not self.protocol.served and _is_open_failure(error)
+            return OpenFailed(attempt) if failed else StreamEnded(attempt)
+
+
+async def _write(stream: StreamCall, outbox: asyncio.Queue[bytes | None]) -> None:
+    """Write what is in the outbox, in order. A stream that broke is reported by its reader, not here."""
+    with suppress(StatusError):
+        while (message := await outbox.get()) is not None:
+            await stream.write(message)
+        await stream.end_writing()

@@ -1,4 +1,0 @@
-"""A page that steps through models of the specification in a browser: ``python -m harness.explore``.
-
-All states in it were written by TLC.
-"""

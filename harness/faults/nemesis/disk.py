@@ -1,0 +1,116 @@
+"""Faults of a replica's disk: without what was not synced, and full."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from harness.cluster.processes import ServerProcess, kill_all, wait_until
+from harness.cluster.programs import MissingError
+from harness.faults import witness
+from harness.faults.schedules import FaultSpec
+from harness.faults.world import Course, NoEffectError, World, kind, names_of
+
+SLOW_SYNC_MS = 60
+UNSYNCED_DEADLINE_S = 20.0
+LOST_BYTES_MAX = 6000
+"""What a kernel has not written back yet is what was written last."""
+ROOM_BYTES = 2000
+SMALLEST_LIMIT = 24 * 1024
+FULL_DEADLINE_S = 40.0
+
+
+def journal_of(replica: ServerProcess) -> Path:
+    """Return the file of the embedded engine's log."""
+    return replica.data_dir / "journal"
+
+
+@kind
+async def tail_loss(spec: FaultSpec, world: World) -> Course:
+    """Power fails: replicas are killed, and their journals lose what was written and not synced (see `witness`).
+
+    Syncs are slow for a moment before, so that there is something to lose. Nobody may have heard of it yet.
+    """
+    async with world.taken(spec.target, world.cluster.replicas) as replicas:
+        yield names_of(replicas)
+        witnesses = {replica.name: world.cluster.witness_path(replica) for replica in replicas}
+
+        def synced(replica: ServerProcess) -> int:
+            return witness.synced_bytes(witnesses[replica.name], journal_of(replica))
+
+        def behind() -> bool:
+            return any(synced(replica) < journal_of(replica).stat().st_size for replica in replicas)
+
+        async def caught() -> bool:
+            """Stop the replicas while there is something to lose, before a sync ends."""
+            if behind():
+                await asyncio.gather(*(replica.suspend() for replica in replicas))
+                if behind():
+                    return True
+                for replica in replicas:
+                    replica.resume()
+            return False
+
+        for path in witnesses.values():
+            witness.slow_down(path, SLOW_SYNC_MS)
+        with suppress(TimeoutError):
+            await wait_until(caught, deadline_s=UNSYNCED_DEADLINE_S, what="bytes that are not synced")
+        kill_all(replicas)
+        lost = {}
+        for replica in replicas:
+            witness.slow_down(witnesses[replica.name], 0)
+            lost[replica.name] = lose_tail(journal_of(replica), synced(replica))
+            replica.start()
+        if not any(lost.values()):
+            raise NoEffectError("all that was written was synced")
+        yield ", ".join(f"{name} lost {count} bytes that it had not synced" for name, count in lost.items() if count)
+
+
+def lose_tail(journal: Path, synced: int) -> int:
+    """Cut off what was not synced, and return how many bytes that were."""
+    size = journal.stat().st_size
+    end = max(synced, size - LOST_BYTES_MAX)
+    os.truncate(journal, end)
+    return size - end
+
+
+@kind
+async def full_disk(spec: FaultSpec, world: World) -> Course:
+    """No file of the replica may grow beyond a size that its journal reaches soon (RLIMIT_FSIZE): the replica must
+    stop, and say why. Healed by a start with room again."""
+    async with world.taken(spec.target, world.cluster.replicas) as replicas:
+        yield names_of(replicas)
+        replica = replicas[0]
+        # The limit is for every file: the log begins anew meanwhile.
+        log = replica.log_path.read_bytes()
+        os.truncate(replica.log_path, 0)
+        replica.may_end = True
+        try:
+            limit = max(SMALLEST_LIMIT, journal_of(replica).stat().st_size + ROOM_BYTES)
+            resource.prlimit(replica.pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
+            code = await replica.wait_exit(deadline_s=FULL_DEADLINE_S)
+            if code == 0 or "the disk failed" not in replica.log_path.read_text():
+                raise NoEffectError(f"exit code {code}\n{replica.log_tail()}")
+            yield f"it stopped with exit code {code}: the disk failed"
+        finally:
+            replica.kill()
+            replica.may_end = False
+            replica.log_path.write_bytes(log + replica.log_path.read_bytes())
+
+
+@contextmanager
+def small_disk(path: Path) -> Iterator[None]:
+    """Mount an empty file system of 20 MiB at `path`. Raises MissingError without root."""
+    if os.getuid() != 0:
+        raise MissingError("no right to mount a small file system: run this as root")
+    path.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", str(path)], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", str(path)], check=True)

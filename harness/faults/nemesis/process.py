@@ -1,0 +1,181 @@
+"""Faults of processes: killed, frozen, restarted, with a wrong clock, removed by an operator. The lane of a fault says
+of which: replicas, hosts or members of etcd."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from callboard.protos.generated import admin_pb2
+from callboard.transport import StatusError
+from harness.cluster.hosts import HostProcess, store_locked
+from harness.cluster.processes import Process, ServerProcess, kill_all, wait_until
+from harness.cluster.programs import MissingError
+from harness.faults.schedules import FaultSpec
+from harness.faults.workload_host import NAMESPACE
+from harness.faults.world import LEADER_S, Course, NoEffectError, World, kind, names_of
+
+GATHER_S = 0.25
+GATHER_DEADLINE_S = 1.5
+LIBRARY = "faketime/libfaketime.so.1"
+PLACES = ("/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib", "/usr/local/lib")
+NAMED = "CALLBOARD_LIBFAKETIME"
+MEASURED_FROM_NS = 2_000_000_000
+MEASURE_DEADLINE_S = 40.0
+TOLERANCE = 0.3
+
+
+def processes_of(spec: FaultSpec, world: World) -> Mapping[str, Process]:
+    """Return the processes that a fault is about, by the name of its lane."""
+    groups: dict[str, Mapping[str, Process]] = {"replicas": world.cluster.replicas, "etcd": world.cluster.etcd}
+    return groups.get(spec.lane, world.cluster.hosts)
+
+
+@kind
+async def kill(spec: FaultSpec, world: World) -> Course:
+    """Processes are killed, and start again at the end."""
+    async with world.taken(spec.target, processes_of(spec, world)) as processes:
+        yield names_of(processes)
+        kill_all(processes)
+        yield "killed, and gone"
+
+
+@kind
+async def restart(spec: FaultSpec, world: World) -> Course:
+    """Processes end in order (SIGTERM) and start again at once, under their old addresses. Each is ready before the
+    next one ends."""
+    async with world.taken(spec.target, processes_of(spec, world)) as processes:
+        yield names_of(processes)
+        codes = []
+        for process in processes:
+            codes.append(await world.stop(process))
+            process.start()
+            await wait_until(partial(world.cluster.ready, process), what=f"{process.name} is ready again")
+        yield f"ended with exit code {', '.join(map(str, codes))}, and ready again"
+
+
+@kind
+async def pause(spec: FaultSpec, world: World) -> Course:
+    """Processes are stopped by SIGSTOP, and go on at the end."""
+    async with world.taken(spec.target, processes_of(spec, world)) as processes:
+        yield names_of(processes)
+        try:
+            if hosts := [process for process in processes if isinstance(process, HostProcess)]:
+                at_store = await _suspend_hosts(hosts, world)
+                yield f"stopped by SIGSTOP; accesses to the state store on their way: {at_store}"
+            else:
+                await asyncio.gather(*(process.suspend() for process in processes))
+                yield "stopped by SIGSTOP"
+        finally:
+            for process in processes:
+                process.resume()
+
+
+async def _suspend_hosts(hosts: list[HostProcess], world: World) -> int:
+    """Stop hosts together while none holds the store's lock. Returns how many of their accesses wait for that lock,
+    past the gate: they will act late, under an old fence."""
+    lock, since_ns = store_locked(world.cluster.directory / "state.db"), time.monotonic_ns()
+
+    def waiting(host: HostProcess) -> int:
+        return sum(line["kind"] == "passed" for line in host.trace(since_ns))
+
+    await asyncio.to_thread(lock.__enter__)  # which may take long
+    try:
+        with suppress(TimeoutError):  # a host without busy actors is stopped all the same
+            await wait_until(
+                lambda: all(map(waiting, hosts)), deadline_s=GATHER_DEADLINE_S, what="an access to the store"
+            )
+        await asyncio.sleep(GATHER_S)
+        await asyncio.gather(*(host.suspend() for host in hosts))
+        return sum(map(waiting, hosts))
+    finally:
+        await asyncio.to_thread(lock.__exit__, None, None, None)
+
+
+@kind
+async def host_removed(spec: FaultSpec, world: World) -> Course:
+    """`callboard remove` of a host that runs: its slots wait for its lease; it comes back by itself as another
+    incarnation."""
+    running = [name for name, host in world.cluster.hosts.items() if host.alive]
+    name = next((each for each in await world.pick(spec.target, running) if each in running), "")
+    request = admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host=name).SerializeToString()
+    removed = set[int]()
+
+    async def incarnations() -> tuple[ServerProcess, set[int]]:
+        leader = await world.cluster.group.leader(deadline_s=LEADER_S)
+        return leader, {each.incarnation for each in await leader.members(NAMESPACE) if each.name == name}
+
+    async def is_member() -> bool:
+        with suppress(StatusError, TimeoutError):
+            return not name or bool((await incarnations())[1])
+        return False
+
+    await wait_until(is_member, what=f"{name} is a member")  # the fault begins only then
+    yield name
+
+    async def gone() -> bool:
+        with suppress(StatusError, TimeoutError):
+            leader, present = await incarnations()
+            if removed and not removed & present:
+                return True
+            if present:
+                removed.update(() if removed else present)
+                await leader.admin("RemoveHost", request)
+        return False
+
+    await wait_until(gone, what=f"{name} is removed")
+    yield f"incarnation {min(removed)} of {name} is no member any more"
+
+
+@kind
+async def clock_rate(spec: FaultSpec, world: World) -> Course:
+    """Hosts are started again with clocks that are `ppm` parts per million too fast (or too slow, if negative), by
+    libfaketime. Within `rate_error_ppm` of the namespace nothing may go wrong."""
+    async with world.taken(spec.target, world.cluster.hosts) as hosts:
+        yield names_of(hosts)
+        wanted = int(spec.parameters["ppm"])
+        falsified = {"LD_PRELOAD": str(libfaketime()), "FAKETIME": f"+0 x{1 + wanted / 1_000_000:.6f}"}
+        before = {host.name: host.environment for host in hosts}
+        try:
+            kill_all(hosts)
+            for host in hosts:
+                host.environment = {**host.environment, **falsified}
+                host.start()
+
+            def measured() -> list[int | None]:
+                return [measured_ppm(host) for host in hosts]
+
+            what = "two readings of each host's clock"
+            await wait_until(lambda: None not in measured(), deadline_s=MEASURE_DEADLINE_S, what=what)
+            found = [ppm for ppm in measured() if ppm is not None]
+            if any(abs(ppm - wanted) > TOLERANCE * abs(wanted) for ppm in found):
+                raise NoEffectError(f"measured {found} ppm")
+            yield f"killed, and started again with clocks that are off by {', '.join(map(str, found))} ppm"
+        finally:
+            kill_all(hosts)
+            for host in hosts:
+                host.environment = before[host.name]
+
+
+def libfaketime() -> Path:
+    """Find libfaketime. Raises MissingError."""
+    places = [os.environ.get(NAMED, ""), *(f"{place}/{LIBRARY}" for place in PLACES)]
+    for place in places:
+        if place and Path(place).exists():
+            return Path(place)
+    raise MissingError(f"no libfaketime: sudo apt-get install libfaketime, or set {NAMED} to its path")
+
+
+def measured_ppm(host: HostProcess) -> int | None:
+    """Return how far off the clock of a host's present process is; None until the process has written down enough."""
+    lines = [line for line in host.trace(host.started_ns) if line["kind"] == "clock"]
+    real: int = lines[-1]["real_ns"] - lines[0]["real_ns"] if lines else 0
+    if real < MEASURED_FROM_NS:
+        return None
+    by_host: int = lines[-1]["host_ns"] - lines[0]["host_ns"]
+    return round((by_host / real - 1) * 1_000_000)

@@ -1,0 +1,82 @@
+"""Shows a run in a terminal, 80 columns wide: what happened over time, what callers saw, and the verdicts."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from textwrap import wrap
+
+from harness.checkers.activations import TURN
+from harness.checkers.history import Outcome, load
+from harness.faults.report.charts import step_of
+from harness.faults.report.run import PAGE, remarks, waited_s
+from harness.faults.report.timeline import states
+from harness.faults.report.view import View
+from harness.faults.verdicts import MEANING
+
+WIDTH, NAME = 80, 20
+CELLS = WIDTH - NAME - 1
+HEIGHTS = " ▁▂▃▄▅▆▇█"
+STATES = {-1: " ", 0: "─"}
+
+
+def told(run: Path) -> Iterator[str]:
+    """Lines about a run, from the results and the history in its folder."""
+    results, history = json.loads((run / "results.json").read_text()), load(run / "history.json")
+    yield from picture(view := View(history))
+    yield from ("", "What was injected, and what proves it:")
+    for fault in view.faults():
+        proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
+        text = f"{view.seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
+        yield from wrap(text, WIDTH, subsequent_indent=" " * 8)
+    ended = Counter(operation.outcome for operation in history.operations if operation.key.startswith("list/"))
+    yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {ended.total():,} calls of actors were answered.")
+    yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
+    yield f"  The longest wait of a caller for an answer, failed calls included: {waited_s(history):.1f} s."
+    moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
+    yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
+    yield from ("", "Verdicts:")
+    for each in results["results"]:
+        text = f"  {each['verdict']:7} {each['checker']}: {MEANING[each['checker']]}"
+        yield from wrap(text, WIDTH, subsequent_indent=" " * 12)
+    for remark in remarks(results["figures"]):
+        yield from wrap(remark, WIDTH)
+    if results["problems"]:
+        yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
+    yield from ("", f"The page about all this: {run / PAGE}")
+
+
+def picture(view: View) -> Iterator[str]:
+    """A row for each fault, for each replica, and for each host, over time."""
+
+    def cell(at_s: float) -> int:
+        return min(int(at_s / view.last_s * CELLS), CELLS - 1)
+
+    def row(name: str, spans: Iterable[tuple[float, float, str]]) -> str:
+        cells = " " * CELLS
+        for first, last, mark in ((cell(first_s), cell(last_s) + 1, mark) for first_s, last_s, mark in spans):
+            cells = cells[:first] + mark * (last - first) + cells[last:]
+        name = name if len(name) <= NAME else f"{name[: NAME - 1]}…"
+        return f"{name:>{NAME}} {cells.rstrip()}"
+
+    axis, step = "", step_of(view.last_s, 6)
+    for at_s in (number * step for number in range(int(view.last_s / step) + 1)):
+        if len(longer := f"{axis:{cell(at_s)}}{at_s:g}") <= CELLS:
+            axis = longer
+    yield f"{'seconds':>{NAME}} {axis}"
+    for fault in view.faults():
+        name = f"{fault.kind} {fault.target}".partition(" (")[0]
+        yield row(name, [(view.seconds(fault.begun_ns), view.seconds(fault.ended_ns), "▒" if fault.effect else "·")])
+    for replica, spans in states(view).items():
+        spans.sort(key=lambda span: span[2] not in STATES)  # a leadership is drawn last, so that a short one shows
+        yield row(replica, ((first_s, last_s, STATES.get(state, "█")) for first_s, last_s, state in spans))
+    turns = Counter(
+        (note.fields["host"], cell(view.seconds(note.fields["begun_ns"]))) for note in view.history.notes_of(TURN)
+    )
+    most = max(turns.values(), default=1)
+    for host in view.hosts():
+        yield f"{host:>{NAME}} {''.join(HEIGHTS[-(-8 * turns[host, at] // most)] for at in range(CELLS))}".rstrip()
+    yield f"{'':{NAME}} replicas (asked directly): ─ answers, █ believes it leads"
+    yield f"{'':{NAME}} hosts: calls that they serve"

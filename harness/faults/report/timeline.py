@@ -1,0 +1,68 @@
+"""Draws faults and leaders of a run over time."""
+
+from __future__ import annotations
+
+from harness.faults.report.charts import Chart
+from harness.faults.report.view import View, colour_of, legend
+
+ROW = 20
+POLLED_S = 1.6
+"""A replica that was not heard of for so long did not answer."""
+
+
+def timeline(view: View) -> str:
+    """One row for each fault and each replica."""
+    faults, replicas = view.faults(), states(view)
+    chart = view.chart(24 + ROW * (len(faults) + len(replicas)) + 8, "faults and replicas over time")
+    for name, first_s, last_s in view.phases():
+        chart.text(first_s + (last_s - first_s) / 2, 14, name, anchor="middle")
+    y = 24.0
+    for fault in faults:
+        proof = f"effect: {fault.effect}" if fault.effect else "no proven effect"
+        title = f"{fault.kind} on {fault.target}; {proof}"
+        colour = colour_of(fault)
+        look = f'fill="{colour}" stroke="{colour}" rx="2"'
+        look += "" if fault.effect else ' fill-opacity="0.25" stroke-dasharray="3 2"'
+        first_s, last_s = view.seconds(fault.begun_ns), view.seconds(fault.ended_ns)
+        chart.outlined((first_s, last_s), y + 3, ROW - 7, look, title)
+        chart.beside((first_s, last_s), y + 14, fault.target)
+        chart.name(y + 14, fault.kind.replace("_", " ")[:22])
+        y += ROW
+    for replica, spans in replicas.items():
+        _replica(chart, replica, spans, y)
+        y += ROW
+    colours = [
+        ("var(--network)", "fault of links"),
+        ("var(--replicas)", "of replicas and etcd"),
+        ("var(--hosts)", "of hosts"),
+        ("var(--ok)", "leading (number: epoch)"),
+        ("var(--line)", "answers"),
+    ]
+    return chart.svg() + legend(colours)
+
+
+def states(view: View) -> dict[str, list[tuple[float, float, int]]]:
+    """By replica: from when to when (in seconds) it led, in which epoch; 0 if it only answered, -1 if it was down."""
+    found: dict[str, list[tuple[float, float, int]]] = {}
+    for note in sorted(view.history.notes_of("replica"), key=lambda note: str(note.fields["replica"])):
+        spans, at_s = found.setdefault(note.fields["replica"], []), view.seconds(note.at_ns)
+        epoch = note.fields["epoch"] if note.fields["alive"] and note.fields["leads"] else 0
+        state = epoch if note.fields["alive"] else -1
+        follows = bool(spans) and at_s - spans[-1][1] < POLLED_S
+        if follows and (spans[-1][2] == state or spans[-1][2] <= 0 < state):
+            spans[-1] = (spans[-1][0], at_s, spans[-1][2])
+        if not follows or spans[-1][2] != state:  # a replica leads only between polls that have seen it lead
+            is_seamless = follows and state <= 0 <= spans[-1][2]
+            spans.append((spans[-1][1] if is_seamless else at_s, at_s, state))
+    return found
+
+
+def _replica(chart: Chart, replica: str, spans: list[tuple[float, float, int]], y: float) -> None:
+    chart.name(y + 14, replica)
+    for first_s, last_s, state in spans:
+        if state > 0:
+            chart.bar((first_s, last_s), y + 4, ROW - 9, "var(--ok)", f"{replica} leading, epoch {state}")
+            if chart.x(last_s) - chart.x(first_s) > 16:
+                chart.text(first_s, y + 13.5, str(state), style="on")
+        elif state == 0:
+            chart.bar((first_s, last_s), y + 8, 3, "var(--line)", f"{replica} answers")

@@ -1,0 +1,89 @@
+"""Holds the clock, the colours and the bands that all charts of a run share."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from attrs import define, field
+
+from harness.checkers.history import Fault, History
+from harness.faults.report.charts import Band, Chart
+
+HOST_COLOURS = 8
+ABSOLUTE = re.compile(r"\b(\d+\.\d{3})\b(?=(, (no answer|\d+\.\d{3}))?\] ms| ms\b)")
+"""Times in explanations: milliseconds of the computer's clock."""
+
+
+@define(eq=False)
+class View:
+    """A history with a clock that begins at 0."""
+
+    history: History
+    first_ns: int = field(init=False)
+    last_s: float = field(init=False)
+    bands: list[Band] = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.first_ns, last_ns = self.history.span_ns()
+        self.last_s = max(self.seconds(last_ns), 0.001)
+        self.bands = [*self._phases(), *(self.band(fault) for fault in self.history.faults)]
+
+    def seconds(self, at_ns: int) -> float:
+        """Since the run began."""
+        return (at_ns - self.first_ns) / 1e9
+
+    def band(self, fault: Fault) -> Band:
+        """A fault behind a chart."""
+        title = f"{fault.kind} on {fault.target}"
+        return Band(self.seconds(fault.begun_ns), self.seconds(fault.ended_ns), colour_of(fault), title)
+
+    def faults(self) -> list[Fault]:
+        """Faults in the order in which they began."""
+        return sorted(self.history.faults, key=lambda fault: fault.begun_ns)
+
+    def phases(self) -> list[tuple[str, float, float]]:
+        """Name, begin and end."""
+        notes = list(self.history.notes_of("phase"))
+        begins = [self.seconds(note.at_ns) for note in notes]
+        ends = [*begins[1:], self.last_s]
+        return [(note.fields["phase"], begins[place], ends[place]) for place, note in enumerate(notes)]
+
+    def _phases(self) -> Iterable[Band]:
+        for name, first_s, last_s in self.phases():
+            if name != "during":
+                yield Band(first_s, last_s, "", f"phase {name}", "phase")
+
+    def chart(self, height: float, label: str) -> Chart:
+        """One for the whole run."""
+        return Chart(0.0, self.last_s, height, label, self.bands)
+
+    def hosts(self) -> list[str]:
+        """Hosts that were granted slots, in order."""
+        return sorted({note.fields["host"] for note in self.history.notes_of("granted")})
+
+    def host_colour(self, host: str) -> str:
+        """The same in all charts."""
+        hosts = self.hosts()
+        return f"var(--h{hosts.index(host) % HOST_COLOURS})" if host in hosts else "var(--other)"
+
+    def relative(self, text: str) -> str:
+        """An explanation with times since the beginning of the run."""
+
+        def shifted(found: re.Match[str]) -> str:
+            return f"{float(found[1]) - self.first_ns / 1e6:.3f}"
+
+        return ABSOLUTE.sub(shifted, text).replace("] ms", "] ms since the beginning", 1)
+
+
+def colour_of(fault: Fault) -> str:
+    """The colour of a fault, by what it hits."""
+    if fault.kind in {"partition", "resets"}:
+        return "var(--network)"
+    return "var(--hosts)" if fault.target.startswith("h") else "var(--replicas)"
+
+
+def legend(entries: Iterable[tuple[str, str]]) -> str:
+    """Colours with names."""
+    items = "".join(f'<span><i style="background:{colour}"></i>{name}</span>' for colour, name in entries)
+    return f'<div class="legend">{items}</div>'

@@ -1,0 +1,86 @@
+"""What the page shows, for JSON: variables and actions with their comments, states, and the steps between them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from harness.modelcheck.explain import Step
+from harness.modelcheck.graph import Graph
+from harness.modelcheck.modules import whole_text
+from harness.modelcheck.tlamodule import parse_module
+from harness.modelcheck.values import State, Value
+
+_COMMENT = re.compile(r"^\s+(\w+),?\s+\\\* (.+)$")
+_DEFINITION = re.compile(r"^(\w+)(?:\([^)]*\))? ==")
+
+
+def specified_name(name: str) -> str:
+    """Return the specification's name of an action: `MCInstall` is its `Install`, with a bound."""
+    return name.removeprefix("MC")
+
+
+def graph_page(name: str, title: str, module: Path, graph: Graph) -> dict[str, Any]:
+    """A model to walk through: every state of it."""
+    steps = [(edge.source, edge.action, edge.target) for edge in graph.edges]
+    return _page(name, title, module, graph.states, steps, tour=False) | {"initial": graph.initial[0]}
+
+
+def tour_page(name: str, title: str, module: Path, steps: Sequence[Step], end: str) -> dict[str, Any]:
+    """One behaviour, from its beginning to its end. `end`: what the last state shows."""
+    moves = [(at - 1, specified_name(step.action), at) for at, step in enumerate(steps) if at]
+    return _page(name, title, module, [step.values for step in steps], moves, tour=True) | {"initial": 0, "end": end}
+
+
+def _page(
+    name: str, title: str, module: Path, states: Sequence[State], steps: Iterable[tuple[int, str, int]], *, tour: bool
+) -> dict[str, Any]:
+    text = whole_text(module)
+    parsed, said = parse_module(text), _comments(text)
+    variables = sorted(states[0], key=parsed.variables.index)
+    values: dict[str, int] = {}  # as text: in Python TRUE equals 1
+    rows = [[values.setdefault(json.dumps(_plain(state[each])), len(values)) for each in variables] for state in states]
+    actions: dict[str, int] = {}
+    moves = [[source, actions.setdefault(action, len(actions)), target] for source, action, target in steps]
+    return {
+        "name": name,
+        "title": title,
+        "tour": tour,
+        "variables": [
+            {"name": each, "owner": parsed.owners.get(each, ""), "about": said.get(each, "")} for each in variables
+        ],
+        "actions": [{"name": each, "about": said.get(each, "")} for each in actions],
+        "values": [json.loads(each) for each in values],
+        "states": rows,
+        "steps": moves,
+    }
+
+
+def _comments(text: str) -> Mapping[str, str]:
+    """The comment beside a variable, or above a definition."""
+    found: dict[str, str] = {}
+    above: list[str] = []
+    for line in text.splitlines():
+        if (beside := _COMMENT.match(line)) and not line.strip().startswith("/\\"):
+            found.setdefault(beside[1], beside[2])
+        if line.startswith("\\* "):
+            above.append(line.removeprefix("\\* "))
+            continue
+        if definition := _DEFINITION.match(line):
+            found.setdefault(definition[1], " ".join(each for each in above if not each.startswith("@")))
+        above = []
+    return found
+
+
+def _plain(value: Value) -> Any:
+    """A value for JSON: a set is {"set": [...]}, a record {"record": {...}}, a function over 1..n an array."""
+    if isinstance(value, frozenset):
+        return {"set": [_plain(each) for each in sorted(value, key=repr)]}
+    if isinstance(value, Mapping):
+        return {"record": {str(key): _plain(each) for key, each in value.items()}}
+    if isinstance(value, tuple):
+        return [_plain(each) for each in value]
+    return value

@@ -1,0 +1,105 @@
+"""The graph of all states of a small model, as TLC dumps it (``-dump dot,actionlabels``)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import attrs
+
+from harness.modelcheck.cfgfile import parse_cfg
+from harness.modelcheck.messages import variables_of
+from harness.modelcheck.tlc import Job, run_once, violated
+from harness.modelcheck.tools import TlaError
+from harness.modelcheck.values import State, parse_value
+
+_NODE = re.compile(r'^(-?\d+) \[label="(.*?)"(,style = filled)?\];?$')
+_EDGE = re.compile(r'^(-?\d+) -> (-?\d+) \[label="(\w*)"')
+
+
+@attrs.frozen(slots=False)
+class Edge:
+    """One step. States are positions in `Graph.states`."""
+
+    source: int
+    action: str
+    target: int
+
+
+@attrs.frozen(slots=False)
+class Graph:
+    """All states in the order of the dump, all steps between them, and the states in which behaviours begin."""
+
+    states: Sequence[State]
+    edges: Sequence[Edge]
+    initial: Sequence[int]
+
+    @cached_property
+    def leaving(self) -> Sequence[Sequence[Edge]]:
+        """The steps out of each state."""
+        found: list[list[Edge]] = [[] for _ in self.states]
+        for edge in self.edges:
+            found[edge.source].append(edge)
+        return found
+
+
+def state_graph(job: Job, specified_name: Callable[[str], str] = str) -> Graph:
+    """Let TLC write down all states of a model and all steps between them. See `read_graph`.
+
+    Raises:
+        TlaError: TLC did not finish, or the graph cannot be used.
+    """
+    cfg = parse_cfg(job.cfg_text)
+    for keyword in ("SYMMETRY", "VIEW"):
+        if cfg.has(keyword):
+            raise TlaError(f"{job.label}: {keyword} leaves states out of the graph")
+    with TemporaryDirectory(prefix="callboard-graph-") as folder:
+        dump = Path(folder) / "graph.dot"
+        done = run_once(attrs.evolve(job, dump=dump, deadlock=False))
+        if name := violated(done, cfg):
+            raise TlaError(f"{job.label}: {name} is violated, so that TLC did not write down all states")
+        return read_graph(dump, specified_name)
+
+
+def read_graph(path: Path, specified_name: Callable[[str], str]) -> Graph:
+    """Read a dump. `specified_name`: the specification's name of an action that the model may call otherwise.
+
+    Raises:
+        TlaError: the file is no such dump, or an edge has no action's name, or there is no initial state.
+    """
+    positions: dict[str, int] = {}
+    states: list[State] = []
+    initial: list[int] = []
+    edges: dict[tuple[str, str, str], None] = {}
+    known: dict[str, Any] = {}
+    with path.open(encoding="utf-8") as lines:
+        for line in lines:
+            if edge := _EDGE.match(line):
+                action = specified_name(edge[3])
+                if not action or action == "Next":
+                    raise TlaError(f"{path.name}: a step has no action's name: {line[:120].strip()}")
+                edges[edge[1], action, edge[2]] = None
+            elif (node := _NODE.match(line)) and node[1] not in positions:
+                positions[node[1]] = len(states)
+                states.append(_state(node[2], known))
+                if node[3]:
+                    initial.append(positions[node[1]])
+    if not initial:
+        raise TlaError(f"{path.name}: there is no initial state")
+    steps = [Edge(positions[source], action, positions[target]) for source, action, target in edges]
+    return Graph(states, steps, initial)
+
+
+def _state(label: str, known: dict[str, Any]) -> State:
+    """The variables of a node's label. Equal texts become one value."""
+    text = label.replace("\\n", "\n").replace('\\"', '"').replace("\\\\", "\\")
+    state = {}
+    for name, value in variables_of(text).items():
+        if value not in known:
+            known[value] = parse_value(value)
+        state[name] = known[value]
+    return state

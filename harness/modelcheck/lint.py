@@ -1,0 +1,375 @@
+"""Checks that in the protocol modules knowledge travels by messages only.
+
+Comments in a module say who owns each variable and who performs each action::
+
+    VARIABLES
+      \\* @owner: server
+      table,
+      \\* @owner: host
+      installed,
+      \\* @owner: network
+      msgs,
+      \\* @owner: ghost
+      history
+
+    \\* @actor: host h
+    Install(h) == ...
+
+The walk begins at each definition whose name ends in Next. Modules that a module extends are read too, and checked by
+themselves. An action may mention only variables of its actors and of the network. Ghost variables may be written by
+all and read only where a ghost variable is assigned. An environment's action may mention everything but
+read no ghost; the environment's variables are nobody else's business. What every step does besides has the actor
+`everybody`, with the same freedom. If the actor names its parameter,
+the variables of that owner may be used at this index only.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+import attrs
+
+from harness.modelcheck.cfgfile import Cfg, parse_cfg
+from harness.modelcheck.manifest import Suite
+from harness.modelcheck.modules import extended_text, names_after, read_module, search_path, used_modules, whole_text
+from harness.modelcheck.tlamodule import Definition, TlaModule, blank, misread_lines, parse_module
+from harness.modelcheck.tlc import temporal_by_name
+from harness.modelcheck.tools import TlaError, read_text
+
+NETWORK = "network"
+GHOST = "ghost"
+ENVIRONMENT = "environment"
+EVERYBODY = "everybody"
+_TOGETHER_REFUSED = {"server", "host"}
+
+
+@attrs.frozen
+class Use:
+    """A variable mentioned in an action: where, at which index, and whether inside an assignment to a ghost."""
+
+    variable: str
+    line: int
+    index: str | None
+    written: bool
+    in_ghost_assignment: bool
+    definition: str
+
+
+def require_clean(suite: Suite) -> None:
+    """Raise TlaError if the lint finds a fault. A model with such a fault may lack an action, and pass wrongly."""
+    refuse(lint_suite(suite))
+
+
+def refuse(found: Iterable[str]) -> None:
+    """Raise TlaError if there are faults."""
+    if faults := list(dict.fromkeys(found)):
+        raise TlaError("lint: " + "\n       ".join(faults))
+
+
+def lint_suite(suite: Suite) -> Iterator[str]:
+    """Name the faults of all modules that have a manifest or mutants, and no `lint_exempt`."""
+    names = {c.source.stem: c.source for c in suite.configs} | {m.module: m.source for m in suite.mutants}
+    for name, source in sorted(names.items()):
+        path = source.with_name(f"{name}.tla")
+        if path.is_file() and name not in suite.lint_exempt:
+            text = read_text(path)
+            yield from lint_text(text, path.name, extended_text(text, path.parent))
+    yield from _lint_views(suite)
+    settable = {file: _settable(file.with_suffix(".tla"), file.parent) for file in {c.file for c in suite.configs}}
+    for config in suite.configs:
+        yield from (f"{config.name}: {fault}" for fault in _lint_constants(config.read(), settable[config.file]))
+    for path in sorted(suite.folder.rglob("*.tla")):
+        yield from (f"{path.name}: {fault}" for fault in lint_next(read_module(path), whole_text(path)))
+
+
+def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
+    """Name the faults of one model, and of the modules that it uses. The model needs no manifest.
+
+    A module outside `library` that neither has nor inherits an `@actor` need not follow the conventions. Only modules
+    of `library`, and copies of them, have to take every action: a user's own model may leave out steps on purpose.
+    """
+    folders = search_path(module, library)
+    texts = used_modules(module, *folders)
+    yield from _lint_constants(cfg, _settable(module, *folders))
+    yield from _lint_checks(cfg, module, folders)
+    for path, text in texts.items():
+        extended = extended_text(text, *folders)
+        if "@actor:" in text:
+            yield from lint_text(text, path.name, extended)
+        if is_of_library := any(library.rglob(path.name)):
+            yield from (f"{path.name}: {fault}" for fault in lint_next(text, text + extended))
+        if path == module and cfg.has("VIEW") and (is_of_library or "@actor:" in text + extended):
+            yield from (f"{path.name}: {fault}" for fault in lint_view(text + extended, cfg.names("VIEW")[0]))
+
+
+def _settable(module: Path, *folders: Path) -> set[str]:
+    """Return the names to which a configuration can give a value: constants and definitions."""
+    texts = used_modules(module, *folders)
+    constants = names_after("CONSTANTS?", texts[module] + extended_text(texts[module], *folders))
+    definitions = re.findall(r"\b(\w+)\s*(?:\([\w\s,]*\)|\[[^\]=]*\])?\s*==", blank("".join(texts.values())))
+    return {*constants, *definitions, "Nat", "Int", "Real"}
+
+
+def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
+    """TLC silently ignores the value of a misspelt name. `a = a` is harmless: it only declares a model value."""
+    text = re.sub(r'"[^"]*"', '""', " ".join(cfg.names("CONSTANT")))
+    for name, value in re.findall(r"(\w+) ?= ?(\w*)", text):
+        if name not in settable and name != value:
+            yield f"TLC ignores {name} in the configuration: the model has no such constant or definition"
+
+
+def _lint_checks(cfg: Cfg, module: Path, folders: list[Path]) -> Iterator[str]:
+    """Refuse a configuration that checks nothing, or that has an invariant among its properties.
+
+    A configuration of a manifest needs no such rule: a mutant or a run without fairness has to break its properties.
+    """
+    if not (cfg.invariants or cfg.properties or cfg.deadlock):
+        yield "the configuration checks nothing: it has no INVARIANT, no PROPERTY, and CHECK_DEADLOCK FALSE"
+    temporal = temporal_by_name(module, folders) if cfg.properties else {}
+    replaced = dict(re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT"))))
+    if any(temporal.get(new) and not temporal.get(old) for old, new in replaced.items()):
+        return  # the replacement may make any property temporal, and the parser does not know of it
+    for name in cfg.properties:
+        if temporal.get(replaced.get(name, name)) is False:
+            yield f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT"
+
+
+def _lint_layout(text: str) -> Iterator[str]:
+    """Refuse definitions and variables that all other rules would miss."""
+    for line in misread_lines(text):
+        yield f"cannot read `{line}`: begin a line with `Name ==`, `Name(a, b) ==` or VARIABLES; indent within a LET"
+
+
+def lint_next(own: str, whole: str) -> Iterator[str]:
+    """Check that a module's last `...Next`, and each one that a `...Spec` of it runs, takes every action and ignores no
+    condition of a specification's `Next`.
+
+    A model that lists the actions again, as in `MCNext`, never evaluates the list that it copies. Nor does a model
+    evaluate `Spec`, so the step of a `...Spec` has to be a `...Next` and nothing else.
+    `own`: the text of the module. `whole`: with the modules that it extends.
+    """
+    yield from _lint_layout(own)
+    module, defined = parse_module(whole), parse_module(own).definitions
+    roots = [name for name in defined if name.endswith("Next")][-1:]
+    for name, definition in defined.items():
+        for step in re.findall(r"\[\]\[(.*?)\]_", definition.body, re.DOTALL) if name.endswith("Spec") else ():
+            if not re.fullmatch(r"\w*Next", step.strip()):
+                yield f"{name} has the step `{' '.join(step.split())}`, which no model reads: put its actions into Next"
+            elif step.strip() in defined.keys() - roots:
+                roots.append(step.strip())
+    for root in roots:
+        reached = _reached(module, root)
+        lists = (name for name in sorted(reached) if name == root or _lists_actions(module, name))
+        copy = "\n".join(module.definitions[name].body for name in lists)
+        for name, definition in module.definitions.items():
+            if name in reached or name.startswith(("MC", "SIM")):  # the conditions of other models are their bounds
+                continue
+            if definition.actors:
+                yield f"action {name} is not in {root}, so TLC never takes it"
+            elif name.endswith("Next") and (rest := _conditions(module, definition.body, copy)).strip("() "):
+                yield f"{root} does not evaluate {name}, so TLC would ignore `{rest}` there: put it into an action"
+
+
+def _lists_actions(module: TlaModule, name: str) -> bool:
+    """Whether a definition calls actions."""
+    return any(module.definitions[callee].actors for callee, _, _ in module.calls(module.definitions[name].body))
+
+
+def _reached(module: TlaModule, root: str) -> set[str]:
+    """Return `root` and the definitions that it calls, directly or through others."""
+    reached, waiting = set[str](), [root]
+    while waiting:
+        if (name := waiting.pop()) not in reached:
+            reached.add(name)
+            waiting += [callee for callee, _, _ in module.calls(module.definitions[name].body)]
+    return reached
+
+
+def _conditions(module: TlaModule, listed: str, copy: str) -> str:
+    r"""Return what the text `listed` says beyond a choice among actions. What the text `copy` has too does not count:
+    whole lines, quantifiers such as `\E h \in Hosts :`, and conjuncts such as `/\ TurnsKept`."""
+    steps = "|".join(name for name, each in module.definitions.items() if each.actors or name.endswith("Next"))
+    lines = copy.replace(" ", "").splitlines()
+    rest = "\n".join(line for line in listed.splitlines() if line.replace(" ", "") not in lines)
+    rest = re.sub(r"\\E [^:]*:", lambda found: "" if found[0].replace(" ", "") in "\n".join(lines) else found[0], rest)
+    shared = map(re.escape, re.findall(r"/\\ \w+$", copy, re.MULTILINE))
+    choices = (r"\\/", rf"\b(?:{steps})\b(?:\([\w, ]*\))?", *shared)
+    return " ".join(re.sub("|".join(choices), "", rest).split())
+
+
+def _lint_views(suite: Suite) -> Iterator[str]:
+    """Check the views of all configs."""
+    views = {
+        (config.source.with_name(f"{config.module}.tla"), view)
+        for config in suite.configs
+        for view in config.read().names("VIEW")
+    }
+    for path, view in sorted(views):
+        text = read_text(path)
+        yield from (f"{path.name}: {fault}" for fault in lint_view(f"{text}\n{extended_text(text, path.parent)}", view))
+
+
+def lint_view(text: str, view: str) -> Iterator[str]:
+    """Check that a view forgets nothing for good: TLC takes states for the same that differ only in what it forgets.
+
+    A view has to mention every variable, and in a CASE has to say when something is forgotten: never `-> FALSE`, which
+    would also forget the messages of a kind that somebody adds later.
+    """
+    module = parse_module(text)
+    if view not in module.definitions:
+        yield f"a config names the VIEW {view}, which is not defined"
+        return
+    used, waiting, missing = set[str](), [view], dict.fromkeys(module.variables)
+    while waiting:
+        name = waiting.pop()
+        if name in used:
+            continue
+        used.add(name)
+        body = module.definitions[name].body
+        for word in re.findall(r"(?<!\.)\b\w+", body):
+            missing.pop(word, None)
+        waiting += [callee for callee, _, _ in module.calls(body)]
+        if re.search(r"(?<!\|)->\s*FALSE\b", body):
+            yield f"view {view}: {name} forgets something whatever the state is: -> FALSE"
+    if missing:
+        yield f"view {view} does not mention {', '.join(missing)}"
+
+
+def lint_text(text: str, name: str, extended: str = "") -> list[str]:
+    """Name the faults of a module. `name` is for the messages, `extended` the text of the modules that it extends."""
+    if misread := [f"{name}: {fault}" for fault in _lint_layout(f"{text}\n{extended}")]:
+        return misread
+    module = parse_module(f"{text}\n{extended}")
+    own = text.count("\n") + 1
+    faults = [f"{name}: variable {v} has no @owner" for v in module.variables if v not in module.owners]
+    roots = [each.name for each in module.definitions.values() if each.name.endswith("Next") and each.line <= own]
+    if not module.variables or not roots:
+        return [f"{name}: no VARIABLES or no Next to check"]
+    for action in _actions(module, roots, own, faults, name):
+        for line, fault in _check_action(module, action):  # a line beyond `own` is one of an extended module
+            faults.append(f"{name}:{line if line <= own else action.line}: {fault}")
+    return list(dict.fromkeys(faults))
+
+
+def _actions(module: TlaModule, roots: list[str], own: int, faults: list[str], name: str) -> list[Definition]:
+    """Walk from the roots down to the definitions in the first `own` lines that carry an actor."""
+    found: list[Definition] = []
+    seen: set[str] = set()
+    waiting = roots
+    while waiting:
+        definition = module.definitions[waiting.pop()]
+        if definition.name in seen or definition.line > own:
+            continue
+        seen.add(definition.name)
+        if definition.actors:
+            found.append(definition)
+            continue
+        if re.search(r"'|\bUNCHANGED\b", definition.body):
+            faults.append(f"{name}:{definition.line}: action {definition.name} has no @actor")
+        waiting += [callee for callee, _, _ in module.calls(definition.body)]
+    return sorted(found, key=lambda d: d.line)
+
+
+def _check_action(module: TlaModule, action: Definition) -> Iterator[tuple[int, str]]:
+    actors = {actor.owner: actor.parameter for actor in action.actors}
+    label = f"action {action.name} of " + " and ".join(actors)
+    if set(actors) >= _TOGETHER_REFUSED:
+        yield action.line, f"{label}: a server and a host cannot act in one step"
+    for parameter in actors.values():
+        if parameter is not None and parameter not in action.parameters:
+            yield action.line, f"{label}: {parameter} is not a parameter"
+    for use in _uses(module, action, {}, in_ghost=False, visited=()):
+        via = "" if use.definition == action.name else f" (in {use.definition})"
+        fault = _fault(module.owners.get(use.variable, "nobody"), actors, use)
+        if fault:
+            yield use.line, f"{label} {fault}{via}"
+
+
+def _fault(owner: str, actors: Mapping[str, str | None], use: Use) -> str | None:
+    if owner == GHOST:
+        if use.written or use.in_ghost_assignment:
+            return None
+        return f"reads the ghost variable {use.variable} outside an assignment to a ghost"
+    if use.in_ghost_assignment or owner == NETWORK or actors.keys() & {ENVIRONMENT, EVERYBODY}:
+        return None
+    if owner not in actors:
+        return f"mentions {use.variable}, which belongs to {owner}"
+    parameter = actors[owner]
+    if parameter is not None and use.index != parameter:
+        place = "as a whole" if use.index is None else f"at {use.index}"
+        return f"uses {use.variable} {place}, not at its own {parameter}"
+    return None
+
+
+def _uses(
+    module: TlaModule, definition: Definition, binding: Mapping[str, str], *, in_ghost: bool, visited: tuple[str, ...]
+) -> Iterator[Use]:
+    """All mentions of variables in a definition and in what it calls, with its parameters bound to arguments."""
+    suffix = f" of {definition.name}" if visited else ""  # names that a helper binds are not the action's
+    for start, text, ghost in _split_ghost_assignments(module, definition.body):
+        hidden = in_ghost or ghost
+        for mention in module.mentions(text):
+            index = mention.index
+            yield Use(
+                variable=mention.variable,
+                line=definition.line_of(start + mention.offset),
+                index=None if index is None else binding.get(index, index + suffix),
+                written=mention.written,
+                in_ghost_assignment=hidden,
+                definition=definition.name,
+            )
+        for callee, arguments, _ in module.calls(text):
+            if callee in visited:
+                continue
+            target = module.definitions[callee]
+            bound = {p: binding.get(a, a + suffix) for p, a in zip(target.parameters, arguments, strict=False)}
+            yield from _uses(module, target, bound, in_ghost=hidden, visited=(*visited, callee))
+
+
+def _split_ghost_assignments(module: TlaModule, body: str) -> Iterator[tuple[int, str, bool]]:
+    """Cut a body into pieces: (offset, text, whether the piece is the right side of an assignment to a ghost)."""
+    position = 0
+    for match in re.finditer(r"\b(\w+)'\s*(?:=|\\in\b)", body):
+        if match.start() < position or module.owners.get(match[1]) != GHOST:
+            continue
+        end = _end_of_conjunct(body, match.start())
+        yield position, body[position : match.end()], False
+        yield match.end(), body[match.end() : end], True
+        position = end
+    yield position, body[position:], False
+
+
+def _end_of_conjunct(body: str, start: int) -> int:
+    """Where the conjunct that begins at `start` ends: at the next bullet that is not to the right of its own,
+    or at a further conjunct or a closing bracket on its own level."""
+    line_start = body.rfind("\n", 0, start) + 1
+    bullet = max(body.rfind("/\\", line_start, start), body.rfind("\\/", line_start, start))
+    column = (bullet if bullet >= 0 else start) - line_start
+    depth = 0
+    position = start
+    while position < len(body):
+        if body[position] == "\n":
+            indent = re.compile(r"\n+( *)(\S*)").match(body, position)
+            if indent and len(indent[1]) <= column and depth == 0 and indent[2]:
+                return position
+        elif body[position] in "([{":
+            depth += 1
+        elif body[position] in ")]}":
+            if depth == 0:
+                return position
+            depth -= 1
+        elif body.startswith("/\\", position) and depth == 0 and "\n" not in body[start:position]:
+            return position
+        position += 1
+    return len(body)
+
+
+if __name__ == "__main__":  # for tla/check
+    checked, configuration, modules = (Path(argument).resolve() for argument in sys.argv[1:])
+    try:
+        refuse(lint_model(checked, parse_cfg(read_text(configuration)), modules))
+    except TlaError as error:
+        sys.exit(f"\nTLC found no error, but this run does not count:\nerror: {error}")

@@ -1,0 +1,69 @@
+"""Reads and changes the text of modules."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from harness.modelcheck.tlamodule import blank
+from harness.modelcheck.tools import TlaError, read_text
+
+
+def whole_text(path: Path) -> str:
+    """The text of a module, with the modules of its folder that it extends."""
+    text = read_module(path)
+    return text + extended_text(text, path.parent)
+
+
+def extended_text(text: str, *folders: Path) -> str:
+    """The texts of the modules in these folders that a module extends, and of those that they extend."""
+    texts = [read_module(path) for path in _named_after("EXTENDS", text, folders)]
+    return "".join([*texts, *(extended_text(each, *folders) for each in texts)])
+
+
+def search_path(module: Path, library: Path) -> list[Path]:
+    """Return the folders in which TLC looks for modules under tla/check: beside `module`, then all of `library`."""
+    return [module.parent, *sorted({path.parent for path in library.rglob("*.tla")})]
+
+
+def used_modules(module: Path, *folders: Path) -> dict[Path, str]:
+    """Read a module, and the modules in these folders that it extends or instantiates, directly or through others."""
+    texts, waiting = dict[Path, str](), [module]
+    while waiting:
+        if (path := waiting.pop()) not in texts:
+            texts[path] = read_module(path)
+            waiting += _named_after("EXTENDS|INSTANCE", texts[path], folders)
+    return texts
+
+
+def names_after(keyword: str, text: str) -> list[str]:
+    """Return the names that a module lists after a keyword (a pattern), such as EXTENDS."""
+    lists = re.findall(rf"\b(?:{keyword})\s+((?:\w+\s*(?:\([_,\s]*\)\s*)?,\s*)*\w+)", blank(text))
+    return re.findall(r"\w+", " ".join(lists))
+
+
+def _named_after(keyword: str, text: str, folders: Sequence[Path]) -> Iterator[Path]:
+    for name in names_after(keyword, text):
+        yield from [path for folder in folders if (path := folder / f"{name}.tla").is_file()][:1]
+
+
+def read_module(path: Path) -> str:
+    """The text of a module up to its end: TLC reads no further."""
+    text = read_text(path)
+    end = re.search(r"(?m)^====(?==*$)", blank(text))
+    return text[: end.end() if end else None] + "\n"
+
+
+def replace_once(text: str, find: str, replace: str) -> str:
+    """Replace the one occurrence of a text.
+
+    Raises:
+        TlaError: it occurs not at all or more than once, or the replacement changes nothing.
+    """
+    count = text.count(find)
+    if count != 1:
+        raise TlaError(f"the text to find occurs {count} times, must be once: {find!r}")
+    if find == replace:
+        raise TlaError(f"find and replace are the same: {find!r}")
+    return text.replace(find, replace)

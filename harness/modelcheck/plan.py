@@ -1,0 +1,195 @@
+"""Turning the manifest into runs: configs, liveness models without their fairness, and mutants."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import attrs
+
+from harness.modelcheck.cfgfile import Cfg
+from harness.modelcheck.manifest import TIERS, Config, Mutant, Suite
+from harness.modelcheck.modules import replace_once, search_path, used_modules
+from harness.modelcheck.tlc import Job, Run
+from harness.modelcheck.tools import TlaError, read_text
+from harness.modelcheck.verdict import Verdict, finding, judge, judge_violation
+
+_HEAP_MB = {"quick": 1536, "full": 3072, "simulation": 1536}
+_TIMEOUT_S = {"quick": 1200.0, "full": 2400.0, "simulation": 1200.0}
+
+
+@attrs.frozen
+class Task:
+    """One row of the table to come: a job for TLC and how to judge its run."""
+
+    category: str  # "config", "unfair" or "mutant"
+    module: str
+    name: str
+    checks: str
+    job: Job
+    judge: Callable[[Run], Verdict]
+    cost: int = 0
+
+
+def plan(
+    suite: Suite, *, tiers: frozenset[str], only: Sequence[str] = (), stale: list[str] | None = None
+) -> list[Task]:
+    """All tasks of these tiers whose name, `Module/name` or module matches one of the globs `only`, if there are any.
+
+    The dearest come first. If `stale` is given, it gets the error of each mutant that does not fit the specification
+    any more, and the other tasks are planned: whoever changes a rule often changes the text that a mutant quotes.
+
+    Raises:
+        TlaError: when a mutant does not apply exactly once, names a property that its config does not
+            check, or a glob matches nothing.
+    """
+    patterns = only or ["*"]
+    matched: set[str] = set()
+
+    def chosen(module: str, name: str) -> bool:
+        found = {each for each in patterns for text in (name, module, f"{module}/{name}") if fnmatchcase(text, each)}
+        matched.update(found)
+        return bool(found)
+
+    covered = tiers != {"quick"}  # counting how often actions take place doubles the time of a run
+    tasks: list[Task] = []
+    for config in suite.configs:
+        if config.tier not in tiers:
+            continue
+        candidates = [config_task(attrs.evolve(config, coverage=config.coverage and covered))]
+        if config.kind == "liveness" and not config.violates:
+            candidates += _unfair_tasks(config)
+        tasks += [task for task in candidates if chosen(task.module, task.name)]
+    for mutant in suite.mutants:
+        if mutant.tier in tiers and chosen(mutant.module, mutant.name):
+            try:
+                tasks.append(mutant_task(suite, mutant))
+            except TlaError as error:
+                if stale is None:
+                    raise
+                stale.append(str(error))
+    if unmatched := [each for each in patterns if each not in matched]:
+        advice = "" if tiers == set(TIERS) else "; --tier all has more"
+        raise TlaError(f"no config or mutant of tier {' or '.join(sorted(tiers))} matches {unmatched[0]!r}{advice}")
+    if stale and not tasks:
+        raise TlaError("\n".join(stale))
+    return sorted(tasks, key=lambda task: -task.cost)
+
+
+def config_task(config: Config) -> Task:
+    """The task of one config."""
+    cfg = config.read()
+    checks = config.properties or (*cfg.invariants, *cfg.properties)
+    return Task(
+        category="config",
+        module=config.source.stem,
+        name=config.name,
+        checks=", ".join(checks) or config.violates,
+        job=_job(config, cfg),
+        judge=lambda run: judge(config, cfg, run),
+        cost=config.generated or 0,
+    )
+
+
+def file_task(module: Path, cfg: Cfg, library: Path) -> Task:
+    """The task of a model that is in no manifest. Modules that are not beside it come from `library`."""
+    job = Job(
+        label=f"{module.name}-{zlib.crc32(bytes(module)):08x}",  # modules of one name may be checked at the same time
+        folder=module.parent,
+        module=module.stem,
+        cfg_text=cfg.render(),
+        deadlock=cfg.deadlock,
+        overlay={path.name: text for path, text in used_modules(module, *search_path(module, library)).items()},
+        timeout_s=_TIMEOUT_S["full"],
+    )
+    checks = ", ".join((*cfg.invariants, *cfg.properties))
+    return Task("config", module.stem, module.name, checks, job, lambda run: finding(run, cfg, simulated=False))
+
+
+def _job(config: Config, cfg: Cfg) -> Job:
+    return Job(
+        label=config.name,
+        folder=config.source.parent,
+        module=config.module,
+        cfg_text=cfg.render(),
+        deadlock=cfg.deadlock,
+        coverage=config.coverage,
+        simulate=config.simulate,
+        short=config.tier == "quick",
+        heap_mb=config.heap_mb or _HEAP_MB[config.tier],
+        timeout_s=config.timeout_s or _TIMEOUT_S[config.tier],
+    )
+
+
+def _unfair_tasks(config: Config) -> list[Task]:
+    """A liveness property that holds without fairness says nothing about progress: each must fail without it."""
+    cfg = config.read()
+    bare = cfg.without_fairness(config.unfair_init, config.unfair_next)
+    tasks, names = [], config.properties or cfg.properties
+    for name in names:
+        narrowed = bare.checking_only(name)
+        job = attrs.evolve(_job(config, narrowed), label=f"{config.name}.unfair.{name}", coverage=False)
+        tasks.append(
+            Task(
+                category="unfair",
+                module=config.source.stem,
+                name=f"{config.name} without fairness" + (f": {name}" if len(names) > 1 else ""),
+                checks=name,
+                job=job,
+                judge=_violation_judge(name, narrowed),
+                cost=(config.generated or 0) // 2,
+            )
+        )
+    return tasks
+
+
+def _violation_judge(name: str, cfg: Cfg) -> Callable[[Run], Verdict]:
+    return lambda run: judge_violation(name, cfg, run)
+
+
+def mutant_task(suite: Suite, mutant: Mutant) -> Task:
+    """The task of one mutant: its config on the changed module, checking only the property that is to kill it."""
+    where = f"{mutant.source}: mutant {mutant.name!r}"
+    config = suite.config(mutant.config)
+    try:
+        cfg = config.read().checking_only(mutant.killed_by)
+    except KeyError:
+        raise TlaError(f"{where}: {config.name} does not check {mutant.killed_by!r}") from None
+    changed = mutate(read_text(mutant.file), mutant, where)
+    heap_mb = mutant.heap_mb or config.heap_mb or _HEAP_MB[mutant.tier]
+    timeout_s = mutant.timeout_s or config.timeout_s or _TIMEOUT_S[mutant.tier]
+    job = attrs.evolve(
+        _job(config, cfg),
+        label=f"{mutant.module}.mutant.{mutant.name}",
+        overlay={mutant.file.name: changed},
+        coverage=False,
+        short=mutant.tier == "quick",
+        heap_mb=heap_mb,
+        timeout_s=timeout_s,
+    )
+    return Task(
+        category="mutant",
+        module=mutant.module,
+        name=mutant.name,
+        checks=mutant.killed_by,
+        job=job,
+        judge=lambda run: judge_violation(mutant.killed_by, cfg, run),
+        cost=(config.generated or 0) // 4,
+    )
+
+
+def mutate(text: str, mutant: Mutant, where: str) -> str:
+    """Replace the one occurrence of each of the mutant's texts.
+
+    Raises:
+        TlaError: when a text occurs not at all or more than once, or its replacement changes nothing.
+    """
+    found, given = ((each,) if isinstance(each, str) else each for each in (mutant.find, mutant.replace))
+    try:
+        for find, replace in zip(found, given, strict=True):
+            text = replace_once(text, find, replace)
+        return text
+    except (TlaError, ValueError) as error:
+        raise TlaError(f"{where}: {mutant.module}.tla: {error}. Adapt the mutant in its manifest") from None

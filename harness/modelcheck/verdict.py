@@ -1,0 +1,101 @@
+"""Deciding whether a run came out as expected."""
+
+from __future__ import annotations
+
+import attrs
+
+from harness.modelcheck.cfgfile import Cfg
+from harness.modelcheck.manifest import Config
+from harness.modelcheck.tlc import Run, violated
+from harness.modelcheck.tools import TlaError
+
+
+@attrs.frozen
+class Verdict:
+    """`result` is what TLC found ("pass", "violated", "error"), or "timeout" if its time limit cut the run off.
+
+    `surprises`: what differs from the manifest.
+    """
+
+    result: str
+    violated: str = ""
+    surprises: tuple[str, ...] = ()
+
+    @property
+    def finished(self) -> bool:
+        """Whether TLC came to a result. A run without one shows nothing, neither good nor bad."""
+        return self.result != "timeout"
+
+    @property
+    def ok(self) -> bool:
+        """Whether everything came out as expected."""
+        return self.finished and not self.surprises
+
+
+def finding(run: Run, cfg: Cfg, *, simulated: bool) -> Verdict:
+    """What TLC found, before any comparison."""
+    if run.exit_code is None:
+        return Verdict("timeout")
+    try:
+        name = violated(run, cfg, simulated=simulated)
+    except TlaError as error:
+        return Verdict("error", surprises=(str(error),))
+    return Verdict("violated", name) if name else Verdict("pass")
+
+
+def judge(config: Config, cfg: Cfg, run: Run) -> Verdict:
+    """Compare a run of a config with what its manifest says."""
+    found = finding(run, cfg, simulated=config.simulate is not None)
+    if found.surprises or not found.finished:
+        return found
+    if config.violates:
+        return _judge_violation(found, config.violates)
+    if found.result == "violated":
+        return attrs.evolve(found, surprises=(f"{found.violated} is violated, but the config was to pass",))
+    if run.output.distinct == 0:
+        return Verdict("error", surprises=("nothing was checked: the model has no initial state",))
+    surprises = [*_uncovered(config, run)]
+    if config.simulate is None:
+        surprises += _count_changes(config, run)
+    return attrs.evolve(found, surprises=tuple(surprises))
+
+
+def _judge_violation(found: Verdict, expected: str) -> Verdict:
+    if found.result == "pass":
+        return attrs.evolve(found, surprises=(f"{expected} holds, but was to be violated",))
+    if found.violated != expected:
+        return attrs.evolve(found, surprises=(f"{found.violated} is violated instead of {expected}",))
+    return found
+
+
+def judge_violation(expected: str, cfg: Cfg, run: Run) -> Verdict:
+    """For mutants and models without fairness: exactly this property must be violated."""
+    found = finding(run, cfg, simulated=False)
+    return found if found.surprises or not found.finished else _judge_violation(found, expected)
+
+
+def _uncovered(config: Config, run: Run) -> list[str]:
+    if not config.coverage:
+        return []
+    if not run.output.coverage:
+        return ["TLC reported no action coverage"]
+    silent = sorted(name for name, count in run.output.coverage.items() if count == 0)
+    surprises = [f"action {name} never fired" for name in silent if name not in config.coverage_exempt]
+    # An action over an empty set of constants is not in TLC's list at all; such an exemption is good.
+    surprises += [
+        f"action {name} is exempt from coverage, but fired"
+        for name in sorted(config.coverage_exempt)
+        if run.output.coverage.get(name, 0) > 0
+    ]
+    return surprises
+
+
+def _count_changes(config: Config, run: Run) -> list[str]:
+    surprises = []
+    for field in ("generated", "distinct", "depth"):
+        expected, got = getattr(config, field), getattr(run.output, field)
+        if expected is None and field != "depth":
+            surprises.append(f"the manifest has no count of {field} states (found {got}; --update-counts writes it)")
+        elif expected is not None and expected != got:
+            surprises.append(f"{field} is {got}, but the manifest says {expected} (no property is violated)")
+    return surprises

@@ -1,0 +1,66 @@
+"""What is known of a variable before anything else: that it is a number, a set, a function, a record.
+
+Each function here makes a shape. A shape makes an unknown value of a name, which may depend on arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import z3
+
+from harness.proof.symbols import TEXT_SORT, Either, Function, Kind, Known, Set, Value, sequence, term
+
+Arguments = tuple[z3.ExprRef, ...]
+Shape = Callable[[str, Arguments], Value]
+
+
+def one(sort: z3.SortRef) -> Shape:
+    """One element of a sort."""
+    return lambda name, arguments: _function(name, arguments, sort)
+
+
+def subset(kind: z3.SortRef | Kind) -> Shape:
+    """A set of elements of a sort, or of records of a kind."""
+
+    def make(name: str, arguments: Arguments) -> Set:
+        return Known(lambda *elements: _function(name, (*arguments, *elements), z3.BoolSort()), kind)
+
+    return make
+
+
+def messages(**kinds: Kind) -> Shape:
+    """A set of records of several kinds."""
+    return lambda name, arguments: Either(
+        tuple(subset(kind)(f"{name}.{label}", arguments) for label, kind in kinds.items())
+    )
+
+
+def function(domain: Set, values: Shape) -> Shape:
+    """A function from a set."""
+    return lambda name, arguments: Function(domain, lambda x: values(name, (*arguments, term(x))))
+
+
+def growing(values: Shape) -> Shape:
+    """A sequence."""
+
+    def make(name: str, arguments: Arguments) -> Function:
+        return sequence(NUMBER(f"{name}.Len", arguments), lambda x: values(name, (*arguments, term(x))))
+
+    return make
+
+
+def record(**fields: Shape) -> Shape:
+    """A record."""
+    return lambda name, arguments: {field: shape(f"{name}.{field}", arguments) for field, shape in fields.items()}
+
+
+def _function(name: str, arguments: Arguments, sort: z3.SortRef) -> z3.ExprRef:
+    return (
+        z3.Function(name, *(each.sort() for each in arguments), sort)(*arguments) if arguments else z3.Const(name, sort)
+    )
+
+
+NUMBER = one(z3.IntSort())
+TRUTH = one(z3.BoolSort())
+TEXT = one(TEXT_SORT)

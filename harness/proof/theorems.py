@@ -1,0 +1,296 @@
+"""Prove the safety of callboard's protocols for any number of hosts: ``python -m harness.proof.theorems``.
+
+Each function here says of one module which lemmas its proof needs, and which values its variables and constants have.
+tla/Proofs.md explains the proofs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ProcessPoolExecutor
+from itertools import chain
+from pathlib import Path
+
+import click
+import z3
+
+from harness.modelcheck.lint import require_clean
+from harness.modelcheck.manifest import Mutant, load_suite
+from harness.modelcheck.tools import TlaError
+from harness.proof.obligations import Theory, gap_after, prove
+from harness.proof.shapes import NUMBER, TEXT, TRUTH, Shape, function, growing, messages, one, record, subset
+from harness.proof.symbols import Function, Kind, Known, Listed, numbers
+
+TLA = Path(__file__).resolve().parents[2] / "tla"
+
+
+def exclusive() -> Theory:
+    """ExclusiveHandoff, for any number of incarnations, slots, versions, fences and leaders."""
+    incarnation, slot, name, table = map(z3.DeclareSort, ("Incarnation", "Slot", "Name", "Table"))
+    number = z3.IntSort()
+    nobody = z3.Const("Nobody", incarnation)
+    first = z3.Function("FirstMembers", incarnation, z3.BoolSort())
+    slots = Known(lambda _: True, slot)
+    incarnations = Known(lambda each: each != nobody, incarnation)
+    per_slot: Callable[[Shape], Shape] = lambda shape: function(slots, shape)  # noqa: E731
+    per_host: Callable[[Shape], Shape] = lambda shape: function(incarnations, shape)  # noqa: E731
+    hosts = subset(incarnation)
+    released = Kind({"kind": "released", "from": incarnation, "slot": slot, "upto": number})
+    request = Kind({"kind": "request", "from": incarnation, "slot": slot, "move": number, "last": number})
+    grant = Kind({"kind": "grant", "slot": slot, "to": incarnation, "since": number, "fence": number, "epoch": number})
+    tables = Kind(
+        {"kind": "table", "version": number},
+        table,
+        {"members": hosts, "owner": per_slot(one(incarnation)), "since": per_slot(NUMBER)},
+    )
+    return Theory(
+        path=TLA / "handoff" / "ExclusiveProof.tla",
+        lemmas=(
+            "TypeOK",
+            "Bookkeeping",
+            "TablesAgree",
+            "EndedHoldNothing",
+            "MessagesAreOld",
+            "GrantsToOwners",
+            "EarlierGrantsAreSpent",
+            "ReleasesAreTrue",
+            "ProposalsAreTrue",
+            "OthersAreClear",
+            "OneMemberOfEachName",
+        ),
+        theorems=("SingleActivation", "PendingCoversRights", "OneMemberOfEachName"),
+        of_steps=("FenceMonotonic", "TableMonotonic"),
+        constants={
+            "Nobody": nobody,
+            "Incarnations": incarnations,
+            "Slots": slots,
+            "FirstMembers": Known(lambda each: z3.And(each != nobody, first(each)), incarnation),
+            "HostOf": Function(incarnations, z3.Function("HostOf", incarnation, name)),
+            "Nat": Known(lambda each: each >= 0, number),
+        },
+        variables={
+            "version": NUMBER,
+            "members": hosts,
+            "issued": hosts,
+            "tombs": hosts,
+            "owner": per_slot(one(incarnation)),
+            "since": per_slot(NUMBER),
+            "pending": per_slot(hosts),
+            "fence": per_slot(NUMBER),
+            "proposed": subset(Kind({"slot": slot, "since": number})),
+            "epoch": NUMBER,
+            "waited": hosts,
+            "process": per_host(TEXT),
+            "table": per_host(record(version=NUMBER, owner=per_slot(one(incarnation)), since=per_slot(NUMBER))),
+            "right": per_host(per_slot(record(live=TRUTH, since=NUMBER, fence=NUMBER))),
+            "lease": per_host(TRUTH),
+            "heard": per_host(NUMBER),
+            "over": hosts,
+            "msgs": messages(
+                table=tables,
+                grant=grant,
+                released=released,
+                request=request,
+                farewell=Kind({"kind": "farewell", "from": incarnation}),
+                epoch=Kind({"kind": "epoch", "epoch": number}),
+            ),
+        },
+    )
+
+
+def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
+    """Leases, for any number of hosts, replicas, epochs and renewals, any lease, and endless time.
+
+    `unit`: parts in one unit of a clock reading; `slow`, `fast`: parts that a clock gains in an instant.
+    """
+    host, replica = z3.DeclareSort("Host"), z3.DeclareSort("Replica")
+    number = z3.IntSort()
+    hosts, replicas = (Known(lambda _: True, sort) for sort in (host, replica))
+    per_host: Callable[[Shape], Shape] = lambda shape: function(hosts, shape)  # noqa: E731
+    per_replica: Callable[[Shape], Shape] = lambda shape: function(replicas, shape)  # noqa: E731
+    moment = record(clock=NUMBER, when=NUMBER)
+    return Theory(
+        path=TLA / "leases" / "LeasesProof.tla",
+        lemmas=(
+            "OneLeaderForEachEpoch",
+            "RemovalsAreKnown",
+            "FarewellsAreTrue",
+            "SendsAreOld",
+            "AnswersAreToRenewals",
+            "StampsAreOld",
+            "ConfirmedBeforeTheNextLeader",
+            "AnsweredBeforeTheStamp",
+            "GoneForGood",
+            "AdmittedInTime",
+            "PromptTurnsEndInside",
+        ),
+        theorems=("GoneImpliesGateShut", "PromptTurnsEndInside"),
+        of_steps=("EffectsInsideLease", "DrainIsGiven"),
+        constants={
+            "Hosts": hosts,
+            "Replicas": replicas,
+            "Unit": unit,
+            "Slow": slow,
+            "Fast": fast,
+            **{name: z3.Int(name) for name in ("Lease", "Drain", "Margin")},
+            "Nat": Known(lambda each: each >= 0, number),
+        },
+        variables={
+            "hostClock": per_host(NUMBER),
+            "sentAt": per_host(growing(NUMBER)),
+            "base": per_host(NUMBER),
+            "stopped": per_host(TRUTH),
+            "turn": per_host(record(state=TEXT, since=NUMBER)),
+            "replicaClock": per_replica(NUMBER),
+            "leads": per_replica(NUMBER),
+            "epochBegan": per_replica(NUMBER),
+            "round": per_replica(record(state=TEXT, items=subset(Kind({1: host, 2: number})))),
+            "lastAnswer": per_replica(per_host(NUMBER)),
+            "removed": per_replica(subset(host)),
+            "farewells": per_replica(subset(host)),
+            "epoch": NUMBER,
+            "out": subset(host),
+            "declaredGone": subset(host),
+            "msgs": messages(
+                renewal=Kind({"kind": "renewal", "from": host, "number": number}),
+                answer=Kind({"kind": "answer", "to": host, "number": number}),
+                farewell=Kind({"kind": "farewell", "from": host}),
+            ),
+            "paused": per_host(TRUTH),
+            "now": NUMBER,
+            "sends": per_host(growing(moment)),
+            "stamps": per_replica(per_host(moment)),
+            "begun": per_replica(NUMBER),
+        },
+        init="ProofInit",
+        step="ProofNext",
+    )
+
+
+def retained() -> Theory:
+    """RetainedActors, for any number of hosts and moves."""
+    host = z3.DeclareSort("Host")
+    hosts, last = Known(lambda _: True, host), z3.Int("MaxVersion")
+    per_version: Callable[[Shape], Shape] = lambda shape: function(numbers(1, last), shape)  # noqa: E731
+    per_host: Callable[[Shape], Shape] = lambda shape: function(hosts, shape)  # noqa: E731
+    per_part = function(Listed(("actor", "rest")), NUMBER)
+    return Theory(
+        path=TLA / "handoff" / "RetainedProof.tla",
+        lemmas=("TypeOK", "VersionsAreMoves", "RightsAreOwners", "ReportsAreTrue", "OthersAreClear", "OwnersAreAlone"),
+        theorems=("SingleActivation", "PendingCoversRights"),
+        of_steps=("ReportsStay",),
+        constants={"Hosts": hosts, "MaxVersion": last},
+        variables={
+            "version": NUMBER,
+            "pending": per_version(subset(host)),
+            "members": subset(host),
+            "owner": per_version(one(host)),
+            "since": per_version(NUMBER),
+            "table": per_host(NUMBER),
+            "right": per_host(per_part),
+            "alive": per_host(TRUTH),
+            "reported": per_host(per_part),
+        },
+    )
+
+
+PAGE = TLA / "Placement.smt2"
+"""The proof of the page Placement, for any solver that reads SMT-LIB."""
+SOLVERS = ("z3", "cvc5")
+
+
+def answers_of(solver: str) -> list[str]:
+    """What a solver answers to the questions of `PAGE`."""
+    if solver == "z3":
+        command = [Path(sys.executable).with_name("z3"), PAGE]
+        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
+    import cvc5  # its package has no command
+
+    searching = cvc5.Solver(cvc5.TermManager())
+    for option in ("incremental", "enum-inst-interleave", "full-saturate-quant"):
+        searching.setOption(option, "true")
+    parser = cvc5.InputParser(searching)
+    parser.setFileInput(cvc5.InputLanguage.SMT_LIB_2_6, str(PAGE))
+    answers = ""
+    while not (command := parser.nextCommand()).isNull():
+        answers += str(command.invoke(searching, parser.getSymbolManager()))
+    return answers.split()
+
+
+THEORIES: Mapping[str, Callable[[], Theory]] = {
+    "ExclusiveHandoff": exclusive,
+    "RetainedActors": retained,
+    "Leases": leases,
+}
+
+
+def mutants_of(name: str, theory: Theory) -> list[Mutant]:
+    """The mutants of a module that break what is proved of it."""
+    proved = {*theory.theorems, *theory.of_steps}
+    return [each for each in load_suite(TLA, [name]).mutants if each.killed_by in proved]
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"]})
+@click.option("--module", "names", multiple=True, type=click.Choice(list(THEORIES)), help="Only this one; repeatable.")
+@click.option("--mutants", is_flag=True, help="Drop one rule after the other, and show what then cannot be proved.")
+def main(*, names: tuple[str, ...], mutants: bool) -> None:
+    """Prove the safety of the page Placement, of the handoff and of leases for any number of hosts.
+
+    tla/Proofs.md explains the proofs. With --mutants a second solver proves the page too.
+
+    Exit code 1 means that something could not be proved, or a mutant changed nothing or does not fit; 2 that a module
+    cannot be read, or that the lint refuses it.
+    """
+    good = True
+    chosen = names or tuple(THEORIES)
+    solvers = () if names else SOLVERS if mutants else ("z3",)
+    try:
+        require_clean(load_suite(TLA, chosen))
+        dropped = [(name, each) for name in chosen if mutants for each in mutants_of(name, THEORIES[name]())]
+        click.echo(f"proving {', '.join(chosen)}", err=True)
+        with ProcessPoolExecutor() as pool:
+            for text, proved in chain(
+                pool.map(_page, solvers), pool.map(_proof, chosen), pool.map(_without_rule, dropped)
+            ):
+                click.echo(text)
+                good &= proved
+    except TlaError as error:
+        click.echo(f"error: {error}", err=True)
+        sys.exit(2)
+    sys.exit(0 if good else 1)
+
+
+def _page(solver: str) -> tuple[str, bool]:
+    """What to print of the proof of the page Placement, and whether it is complete."""
+    proved = set(answers_of(solver)) == {"unsat"}
+    caveat = "written by hand: a change of Placement.tla does not change this result"
+    return f"{PAGE.name}: {'proved' if proved else 'NOT PROVED'} by {solver}: OneOwner\n  {caveat}", proved
+
+
+def _proof(name: str) -> tuple[str, bool]:
+    """What to print of a module's proof, and whether it is complete."""
+    theory, started = THEORIES[name](), time.monotonic()
+    proof = prove(theory)
+    outcome = "NOT PROVED" if proof.gaps else "proved"
+    lines = (
+        f"{name}: {outcome}: {', '.join((*theory.theorems, *theory.of_steps))}",
+        f"  {proof.needed} formulas for {len(proof.steps)} actions, {time.monotonic() - started:.0f} s",
+        *(f"  cannot be shown: {gap}" for gap in proof.gaps),
+    )
+    return "\n".join(lines), not proof.gaps
+
+
+def _without_rule(dropped: tuple[str, Mutant]) -> tuple[str, bool]:
+    """What to print of a mutant, and whether it leaves a gap in the proof."""
+    name, mutant = dropped
+    try:
+        gap = gap_after(THEORIES[name](), mutant)
+    except TlaError as error:  # the other mutants may still fit a changed module
+        return f"NOT RUN {error}", False
+    return f"{name} with {mutant.name}: {f'{gap} fails, as it has to' if gap else 'CHANGES NOTHING'}", gap is not None
+
+
+if __name__ == "__main__":
+    main()

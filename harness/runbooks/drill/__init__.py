@@ -1,0 +1,1 @@
+"""`python -m harness.runbooks.drill`: injects a fault into a real cluster, and shows only what an operator would see."""

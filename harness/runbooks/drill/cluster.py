@@ -1,0 +1,164 @@
+"""The cluster of a drill: three replicas and three hosts with mutual TLS. Hosts dial replicas and each other, and
+replicas each other's consensus ports, through links of toxiproxy."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import json
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from attrs import define, field
+
+from callboard.protos.generated import admin_pb2
+from callboard.transport import StatusError
+from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
+from callboard.transport.tls import RenewedCertificates
+from harness.cluster.alerts import HOSTS, Scraper, Target
+from harness.cluster.certificates import DAY, Authority, replica
+from harness.cluster.hosts import RUN
+from harness.cluster.processes import ADMIN, HOST, Cluster, PortLease, Process, command, dialled, kill_all, wait_until
+from harness.faults.links import Link, proxied
+from harness.runbooks.drill.process import NAMESPACE, VARIABLE
+
+PROGRAM = "harness.runbooks.drill.process"
+REPLICA_NAMES = ("replica-1", "replica-2", "replica-3")
+HOST_NAMES = ("h1", "h2", "h3")
+NEWCOMER = "h4"
+"""A host that only a fault starts."""
+
+
+@define(eq=False)
+class DrillCluster:
+    """The processes, and what faults can do to them."""
+
+    directory: Path
+    group: Cluster
+    cleanup: AsyncExitStack
+    authority: Authority = field(factory=Authority)
+    processes: dict[str, Process] = field(factory=dict)
+    addresses: dict[str, str] = field(factory=dict)
+    links: dict[tuple[str, str], Link] = field(factory=dict)
+    targets: list[Target] = field(factory=list)
+    operator: list[str] = field(init=False)
+    """The flags that name the operator's certificate."""
+
+    def __attrs_post_init__(self) -> None:
+        self.operator = self.certify("ada")
+
+    def certify(self, name: str, valid: dt.timedelta = DAY, authority: Authority | None = None) -> list[str]:
+        """Write the TLS files of a replica, a host or the operator. Returns the flags that name them."""
+        identity: Identity = replica(name) if name in REPLICA_NAMES else HostIdentity(NAMESPACE, name)
+        identity = OperatorIdentity(name) if name == "ada" else identity
+        files = (authority or self.authority).write(self.directory / name, identity, HOST, valid=valid)
+        files.ca.write_bytes(self.authority.certificate_pem)
+        return [f"--tls-ca-file={files.ca}", f"--tls-cert-file={files.certificate}", f"--tls-key-file={files.key}"]
+
+    async def operate(self, *arguments: str) -> str:
+        """Run a command of callboard as the operator. Returns what it prints, and its exit code."""
+        done = await command(*arguments, f"--address={','.join(self.group.addresses)}", *self.operator)
+        return f"{done.stdout}{done.stderr}(exit code {done.returncode})"
+
+    def order(self, name: str, order: str) -> None:
+        """Let a process fall ill; `harness.runbooks.drill.process` knows the orders."""
+        Path(self.processes[name].environment[VARIABLE]).write_text(order)
+        os.kill(self.processes[name].pid, signal.SIGUSR1)
+
+    def meanwhile(self, work: Coroutine[Any, Any, None]) -> None:
+        """Go on with a fault until the drill ends."""
+        self.cleanup.callback(asyncio.ensure_future(work).cancel)
+
+    async def members(self) -> dict[str, admin_pb2.Member]:
+        """The members that the first replica with a quorum knows."""
+        files = self.authority.write(self.directory / "watcher", ClientIdentity(NAMESPACE, "watcher"))
+        request = admin_pb2.ListMembersRequest(linearizable=True).SerializeToString()
+        for address in self.group.addresses:
+            with suppress(StatusError):
+                async with dialled(address, RenewedCertificates(files)) as channel:
+                    reply = await channel.unary(f"{ADMIN}ListMembers", request, timeout_ms=2000)
+                    return {each.name: each for each in admin_pb2.ListMembersReply.FromString(reply).members}
+        return {}
+
+    async def serving(self, *names: str, after: int = 0) -> int:
+        """Wait until these hosts are members with incarnations above `after`, and have released what others own.
+        Returns the newest incarnation."""
+        found: dict[str, admin_pb2.Member] = {}
+
+        async def joined() -> bool:
+            await asyncio.sleep(0.25)
+            found.update(await self.members())
+            hosts = [found.get(name, admin_pb2.Member()) for name in names]
+            return all(each.incarnation > after and not each.awaited_slots for each in hosts)
+
+        await wait_until(joined, what=f"{', '.join(names)} serve")
+        return max(each.incarnation for each in found.values())
+
+    async def ready(self, *names: str) -> None:
+        """Wait until these replicas lead, or follow a leader."""
+        tls = self.authority.context(self.directory)
+
+        async def all_ready() -> bool:
+            await asyncio.sleep(0.2)
+            return all([await each.ready(tls) for each in self.group.servers if each.name in names])
+
+        await wait_until(all_ready, what=f"{', '.join(names)} are ready")
+
+    def scraper(self) -> Scraper:
+        """Prometheus, with the certificate of a client."""
+        tls = self.authority.context(self.directory / "prometheus", ClientIdentity(NAMESPACE, "prometheus"))
+        return Scraper(lambda: self.targets, tls)
+
+    def add_replicas(self) -> None:
+        """Give the replicas their certificates and links."""
+        for server in self.group.servers:
+            dial = [f"{to}={link.address}" for (by, to), link in self.links.items() if by == server.name]
+            server.command += ["--tls-enabled", *self.certify(server.name)]
+            server.command += [f"--raft-dial={','.join(dial)}"] if dial else []
+            server.environment[VARIABLE] = str(self.directory / server.name / "order")
+            self.processes[server.name] = server
+            self.targets.append(Target.of(server))
+
+    def add_host(self, name: str, metrics_port: int, *, has_parent: bool) -> None:
+        """Make the process of a host. `has_parent`: `callboard run` starts it."""
+        self.certify(name)
+        options = {
+            "listen": self.addresses[name],
+            "metrics": f"{HOST}:{metrics_port}",
+            "cluster": ",".join(self.links[name, each].address for each in REPLICA_NAMES),
+            "dial": {self.addresses[each]: self.links[name, each].address for each in HOST_NAMES if each != name},
+        }
+        line = [sys.executable, "-m", PROGRAM, "host", name, str(self.directory), json.dumps(options)]
+        environment = {VARIABLE: str(self.directory / name / "order")}
+        self.processes[name] = Process(
+            name, [*RUN, *line] if has_parent else line, self.directory / f"{name}.log", environment
+        )
+        self.targets += [Target(HOSTS, name, metrics_port)] if name in HOST_NAMES else []
+
+
+@asynccontextmanager
+async def prepared(directory: Path, with_parent: set[str]) -> AsyncIterator[DrillCluster]:
+    """Give the body a cluster none of whose processes runs yet. `with_parent`: hosts that `callboard run` starts."""
+    async with AsyncExitStack() as cleanup:
+        group, lease = Cluster(directory=directory, flags=["--slot-bits=6"], program=[PROGRAM]), PortLease(8)
+        cleanup.callback(lease.release)
+        cleanup.push_async_callback(group.close)
+        cluster, hosts = DrillCluster(directory, group, cleanup), (*HOST_NAMES, NEWCOMER)
+        cluster.addresses = {server.name: server.address for server in group.servers}
+        cluster.addresses |= {name: f"{HOST}:{port}" for name, port in zip(hosts, lease.ports, strict=False)}
+        upstream = {(by, to): at for by in hosts for to, at in cluster.addresses.items() if to not in {by, NEWCOMER}}
+        for server in group.servers:  # of two replicas the one with the greater id dials
+            upstream |= {
+                (by, server.name): f"{HOST}:{server.ports.consensus}" for by in REPLICA_NAMES if by > server.name
+            }
+        cluster.links = await cleanup.enter_async_context(proxied(directory, upstream))
+        cluster.add_replicas()
+        for name, port in zip(hosts, lease.ports[len(hosts) :], strict=True):
+            cluster.add_host(name, port, has_parent=name in with_parent)
+        cleanup.callback(kill_all, cluster.processes.values())
+        yield cluster

@@ -1,0 +1,467 @@
+"""`make rehearsal`: does to real processes what the guide tells operators to do, while actors are called all the time.
+
+Each event uses callboard's own commands, and follows an operator's change that must not get lost. A scraper collects
+the metrics of replicas and hosts, on which promtool evaluates the shipped alerts. A table says what each event cost.
+Exit code 0 only if nothing acknowledged was lost without a warning or run twice, and no alert fired without need.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import resource
+import shutil
+import sys
+import time
+from bisect import bisect_right
+from collections import Counter as Tally
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+from attrs import Factory, define
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
+from callboard.host import CallSettings, Router
+from callboard.protos.generated import admin_pb2
+from callboard.trace_file import TraceFile
+from callboard.transport.tls import LOOK_S
+from callboard.version import VERSION
+from harness.cluster.alerts import HOSTS as HOSTS_JOB
+from harness.cluster.alerts import Scraper, Target
+from harness.cluster.certificates import Authority, replica
+from harness.cluster.etcd import EtcdCluster
+from harness.cluster.hosts import demo_host
+from harness.cluster.processes import (
+    CALLBOARD,
+    HOST,
+    Cluster,
+    PortLease,
+    Ports,
+    ProcessError,
+    ServerProcess,
+    command,
+    kill_all,
+    wait_until,
+)
+from harness.demo.host import NAMESPACE, Counter
+from harness.demo.tour import ACTORS, CALL_TIMEOUT_MS, FLAGS, SLOT_BITS, Outcome, Tour, main, pauses_ms, verify
+from harness.runbooks.earlier_wheel import oldest_compatible_commit, unpacked_wheel
+from harness.tools.documents import terminal_table
+
+HOSTS = ("h1", "h2", "h3")
+REPLICAS_MAX = 3
+"""Of one group."""
+ROOM_BYTES = 4096
+"""What the log of the replica with the full disk may grow before it ends."""
+OF_A_LOST_REPLICA = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolated"})
+OF_AN_OUTAGE = OF_A_LOST_REPLICA | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
+"""The alerts that these troubles may set off."""
+NO_EARLIER_COMMIT = (
+    "a downgrade. No earlier commit of this checkout reads today's data; `make rehearsal EARLIER=COMMIT` tries one."
+)
+
+
+@define
+class Cost:
+    """What one event has cost, beside its calls. `needed`: the alerts that it may set off. `warned`: whether a command
+    has warned that changes may be lost."""
+
+    needed: Collection[str]
+    warned: bool = False
+    lost: int = 0
+    alerts: list[str] = Factory(list)
+
+    @property
+    def needless(self) -> list[str]:
+        """The alerts that fired without need."""
+        return [name for name in self.alerts if name not in self.needed]
+
+
+@define(eq=False, kw_only=True)
+class Rehearsal(Tour):
+    """The events. `cluster` has the ports of two groups; its servers change from group to group."""
+
+    host_ports: Mapping[str, Sequence[int]]
+    """Of each host: for calls, and for metrics."""
+    earlier: str | None
+    """The commit to which replicas go back."""
+    authority: Authority = Factory(Authority)
+    groups: int = 0
+    level: int = KNOWN_FEATURE_LEVEL
+    """The feature level that new processes know."""
+    ports: list[Ports] = Factory(lambda self: [server.ports for server in self.cluster.servers], takes_self=True)
+    former: Sequence[ServerProcess] = ()
+    """The group from which the cluster moves now."""
+    marks: set[str] = Factory(set)
+    """Names of hosts whose cordon the cluster has acknowledged."""
+    costs: list[Cost] = Factory(list)
+    scraper: Scraper = Factory(lambda self: Scraper(self._targets), takes_self=True)
+
+    async def _events(self) -> None:
+        earlier = await asyncio.to_thread(unpacked_wheel, self.earlier, self.directory) if self.earlier else None
+        with EtcdCluster(self.directory / "etcd") as etcd:
+            began_ns = time.monotonic_ns()
+            async with self.scraper.running():
+                await self._planned(earlier)
+                await self._unplanned()
+                await self._later_releases(etcd)
+        for alert, after_s in (await self.scraper.fired()).items():
+            self.costs[self.event_at(began_ns + after_s * 10**9)].alerts.append(alert.name)
+
+    async def _planned(self, earlier: Path | None) -> None:
+        async with self.step("no change, to compare"):
+            pass
+        async with self.step("grow from 1 to 3 replicas"):
+            await self._resize(self.group(3, "--await-restore"))
+        async with self.step("restart replicas and hosts"):
+            await self._restart_replicas()
+            await self._restart_hosts()
+        if earlier is not None:
+            async with self.step(f"downgrade to {self.earlier}"):
+                await self._restart_replicas(PYTHONPATH=str(earlier))
+                if VERSION in [(await server.status()).callboard_version for server in self.cluster.servers]:
+                    raise ProcessError(f"a replica of {self.earlier} reports the version of this checkout, {VERSION}")
+            async with self.step("upgrade again"):
+                await self._restart_replicas()
+        async with self.step("new authority, certificates"):
+            await self._rotate()
+
+    async def _unplanned(self) -> None:
+        async with self.step("lose a disk, replace it", OF_A_LOST_REPLICA):
+            await self._replace(self.cluster.servers[2])
+        async with self.step("fill a disk", OF_A_LOST_REPLICA):
+            await self._fill_disk()
+        async with self.step("lose 2 disks, save the 3rd", OF_AN_OUTAGE) as cost:
+            cost.warned = await self._lose_quorum()
+            await self._restore()
+        async with self.step("lose 3 disks, restore", OF_AN_OUTAGE):
+            await self._operate("backup", self._unused_file(), self.addresses)
+            await self._operate("inspect", self.file)
+            await self._restore()
+
+    async def _later_releases(self, etcd: EtcdCluster) -> None:
+        async with self.step("next level, flag too early"):
+            await self._upgrade_too_early()
+        async with self.step("move to etcd"):
+            await self._resize(self.group(3, "--await-restore", *etcd.flags, engine="etcd"))
+        async with self.step("next level too early, etcd"):
+            await self._upgrade_too_early()
+        async with self.step("shrink to 1, without etcd"):
+            await self._resize(self.group(1, "--await-restore"))
+
+    @asynccontextmanager
+    async def step(self, what: str, needed: Collection[str] = ()) -> AsyncIterator[Cost]:
+        """An event, which begins with an operator's change. `needed`: the alerts that it may set off."""
+        self.costs.append(cost := Cost(needed))
+        async with self.event(what, *HOSTS):
+            await self._mark()
+            yield cost
+        listed = json.loads(await self._operate("members", "--output=json", self.addresses))
+        kept = self.marks & {each["name"] for each in listed["marked"]}
+        cost.lost, self.marks = len(self.marks - kept), kept
+
+    def event_at(self, at_ns: int) -> int:
+        """Return the number of the last event that began before this instant, or of the first one."""
+        return max(0, bisect_right([event.begun_ns for event in self.events], at_ns) - 1)
+
+    @property
+    def addresses(self) -> str:
+        """The option that names all replicas."""
+        return f"--address={','.join(server.address for server in self.cluster.servers)}"
+
+    @property
+    def file(self) -> str:
+        """Of backups."""
+        return str(self.directory / "callboard.backup")
+
+    def _unused_file(self) -> str:
+        """Delete the backup of an earlier step, and return its name."""
+        Path(self.file).unlink(missing_ok=True)
+        return self.file
+
+    @property
+    def program(self) -> tuple[str, ...]:
+        """The module of callboard's commands, in the release that knows `level`."""
+        return CALLBOARD if self.level == KNOWN_FEATURE_LEVEL else ("harness.runbooks.next_level", str(self.level))
+
+    def _targets(self) -> Iterator[Target]:
+        yield from (Target.of(each, each.address) for each in (*self.former, *self.cluster.servers))
+        yield from (Target(HOSTS_JOB, name, metrics) for name, (_, metrics) in self.host_ports.items())
+
+    def group(self, size: int, *flags: str, engine: str = "pysyncobj", beside: bool = True) -> list[ServerProcess]:
+        """Replicas of a new group with empty directories, on the ports of the last one or `beside` it. None is
+        started."""
+        self.groups += 1
+        directory = self.cluster.directory / f"group-{self.groups}"
+        if beside:
+            self.ports = self.ports[REPLICAS_MAX:] + self.ports[:REPLICAS_MAX]
+        ports = {f"replica-{number}": ports for number, ports in enumerate(self.ports[:size], 1)}
+        peers = ",".join(f"{name}={HOST}:{each.consensus}" for name, each in ports.items())
+        servers = []
+        for name, each in ports.items():
+            tls = self.certify(name) if engine == "pysyncobj" else []
+            more = (f"--initial-cluster={peers}", f"--engine={engine}", *FLAGS, *tls, *flags)
+            servers.append(ServerProcess(name, each, directory / name, more, program=self.program))
+        return servers
+
+    def make_host(self, name: str) -> None:
+        """Put a host into `hosts` that knows the present replicas. It is not started."""
+        calls, metrics = self.host_ports[name]
+        self.hosts[name] = demo_host(name, calls, ",".join(self.cluster.addresses), self.directory)
+        self.hosts[name].command.append(f"--metrics={HOST}:{metrics}")
+
+    def certify(self, name: str) -> list[str]:
+        """Write a new certificate for the links of a replica; returns the flags that name it."""
+        files = self.authority.write(self.cluster.directory / f"tls-{name}", replica(name))
+        paths = {"ca": files.ca, "cert": files.certificate, "key": files.key}
+        return [f"--raft-tls-{kind}-file={path}" for kind, path in paths.items()]
+
+    async def _operate(self, *arguments: str) -> str:
+        """Run a command of callboard that must succeed, and return its output and warnings. Raises ProcessError."""
+        result = await command(*arguments, program=self.program)
+        if result.returncode != 0:
+            raise ProcessError(f"callboard {' '.join(arguments)}: exit code {result.returncode}: {result.stderr}")
+        return result.stdout + result.stderr
+
+    async def _doctor_says(self, text: str) -> None:
+        async def said() -> bool:
+            return text in " ".join((await command("doctor", self.addresses)).stdout.split())
+
+        await wait_until(said, what=f"callboard doctor says {text!r}")
+
+    async def _mark(self) -> None:
+        """Make a change that only the replicas keep."""
+        name = f"spare-{len(self.costs)}-{len(self.marks)}"
+        request = admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True)
+        await (await self.cluster.leader()).admin("MarkHost", request.SerializeToString())
+        self.marks.add(name)
+
+    async def _resize(self, servers: list[ServerProcess]) -> None:
+        """Do what `callboard resize` asks for. --address names one replica, a follower if there is one."""
+        leader, self.former = await self.cluster.leader(), self.cluster.servers
+        asked = next((server for server in self.former if server is not leader), leader)
+        try:
+            self.cluster.servers = servers
+            self.cluster.start()
+            to = f"--to={','.join(self.cluster.addresses)}"
+            await self._operate("resize", self._unused_file(), "--yes", f"--address={asked.address}", to)
+            for server in self.former:
+                await server.stop()
+        finally:
+            kill_all(self.former)
+            self.former = ()
+
+    async def _restart(self, server: ServerProcess) -> None:
+        await server.stop()
+        server.start()
+        await self.cluster.wait_ready()
+
+    async def _restart_replicas(self, **environment: str) -> None:
+        for server in self.cluster.servers:
+            server.environment = environment
+            await self._restart(server)
+
+    async def _restart_hosts(self) -> None:
+        async def ready(port: int) -> bool:
+            with suppress(aiohttp.ClientError):
+                async with aiohttp.request("GET", f"http://{HOST}:{port}/readyz") as answer:
+                    return answer.ok
+            return False
+
+        for name, (_, metrics) in self.host_ports.items():
+            await self.hosts[name].stop()
+            self.make_host(name)
+            self.hosts[name].start()
+            await wait_until(partial(ready, metrics), what=f"{name} is ready")
+
+    async def _upgrade_too_early(self) -> None:
+        """Restart each replica with a later release and, at once, --feature-level. An upgraded replica leads while the
+        last one has the former release."""
+        before, self.level = self.level, self.level + 1
+        *others, last = self.cluster.servers
+
+        async def upgrade(server: ServerProcess) -> None:
+            flags = server.command[server.command.index("serve") :]
+            server.command = [sys.executable, "-m", *self.program, *flags, f"--feature-level={self.level}"]
+            await self._restart(server)
+
+        async def raised() -> bool:
+            return {(await server.status()).feature_level for server in self.cluster.servers} == {self.level}
+
+        for server in others:
+            await upgrade(server)
+        while await self.cluster.leader() is last:
+            await self._restart(last)
+        await self._doctor_says(f"waits for {last.name}. -> Run the version")
+        if (await last.status(linearizable=True)).feature_level != before:
+            raise ProcessError(f"the feature level is not {before} any more, although {last.name} knows no other")
+        await upgrade(last)
+        await wait_until(raised, what=f"feature level {self.level}")
+
+    def _lose_disk(self, server: ServerProcess) -> None:
+        """The replica's service manager starts it again, on an empty disk."""
+        server.kill()
+        shutil.rmtree(server.data_dir)
+        server.start()
+
+    async def _replace(self, lost: ServerProcess) -> None:
+        ticket = str(self.directory / "ticket")
+        self._lose_disk(lost)
+        await self._doctor_says(f"callboard replica replace {lost.name}")
+        await self._operate("replica", "replace", lost.name, ticket, self.addresses)
+        await self._doctor_says(f"callboard replica create --data-dir {lost.data_dir}")
+        await lost.stop()
+        await self._operate("replica", "create", f"--data-dir={lost.data_dir}", ticket)
+        lost.start()
+        await self.cluster.wait_ready()
+
+    async def _lose_quorum(self) -> bool:
+        """Two replicas acknowledge a change that the third misses, and lose their disks. The operator waits for the
+        alert, and makes a backup of the third. Returns whether the command warns that changes may be lost."""
+
+        async def paged() -> bool:
+            await asyncio.sleep(self.scraper.interval_s)
+            return any(each.fires and each.name == "CallboardNoLeader" for each in await self.scraper.alerts())
+
+        *lost, survivor = self.cluster.servers
+        await survivor.status(linearizable=True)  # it has all earlier changes
+        await survivor.stop()
+        await self._mark()
+        kill_all(lost)
+        for server in lost:
+            self._lose_disk(server)
+        survivor.start()
+        await wait_until(paged, what="the alert CallboardNoLeader")
+        await self._doctor_says(f"stop {survivor.name}, save its state with `callboard backup FILE --data-dir")
+        await survivor.stop()
+        return "may be lost" in await self._operate("backup", self._unused_file(), f"--data-dir={survivor.data_dir}")
+
+    async def _rotate(self) -> None:
+        """First everybody trusts both authorities, then shows a certificate of the new one, then trusts only that. The
+        leader restarts at the end, so that links are made anew."""
+        former, self.authority = self.authority, Authority()
+        names = [server.name for server in self.cluster.servers]
+        for name in names:
+            path = self.cluster.directory / f"tls-{name}" / "ca.pem"
+            path.write_bytes(former.certificate_pem + self.authority.certificate_pem)
+        await asyncio.sleep(2 * LOOK_S)
+        for name in names:
+            self.certify(name)
+            path = self.cluster.directory / f"tls-{name}" / "ca.pem"
+            path.write_bytes(former.certificate_pem + self.authority.certificate_pem)
+        await asyncio.sleep(2 * LOOK_S)
+        for name in names:
+            (self.cluster.directory / f"tls-{name}" / "ca.pem").write_bytes(self.authority.certificate_pem)
+        await self._restart(await self.cluster.leader())
+
+    async def _fill_disk(self) -> None:
+        """No file of a follower may grow any more. It ends, and starts again when there is room."""
+        leader = await self.cluster.leader()
+        full = next(server for server in self.cluster.servers if server is not leader)
+        largest = max(path.stat().st_size for path in [full.log_path, *full.data_dir.iterdir()])
+        full.may_end = True
+        resource.prlimit(full.pid, resource.RLIMIT_FSIZE, (largest + ROOM_BYTES, resource.RLIM_INFINITY))
+        number = 0
+        while full.alive:
+            number += 1
+            request = admin_pb2.CreateNamespaceRequest(name=f"filler-{number}", policy="exclusive")
+            await (await self.cluster.leader()).admin("CreateNamespace", request.SerializeToString())
+        full.start()
+        await self.cluster.wait_ready()
+
+    async def _restore(self) -> None:
+        """Restore the backup into a new group on the ports of the present one."""
+
+        async def restored() -> bool:
+            return (await command("restore", self.file, self.addresses)).returncode == 0
+
+        kill_all(self.cluster.servers)
+        self.cluster.servers = self.group(3, "--await-restore", beside=False)
+        self.cluster.start()
+        await wait_until(restored, what="the backup is restored")
+
+    async def judge(self) -> None:
+        """Add lost calls to the costs, and to `failures` what no event may cost."""
+        tokens = {actor: set(await self.router.client.actor(Counter, actor).read()) for actor in ACTORS}
+        for call in self.calls:
+            if not call.failure and call.token not in tokens[call.actor]:
+                self.costs[self.event_at(call.ended_ns)].lost += 1
+        for event, cost in zip(self.events, self.costs, strict=True):
+            if cost.lost and not cost.warned:
+                self.failures.append(f"{event.what}: {cost.lost} acknowledged changes were lost without a warning")
+            self.failures += [f"{event.what}: {name} fired without need" for name in cost.needless]
+
+    def table(self) -> Table:
+        """What each event cost."""
+        failures = [(self.event_at(call.ended_ns), call.failure) for call in self.calls if call.failure]
+        failed = Tally(number for number, _ in failures)
+        rows = (
+            (
+                *(event.what, f"{(event.ended_ns - event.begun_ns) / 1e9:.0f}", failed[number]),
+                max(pauses_ms(self.calls, event, self.events, moved=moved) for moved in (True, False)),
+                f"{cost.lost}, warned" if cost.warned else cost.lost,
+                *(len(cost.alerts) - len(cost.needless), len(cost.needless)),
+            )
+            for number, (event, cost) in enumerate(zip(self.events, self.costs, strict=True))
+        )
+        headings = (
+            "event",
+            "took\ns",
+            "calls\nfailed",
+            "pause\nms",
+            "changes\nlost",
+            "alerts\nneeded",
+            "alerts\nneedless",
+        )
+        table = terminal_table("what happened", headings, rows)
+        fired = ", ".join(sorted({name for cost in self.costs for name in cost.alerts}))
+        table.caption = (
+            "pause: the longest time in which an actor gave no answer. changes lost: acknowledged calls and changes of "
+            "operators; warned: `callboard backup --data-dir` said so. After the loss of 2 disks the operator waits "
+            f"for the alert; all other events are over sooner than most alerts wait. Fired: {fired}."
+        )
+        for number, failure in dict(failures).items():
+            if self.costs[number].needed != OF_AN_OUTAGE:
+                table.caption += f"\nIn {self.events[number].what!r} a call failed with {escape(failure)}"
+        if self.earlier is None:
+            table.caption += f"\nNOT REHEARSED: {NO_EARLIER_COMMIT}"
+        table.caption_justify = "left"
+        return table
+
+
+async def rehearse(directory: Path, console: Console, *, earlier: str | None) -> Outcome:
+    """The whole run. Raises TimeoutError or ProcessError if it cannot be finished."""
+    lease, cluster = PortLease(2 * len(HOSTS)), Cluster(2 * REPLICAS_MAX, directory=directory / "replicas")
+    ports = {name: lease.ports[2 * number : 2 * number + 2] for number, name in enumerate(HOSTS)}
+    environment = TraceFile(directory / "trace-environment.jsonl", "environment")
+    router = Router(cluster=cluster.addresses[0], namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
+    rehearsal = Rehearsal(cluster, router, {}, directory, environment, console, host_ports=ports, earlier=earlier)
+    try:
+        cluster.servers = rehearsal.group(1, beside=False)
+        cluster.start()
+        for name in HOSTS:
+            rehearsal.make_host(name)
+        namespace = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy="exclusive", slot_bits=SLOT_BITS)
+        await (await cluster.leader()).admin("CreateNamespace", namespace.SerializeToString())
+        async with router:
+            await rehearsal.run()
+            await rehearsal.judge()
+            return rehearsal, await verify(rehearsal, zombie=False)
+    finally:
+        kill_all(rehearsal.hosts.values())
+        await cluster.close()
+        lease.release()
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    text = "the commit to which replicas go back; by default the oldest one that reads the data of this checkout"
+    parser.add_argument("--earlier", metavar="COMMIT", help=text)
+    sys.exit(main("rehearsal", partial(rehearse, earlier=parser.parse_args().earlier or oldest_compatible_commit())))

@@ -1,0 +1,66 @@
+"""A process that is no member speaks for one: it sends a hello, a renewal, a table request and a farewell that name the
+incarnation of a host that serves. Every table has these numbers, so any process can know them."""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+from callboard.protos import convert
+from callboard.protos.generated import host_pb2
+from callboard.transport import OK, Channel, StatusError
+
+HOST_STREAM = "/callboard.host.v1.Placement/Session"
+HIGH = 1_000_000
+"""Number of the liar's connection and renewal: above all that the victim itself has used."""
+
+
+@frozen
+class Victim:
+    """A member as any table names it, and the newest version of the tables."""
+
+    namespace: str
+    policy: str
+    name: str
+    incarnation: int
+    version: int
+
+
+async def lie(channel: Channel, victim: Victim, name: str) -> str:
+    """Speak for the victim on a stream of a host `name`, which may be the victim's. Returns the status and text with
+    which the leader ends the stream; a leader that believes the farewell does not end it.
+
+    Raises:
+        StatusError: the stream ended before the leader answered the hello.
+    """
+    hello = host_pb2.Hello(
+        protocol_version=convert.PROTOCOL_VERSION,
+        namespace=victim.namespace,
+        policy=victim.policy,
+        name=name,
+        host=host_pb2.HostDescription(address="127.0.0.1:1", actor_types=["Lie"], weight=100),
+        process="a guess",
+        incarnation=victim.incarnation,
+        connection=HIGH,
+    )
+    renewal = host_pb2.Renewal(
+        number=HIGH, incarnation=victim.incarnation, connection=HIGH, version=victim.version, leaving=True
+    )
+    said = (
+        host_pb2.HostMessage(renewal=renewal),
+        host_pb2.HostMessage(table_request=host_pb2.TableRequest(incarnation=victim.incarnation)),
+        host_pb2.HostMessage(farewell=host_pb2.Farewell(incarnation=victim.incarnation)),
+    )
+    call = channel.stream(HOST_STREAM)
+    try:
+        await call.write(host_pb2.HostMessage(hello=hello).SerializeToString())
+        await call.read()
+        try:
+            for message in said:
+                await call.write(message.SerializeToString())
+            while await call.read() is not None:
+                pass
+        except StatusError as error:
+            return str(error)
+        return str(OK.code)
+    finally:
+        call.close()

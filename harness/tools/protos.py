@@ -1,0 +1,76 @@
+"""Generate the code of spec/protos, or check that what is committed is current.
+
+python -m harness.tools.protos            write the files
+python -m harness.tools.protos --check    exit 1 and name the files that differ
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import tempfile
+from importlib.resources import files
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+GENERATED = {
+    "spec/protos": "impl/callboard/protos/generated",
+    "spec/protos/dapr": "impl/callboard/server/dapr/generated",
+}
+"""The folder for the code of each folder of contracts."""
+
+
+def generate(source: Path, target: Path, package: str) -> None:
+    """Run protoc with the generators of Python and type stubs into `target`, which will be `package`."""
+    from grpc_tools import protoc
+
+    # protoc looks for the generator of type stubs in PATH; it is installed beside this Python.
+    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
+    names = sorted(path.name for path in source.glob("*.proto"))
+    well_known = str(files("grpc_tools") / "_proto")
+    arguments = ["protoc", f"-I{source}", f"-I{well_known}", f"--python_out={target}", f"--mypy_out=quiet:{target}"]
+    if protoc.main([*arguments, *names]) != 0:
+        raise SystemExit("protoc failed; its messages are above")
+    (target / "__init__.py").write_text('"""Generated from spec/protos by `make protos`; do not edit."""\n')
+    for path in [*target.glob("*_pb2.py"), *target.glob("*_pb2.pyi")]:
+        text = re.sub(r"^import (\w+_pb2)", rf"from {package} import \1", path.read_text(), flags=re.MULTILINE)
+        path.write_text(text)
+
+
+def differences(fresh: Path, committed: Path) -> list[str]:
+    """Names of files that are missing, left over, or not equal."""
+    names = {path.name for folder in (fresh, committed) for path in folder.glob("*.py*") if path.is_file()}
+    return sorted(
+        name
+        for name in names
+        if not (fresh / name).exists()
+        or not (committed / name).exists()
+        or (fresh / name).read_bytes() != (committed / name).read_bytes()
+    )
+
+
+def main(arguments: list[str]) -> int:
+    """Entry point; returns the exit code."""
+    stale = 0
+    for source, generated in GENERATED.items():
+        committed = REPOSITORY / generated
+        committed.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory() as folder:
+            fresh = Path(folder)
+            generate(REPOSITORY / source, fresh, generated.removeprefix("impl/").replace("/", "."))
+            for name in differences(fresh, committed):
+                stale += 1
+                if "--check" in arguments:
+                    print(f"{generated}/{name} does not match {source}: run `make protos`")
+                elif (fresh / name).exists():
+                    (committed / name).write_bytes((fresh / name).read_bytes())
+                    print(f"wrote {name}")
+                else:
+                    (committed / name).unlink()
+                    print(f"deleted {name}")
+    return 1 if stale and "--check" in arguments else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(sys.argv[1:]))

@@ -1,0 +1,310 @@
+"""`callboard backup`, `inspect`, `restore` and `replica`."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+from attrs import asdict, evolve
+
+from callboard.cli.files import is_standard_output, require_unused, write_durably
+from callboard.cli.printing import console, json_names, listed, moment, print_facts, table_of, warn
+from callboard.cli.query import (
+    RefusedError,
+    UnknownError,
+    ask,
+    output_option,
+    query_options,
+    require_one_cluster,
+    stream,
+    unary,
+)
+from callboard.cli.replace_replica import replace as replace_running
+from callboard.cli.types import Decorator, ReplicaId
+from callboard.consensus.interface import EngineError
+from callboard.consensus.pysyncobj_engine import replace
+from callboard.consensus.pysyncobj_engine.salvage import salvage
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import HostMark
+from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.core.state.versions import MAX_GENERATION
+from callboard.protos.generated import admin_pb2
+from callboard.server.admin.restore import TO_AN_EMPTY_CLUSTER
+from callboard.server.admin.service import CHUNK_BYTES
+from callboard.server.state_machine import ReplicatedStateMachine
+
+STANDARD_STREAM = Path("-")
+
+
+def _data_dir(text: str = "Data directory of a stopped replica.") -> Decorator:
+    return click.option("--data-dir", required=True, type=click.Path(path_type=Path), help=text)
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path),
+    help="Read this directory of a stopped replica instead of asking the cluster, if its quorum is lost for good.",
+)
+@query_options
+def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> None:
+    """Write the replicated state to a new FILE. `callboard restore` reads it into a cluster of any engine.
+
+    `-` stands for standard output.
+    """
+    if file != STANDARD_STREAM:
+        require_unused(file)
+    if data_dir is None:
+        require_one_cluster(options, f"{file} was not written")
+    content, state = fetch_backup(options) if data_dir is None else _salvaged(data_dir)
+    if not state.namespaces and not state.native:
+        source = data_dir or "the cluster"
+        raise RefusedError(f"{source} has no namespaces: there is nothing to back up, and {file} was not written")
+    if file == STANDARD_STREAM:
+        sys.stdout.buffer.write(content)
+        sys.stdout.flush()
+    else:
+        write_durably(file, content)
+        if not is_standard_output(file):  # the facts would become a part of the backup
+            print_facts(f"backup in {file}", {"bytes": len(content), **_facts(state)}, output)
+    if data_dir is not None:
+        warn(
+            "the newest changes may be lost: this replica may have missed them.\n"
+            "If several replicas are left, restore the backup with the highest epoch, and\n"
+            "of those the one with the highest applied index."
+        )
+    elif state.successor:
+        # A job that still has the former addresses has to fail, or it replaces all useful backups by this state.
+        moved = f"The cluster has moved: use --address {','.join(state.successor.addresses)}"
+        raise RefusedError(f"{file} has only the last state of a group that has ended. {moved}")
+    else:
+        _record(state, options)
+
+
+def _salvaged(data_dir: Path) -> tuple[bytes, ReplicatedState]:
+    """Return the backup of a stopped replica, as bytes and decoded. Raises RefusedError."""
+    replayed = ReplicatedStateMachine()
+    try:
+        written_ms, is_cut = salvage(data_dir, replayed)
+    except (EngineError, ValueError) as error:
+        raise RefusedError(f"nothing was written: {error}") from None
+    if replayed.halted is not None:
+        raise RefusedError(f"nothing was written: {replayed.halted}")
+    if replayed.state.restoring:
+        raise RefusedError(
+            f"nothing was written: {data_dir} has only a part of a backup, whose restore was interrupted"
+        )
+    if is_cut:
+        warn(
+            f"the journal breaks off after index {replayed.state.applied_index}.\n"
+            "A crash explains that, and loses nothing that was acknowledged. But if the file\n"
+            "was cut, as by an interrupted copy, any number of later changes is missing:\n"
+            "use the original, or compare with your last backup (callboard inspect FILE)."
+        )
+    state = evolve(replayed.state, last_backup_ms=written_ms)
+    return encode_state(state), state
+
+
+def _record(state: ReplicatedState, options: dict[str, Any]) -> None:
+    """Report a stored backup to the cluster. Not before it is stored: a job that fails has to set off the alert."""
+    request = admin_pb2.RecordBackupRequest(made_ms=state.last_backup_ms)
+    try:
+        ask(unary("RecordBackup", request, admin_pb2.ChangeReply, options), options)
+    except (RefusedError, UnknownError) as error:
+        warn(f"the backup is complete, but the cluster may not count it as its last one: {error.message}")
+
+
+def fetch_backup(
+    options: dict[str, Any], request: admin_pb2.BackupRequest | None = None
+) -> tuple[bytes, ReplicatedState]:
+    """Return a backup, as bytes and decoded. Raises what `ask` does."""
+    chunks = ask(stream("Backup", [request or admin_pb2.BackupRequest()], options["timeout_ms"]), options)
+    content = b"".join(admin_pb2.BackupChunk.FromString(chunk).content for chunk in chunks)
+    try:
+        return content, decode_state(content)
+    except ValueError as error:
+        raise RefusedError(f"nothing was written: {error}") from None
+
+
+def _read_backup(file: Path) -> tuple[bytes, ReplicatedState]:
+    """Return a backup, as bytes and decoded. Raises click.UsageError without a file, else RefusedError."""
+    try:
+        content = sys.stdin.buffer.read() if file == STANDARD_STREAM else file.read_bytes()
+        return content, decode_state(content)
+    except OSError as error:
+        raise click.UsageError(f"cannot read {file}: {error.strerror}") from None
+    except ValueError as error:
+        raise RefusedError(f"{file}: {error}") from None
+
+
+def _facts(state: ReplicatedState) -> dict[str, int | str]:
+    """Describe a backup. Native hosts are counted apart: a restore does not bring them back, they join again."""
+    native_hosts = sum(len(native.members) for native in state.native.values())
+    return {
+        "made": moment(state.last_backup_ms),
+        "namespaces": len(state.namespaces) + len(state.native),
+        "members": sum(len(namespace.members) for namespace in state.namespaces.values()) + native_hosts,
+        "native members (hosts in Python)": native_hosts,
+        "marked hosts": sum(len(native.marks) for native in state.native.values()),
+        "generation": state.generation,
+        "epoch": state.epoch,
+        "applied index": state.applied_index,
+        "feature level": state.feature_level,
+        **({} if state.successor is None else {"group ended, moved to": ", ".join(state.successor.addresses)}),
+    }
+
+
+def _mark_text(mark: HostMark) -> str:
+    orders = {"cordoned": mark.cordoned, "draining": mark.draining, f"weight {mark.weight}": mark.weight is not None}
+    return f"{mark.name} ({', '.join(order for order, is_given in orders.items() if is_given)})"
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@output_option
+def inspect(file: Path, output: str) -> None:
+    """Check a backup FILE. Says when it was made and what it holds; needs no cluster.
+
+    `-` stands for standard input. Exit code 1 if the file is damaged, or needs a newer callboard.
+    """
+    content, state = _read_backup(file)
+    facts = {"bytes": len(content), **_facts(state)}
+    namespaces = []
+    for name, each in sorted((state.namespaces | state.native).items()):
+        marks = state.native[name].marks if name in state.native else {}
+        row: dict[str, object] = {"namespace": name, "policy": each.policy.value, "members": len(each.members)}
+        if output == "json":
+            row |= {"marked": list(marks), "marks": [asdict(mark) for mark in marks.values()]}
+        else:
+            row |= {"marked": [_mark_text(mark) for mark in marks.values()]}
+        namespaces.append(row | {"hosts": sorted(each.members)})
+    if output == "json":
+        click.echo(json.dumps({**json_names(facts), "by_namespace": namespaces}))
+        return
+    print_facts(f"{file} is whole", facts, output)
+    if namespaces:
+        rows = [{key: listed(it) if isinstance(it, list) else str(it) for key, it in row.items()} for row in namespaces]
+        console().print("", table_of(rows), sep="\n")
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.option(
+    "--at-least-generation",
+    type=click.IntRange(0, MAX_GENERATION),
+    default=0,
+    help="Begin in this generation or a later one. By default the generation is at least the time in seconds.",
+)
+@query_options
+def restore(file: Path, at_least_generation: int, output: str, **options: Any) -> None:
+    """Restore FILE into an empty cluster, in a new generation. Repeat it if it was interrupted.
+
+    `-` stands for standard input. If hosts still run, start the new replicas with `callboard serve --await-restore`.
+    """
+    require_one_cluster(options)
+    state, reply = restore_from(file, options, at_least_generation)
+    title = "nothing changed" if reply.restored_before else f"restored {file}"
+    print_facts(title, {**_facts(state), "generation": reply.generation}, output)
+    if reply.restored_before:
+        warn(f"this cluster was restored from {file} before. {TO_AN_EMPTY_CLUSTER}.")
+    elif hosts := [f"{name}/{host}" for name, native in state.native.items() for host in native.members]:
+        warn(
+            "the cluster does not miss a host that never joins again.\n"
+            f"The backup had {listed(hosts)}.\n"
+            "Compare `callboard members` with `callboard inspect FILE -o json`."
+        )
+
+
+def restore_from(
+    file: Path, options: dict[str, Any], at_least_generation: int = 0, successor: str = ""
+) -> tuple[ReplicatedState, admin_pb2.RestoreReply]:
+    """Restore a backup. Return its state, and the reply of the leader. `successor`: the only group that may
+    take the backup. Raises what `ask` does."""
+    content, state = _read_backup(file)
+    if not state.namespaces and not state.native and not successor:
+        raise RefusedError(f"{file} has no namespaces: there is nothing to restore")
+    chunks = [
+        admin_pb2.RestoreChunk(content=content[start : start + CHUNK_BYTES])
+        for start in range(0, len(content), CHUNK_BYTES)
+    ]
+    chunks[0].at_least_generation, chunks[0].successor = at_least_generation, successor
+    # A restore takes longer than other commands.
+    replies = ask(stream("Restore", chunks, max(options["timeout_ms"], 60_000)), options)
+    return state, admin_pb2.RestoreReply.FromString(replies[0])
+
+
+@click.group()
+def replica() -> None:
+    """Replace a replica of the embedded engine that lost its disk.
+
+    `replace` does it while the others serve. If all replicas are stopped instead, run these commands, each on the
+    computer of the replica named before it, and as the user who runs that replica:
+
+    \b
+    1. one other:    callboard replica ticket --data-dir ITS --id LOST > ticket
+    2. each other:   callboard replica accept --data-dir ITS ticket
+    3. LOST:         callboard replica create --data-dir NEW ticket
+    4. Start all replicas. LOST votes again when it has caught up.
+
+    If LOST was the only replica, or most disks are lost, restore a backup instead: `callboard restore --help`.
+    """
+
+
+@contextlib.contextmanager
+def _one_line() -> Iterator[None]:
+    try:
+        yield
+    except EngineError as error:
+        raise RefusedError(str(error)) from None
+
+
+def _read_ticket(file: Path) -> replace.Ticket:
+    try:
+        return replace.decode_ticket(file.read_text())
+    except OSError as error:
+        raise click.UsageError(f"cannot read the ticket {file}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise click.UsageError(f"{file} is no ticket") from None
+
+
+@replica.command("ticket")
+@_data_dir()
+@click.option("--id", "replica_id", type=ReplicaId(), required=True, help="The replica whose directory was lost.")
+def replica_ticket(data_dir: Path, replica_id: str) -> None:
+    """Print the ticket that all replicas have to agree on. Changes nothing."""
+    with _one_line():
+        click.echo(replace.encode_ticket(replace.make_ticket(data_dir, replica_id)))
+
+
+@replica.command("accept")
+@_data_dir()
+@click.argument("ticket", type=click.Path(path_type=Path))
+def replica_accept(data_dir: Path, ticket: Path) -> None:
+    """Let a stopped replica refuse the lost directory from now on."""
+    with _one_line():
+        decided = _read_ticket(ticket)
+        changed = replace.accept(data_dir, decided)
+    click.echo(f"{data_dir}: {'accepted' if changed else 'had accepted before'} peer set {decided.peer_set}")
+
+
+@replica.command("create")
+@_data_dir("The new data directory: missing, empty, or one that the replica has made by itself.")
+@click.argument("ticket", type=click.Path(path_type=Path))
+def replica_create(data_dir: Path, ticket: Path) -> None:
+    """Create the new directory of the replica that the ticket names.
+
+    The other replicas admit only the first directory of a ticket that they meet. Another lost disk needs a new ticket.
+    """
+    with _one_line():
+        decided = _read_ticket(ticket)
+        replace.create_directory(data_dir, decided)
+    click.echo(f"{data_dir}: ready for replica {decided.replica_id} in peer set {decided.peer_set}")
+
+
+replica.add_command(replace_running)

@@ -1,0 +1,368 @@
+"""`callboard doctor`: asks all replicas and hosts how they are, and prints each problem with its remedy."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+import ssl
+import textwrap
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import click
+from attrs import asdict, evolve
+from google.protobuf.message import DecodeError
+
+from callboard.cli.doctor.host_rules import RENEW
+from callboard.cli.doctor.replica_rules import diagnose, earlier, is_serving, not_examined, verdict
+from callboard.cli.doctor.reports import Examination, Finding, HostReport, ReplicaReport, Unanswered
+from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
+from callboard.protos.generated import actors_pb2, admin_pb2
+from callboard.transport import NO_ANSWER, Channel, Code, StatusError
+from callboard.transport.identity import (
+    ANY_REPLICA,
+    CertificateError,
+    HostIdentity,
+    ReplicaIdentity,
+    ServingIdentity,
+    problems_of,
+    read_der,
+)
+from callboard.transport.over_grpc import NO_CONNECTION, NO_HANDSHAKE
+from callboard.util.addresses import joined, parse_host_port
+from callboard.util.futures import TimeLimit
+
+CONNECTING_S = 2.0
+"""Time-out for connecting to a host or replica."""
+HOSTS_MAX = 1000
+"""`callboard doctor` calls at most so many hosts."""
+HOSTS_AT_ONCE = 100
+HEALTH = "/callboard.actors.v1.Actors/Health"
+WIDTH = 80
+
+Answer = TypeVar("Answer")
+Reply = TypeVar("Reply", admin_pb2.HandoffReply, admin_pb2.ListMembersReply)
+
+
+@click.command()
+@click.option("--retired", multiple=True, metavar="NAMESPACE/TYPE", help="An actor type that needs no host any more.")
+@query_options
+@click.pass_context
+def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **options: Any) -> None:
+    """Say what is wrong with a cluster, and what to do about it.
+
+    Name one replica or more with --address. The others are asked on their computers in --initial-cluster, at the same
+    port. Each host is called at the address that it advertises.
+
+    Exit codes: 0 nothing is wrong, 1 something is wrong and the cluster serves, 3 the cluster does not serve, or
+    whether it serves is not known.
+    """
+    for each in retired:
+        if not all(each.partition("/")):
+            raise click.BadParameter(f"{each!r} is not NAMESPACE/TYPE, such as default/Cart", param_hint="'--retired'")
+    found = evolve(asyncio.run(examine(options)), retired=retired)
+    findings = diagnose(found)
+    serves = is_serving(found)
+    if output == "json":
+        said = {"serves": serves, "verdict": verdict(found), "findings": [asdict(each) for each in findings]}
+        click.echo(json.dumps(said | {"not_examined": not_examined(found), "earlier": earlier(found)}, indent=2))
+    else:
+        _print(found, findings)
+    context.exit(UnknownError.exit_code if not serves else 1 if findings else 0)
+
+
+def _paragraph(text: str, first: str = "", further: str = "") -> None:
+    """Print wrapped text after the indents of its first and further lines. Paths, options and commands in backticks
+    stay in one line, so that operators can copy them."""
+    width = min(shutil.get_terminal_size((WIDTH, 0)).columns, WIDTH)
+    text = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\N{NO-BREAK SPACE}"), text)
+    wrapper = textwrap.TextWrapper(width, first, further, break_long_words=False, break_on_hyphens=False)
+    click.echo(wrapper.fill(text).replace("\N{NO-BREAK SPACE}", " "))
+
+
+def _print(found: Examination, findings: Sequence[Finding]) -> None:
+    _paragraph(verdict(found))
+    for number, finding in enumerate(findings, 1):
+        indent = " " * len(f"{number}. ")
+        click.echo()
+        _paragraph(finding.what, f"{number}. ", indent)
+        _paragraph(finding.remedy, f"{indent}-> ", f"{indent}   ")
+        if finding.command:
+            click.echo(f"{indent}   {finding.command}")
+    if not findings:
+        click.echo("Nothing is wrong with what was examined." if not_examined(found) else "Nothing is wrong.")
+    for title, lines in (("Not examined:", not_examined(found)), ("In the last day:", earlier(found))):
+        if lines:
+            click.echo(f"\n{title}")
+        for line in lines:
+            _paragraph(line, "- ", "  ")
+
+
+async def examine(options: dict[str, Any]) -> Examination:
+    """Ask all replicas at once, then the leader for slots, then the hosts. Raises click.UsageError."""
+    reports = list(await asyncio.gather(*(_status(address, options) for address in options["addresses"])))
+    asked = {report.address for report in reports}
+    others = [address for address in _other_addresses(reports) if address not in asked]
+    known = {report.reply.replica_id for report in reports if report.reply is not None}
+    more = await asyncio.gather(*(_status(address, options) for address in others))
+    reports += [each for each in more if each.reply is not None and each.reply.replica_id not in known]
+    found = Examination(reports)
+    if not found.replies:
+        return found
+    leaders_first = sorted(reports, key=lambda each: each.reply is None or not each.reply.leading)
+    running = [report.address for report in leaders_first if report.reply is not None]
+    reasons = await asyncio.gather(*(_confirmed(address, options) for address in running))
+    handoff = None
+    if all(reasons):
+        found = evolve(found, unconfirmed="; ".join(sorted(set(reasons))))
+    else:
+        running = [address for address, reason in zip(running, reasons, strict=True) if not reason]
+        handoff = await _first(running, "Handoff", admin_pb2.HandoffRequest(), admin_pb2.HandoffReply, options)
+    listed = await _first(running, "ListMembers", admin_pb2.ListMembersRequest(), admin_pb2.ListMembersReply, options)
+    if listed is None:
+        return evolve(found, handoff=handoff, lacks_members=True)
+    _correct_ages(listed, reports)
+    members = [member for member in listed.members if member.host.address]
+    return evolve(found, handoff=handoff, members=members, hosts=await _host_reports(listed, handoff, options))
+
+
+def _correct_ages(listed: admin_pb2.ListMembersReply, reports: Sequence[ReplicaReport]) -> None:
+    """A replica whose clock has jumped ahead takes earlier departures for older than they are: take the jump off."""
+    clocks = (
+        each.clock_ms for each in reports if each.reply is not None and each.reply.replica_id == listed.replica_id
+    )
+    ahead_s = next(clocks, (0, 0))[0] // 1000
+    for host in listed.departed:
+        for each in host.departures:
+            each.ago_s -= ahead_s if 0 < ahead_s <= each.ago_s else 0
+
+
+def _other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
+    """Guess the addresses of replicas that --address does not name: all replicas probably use the same port."""
+    found: dict[str, None] = {}
+    for report in reports:
+        if report.reply is not None:
+            port = parse_host_port(report.address)[1]
+            for peer in report.reply.health.peers:
+                found[joined(parse_host_port(peer.address)[0], port)] = None
+    return list(found)
+
+
+async def _ask(
+    address: str, call: Call[Answer], options: dict[str, Any], expects: ServingIdentity = ANY_REPLICA
+) -> tuple[Answer, int]:
+    """Make one call. Returns the answer, and this computer's time in milliseconds before the attempt that got it.
+
+    Raises StatusError.
+    """
+
+    async def timed(channel: Channel) -> tuple[Answer, int]:
+        before_ms = time.time_ns() // 1_000_000
+        return await call(channel), before_ms
+
+    channel = open_channel(address, options, expects)
+    try:
+        return await patiently(timed, options)(channel)
+    finally:
+        await channel.close()
+
+
+def _ahead_ms(wall_ms: int, before_ms: int) -> tuple[int, int]:
+    """How much a clock that was read since `before_ms` is ahead of this computer's: at least, at most."""
+    return wall_ms - time.time_ns() // 1_000_000, wall_ms - before_ms
+
+
+async def _status(address: str, options: dict[str, Any]) -> ReplicaReport:
+    """Ask one replica for its status, which no quorum confirms."""
+    call = unary("Status", admin_pb2.StatusRequest(health=True), admin_pb2.StatusReply, options)
+    try:
+        reply, before_ms = await _ask(address, call, options)
+    except StatusError as error:
+        return await _unanswered(address, error, options)
+    return ReplicaReport(address, reply, clock_ms=_ahead_ms(reply.health.wall_ms, before_ms))
+
+
+async def _unanswered(address: str, error: StatusError, options: dict[str, Any]) -> ReplicaReport:
+    """Find out why a replica did not answer."""
+    text = " ".join(error.text.split())
+    if error.code is Code.UNIMPLEMENTED:
+        return ReplicaReport(address, problem="is another service than a replica", remedy="Correct the address.")
+    if error.code not in NO_ANSWER:
+        return ReplicaReport(address, problem=f"refuses to answer: {text}", remedy="Use a certificate that may read.")
+    failure = await _connection_failure(address)
+    if isinstance(failure, ConnectionRefusedError):
+        command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
+        problem = "does not run, or waits to start: nothing listens there"
+        remedy = f"Start it ({command}). If it ends again, or waits for etcd or a certificate, its log says so."
+        return ReplicaReport(address, problem=problem, remedy=remedy, is_down=True)
+    if failure is not None:
+        reason = "no connection came about" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
+        remedy = "See whether its computer runs, and whether the network lets this one through."
+        return ReplicaReport(address, problem=f"cannot be reached: {reason}", remedy=remedy)
+    return await _listens_without_answer(address, text, options)
+
+
+async def _listens_without_answer(address: str, text: str, options: dict[str, Any]) -> ReplicaReport:
+    """Find out why a replica accepts connections, but does not answer: TLS, or the process is frozen."""
+    host, port = parse_host_port(address)
+    with_tls = options["tls_ca_file"] is not None
+    try:
+        certificate = await _certificate_of(host, port, options)
+    except TimeoutError:
+        problem = "accepts connections, but says nothing: it is frozen or overloaded, or waits to start"
+        remedy = (
+            "Its log and /readyz say what it waits for, such as etcd. Else look at the load of its computer. "
+            "A process that was stopped goes on after kill -CONT."
+        )
+        return ReplicaReport(address, problem=problem, remedy=remedy)
+    except OSError:
+        certificate = None
+    if with_tls and certificate is None:
+        return ReplicaReport(
+            address, problem="serves without TLS", remedy="Leave out --tls-ca-file, or start it with TLS."
+        )
+    with suppress(CertificateError):  # reported below
+        if certificate is not None and read_der(certificate).shared_identity():
+            problem = "has its certificate from Dapr's Sentry: it serves sidecars, but no commands"
+            remedy = "Keep the certificate. Look at the replica's /readyz, metrics and console instead."
+            return ReplicaReport(address, problem=problem, remedy=remedy)
+    if certificate is not None and not with_tls:
+        remedy = "Give --tls-ca-file, and --tls-cert-file and --tls-key-file of a certificate that may read."
+        return ReplicaReport(address, problem="serves with TLS only", remedy=remedy)
+    try:
+        problems = [] if certificate is None else problems_of(read_der(certificate), time.time(), ReplicaIdentity())
+    except CertificateError as error:
+        problems = [str(error)]
+    if problems:
+        return ReplicaReport(address, problem=f"shows a certificate that {'; and '.join(problems)}", remedy=RENEW)
+    if with_tls and options["tls_cert_file"] is None:
+        remedy = "Give --tls-cert-file and --tls-key-file of a certificate that may read."
+        return ReplicaReport(address, problem="answers nobody without a certificate", remedy=remedy)
+    if text == NO_CONNECTION:
+        problem = (
+            f"runs, but did not answer within {options['timeout_ms'] / 1000:g} s: it or this computer is overloaded"
+        )
+        return ReplicaReport(address, problem=problem, remedy="Ask again with a longer --timeout.")
+    remedy = "Correct the address, or look at its log."
+    if with_tls and "certificate" in text:
+        remedy = (
+            "See that --tls-ca-file has the authority of the replica's certificate, that the replica's file of "
+            "authorities has that of --tls-cert-file, and that no certificate has expired, "
+            "including the authority's. If so, the replica's log and /healthz may say why it accepts nobody."
+        )
+    return ReplicaReport(address, problem=f"does not answer: {text}", remedy=remedy)
+
+
+async def _certificate_of(host: str, port: int, options: dict[str, Any]) -> bytes:
+    """Return the certificate of a server. Raises TimeoutError if the server sends nothing, OSError without TLS."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    if options["tls_cert_file"] is not None:  # or the server would log and count a refused caller
+        context.load_cert_chain(options["tls_cert_file"], options["tls_key_file"])
+    async with TimeLimit(CONNECTING_S):
+        _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
+    try:
+        shown: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        return shown
+    finally:
+        writer.transport.abort()
+
+
+async def _confirmed(address: str, options: dict[str, Any]) -> str:
+    """Return why a replica finds no quorum; empty if it finds one."""
+    call = unary("Status", admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply, options)
+    try:
+        await _ask(address, call, options)
+    except StatusError as error:
+        return " ".join(error.text.split()) or str(error.code)
+    return ""
+
+
+async def _first(
+    addresses: Sequence[str], method: str, request: Any, reply_class: type[Reply], options: dict[str, Any]
+) -> Reply | None:
+    """Ask one replica after the other until one answers."""
+    for address in addresses:
+        with suppress(StatusError):
+            return (await _ask(address, unary(method, request, reply_class, options), options))[0]
+    return None
+
+
+async def _host_reports(
+    listed: admin_pb2.ListMembersReply, handoff: admin_pb2.HandoffReply | None, options: dict[str, Any]
+) -> list[HostReport]:
+    """Call the native members and the hosts that have vanished; first those that the replicas have lost or miss."""
+    silent = {(each.namespace, each.name): each for each in (handoff.silent if handoff is not None else ())}
+    hosts = {
+        (each.namespace, each.name): HostReport(each.namespace, each.name, each.address, False, departed=each)
+        for each in listed.departed
+        if any(departure.is_loss for departure in each.departures)
+    }
+    for each in listed.members:
+        if each.host.address:
+            key = each.namespace, each.name
+            departed = hosts[key].departed if key in hosts else None
+            hosts[key] = HostReport(*key, each.host.address, True, each.host.process_id, departed, silent.get(key))
+    leaving = {(each.namespace, each.name) for each in listed.members if each.host.leaving}
+    free = asyncio.Semaphore(HOSTS_AT_ONCE)
+
+    async def asked(number: int, host: HostReport) -> HostReport:
+        if number >= HOSTS_MAX:
+            return evolve(host, text=f"doctor calls {HOSTS_MAX:,} hosts at most")
+        if (host.namespace, host.name) in leaving and host.silent is None:
+            return evolve(host, text="a host that leaves in order may stop answering at any moment")
+        if not host.is_member and host.departed is not None and not host.departed.has_vanished:
+            return host
+        async with free:
+            return await _health(host, options)
+
+    ordered = sorted(hosts.values(), key=lambda each: each.departed is None and each.silent is None)
+    return list(await asyncio.gather(*(asked(number, host) for number, host in enumerate(ordered))))
+
+
+async def _health(host: HostReport, options: dict[str, Any]) -> HostReport:
+    """Ask one host for its report, or find out why it gives none."""
+
+    async def call(channel: Channel) -> bytes:
+        return await channel.unary(HEALTH, b"", timeout_ms=options["timeout_ms"])
+
+    try:
+        answer, before_ms = await _ask(host.address, call, options, HostIdentity(host.namespace, host.name))
+        health = actors_pb2.HostHealth.FromString(answer)
+    except StatusError as error:
+        return evolve(host, unanswered=await _why_unanswered(host.address, error), text=error.text)
+    except (ValueError, DecodeError) as error:  # no certificate can have its name, or its answer is no report
+        return evolve(host, text=str(error))
+    if (health.namespace, health.name) != (host.namespace, host.name):
+        return evolve(host, unanswered=Unanswered.OTHER, text=f"it is host {health.namespace}/{health.name}")
+    return evolve(host, health=health, unanswered=None, clock_ms=_ahead_ms(health.wall_ms, before_ms))
+
+
+async def _why_unanswered(address: str, error: StatusError) -> Unanswered:
+    if error.text.startswith("its certificate"):
+        return Unanswered.OTHER if "speaks for" in error.text else Unanswered.CERTIFICATE
+    failure = await _connection_failure(address)
+    if failure is not None:
+        return Unanswered.CLOSED if isinstance(failure, ConnectionRefusedError) else Unanswered.NO_ROUTE
+    if error.code is Code.DEADLINE_EXCEEDED or error.text in {NO_CONNECTION, NO_HANDSHAKE}:
+        return Unanswered.MUTE
+    return Unanswered.HANGS_UP if error.code is Code.UNAVAILABLE else Unanswered.NOT_ASKED
+
+
+async def _connection_failure(address: str) -> OSError | None:
+    """Connect, and say nothing; servers do not log that. Returns the error if no connection comes about."""
+    try:
+        async with TimeLimit(CONNECTING_S):
+            _, writer = await asyncio.open_connection(*parse_host_port(address))
+    except OSError as error:
+        return error
+    except ValueError as error:  # of the address
+        return OSError(str(error))
+    writer.close()
+    return None

@@ -1,0 +1,76 @@
+"""Flags of `callboard serve` for native hosts, and the flags for times that `callboard namespace create` has too."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from callboard.cli.types import Decorator, DurationMs, NamedAddresses, stacked
+from callboard.core.durations import format_duration_ms
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, HandoffSettings
+from callboard.server.settings import NativeSettings
+from callboard.util.addresses import joined
+
+TIMES = {
+    "lease": "How long a host may serve after its last renewal.",
+    "drain": "How long running turns may go on when a lease runs out, before they are cancelled.",
+    "margin": "How long these turns then have to end. Drain and margin are the last part of the lease.",
+    "tick": "How long the leader collects renewals before it answers them.",
+    "failure-timeout": "How long a host may be silent before the leader removes it.",
+}
+"""The times of a namespace, with their help. The flag --lease sets `HandoffSettings.lease_ms`, and so on."""
+
+
+def time_flags(defaults: HandoffSettings | None = None) -> Decorator:
+    """One flag for each of `TIMES`. Without `defaults` a flag that is not given is 0."""
+    flags = []
+    for name, text in TIMES.items():
+        field = f"{name.replace('-', '_')}_ms"
+        default = 0 if defaults is None else format_duration_ms(getattr(defaults, field))
+        shown = defaults is not None
+        said = f"{text} Only for new namespaces." if shown else text
+        flags.append(
+            click.option(f"--{name}", field, type=DurationMs("1ms"), default=default, show_default=shown, help=said)
+        )
+    return stacked(*flags)
+
+
+NATIVE_FLAGS = stacked(
+    time_flags(HandoffSettings()),
+    click.option(
+        "--clock-rate-error-ppm",
+        "rate_error_ppm",
+        type=click.IntRange(0, 500_000),
+        default=HandoffSettings().rate_error_ppm,
+        show_default=True,
+        help="Bound of each clock's rate error, in parts per million. Only for new namespaces.",
+    ),
+    click.option(
+        "--slot-bits",
+        type=click.IntRange(SLOT_BITS_MIN, SLOT_BITS_MAX),
+        default=SLOT_BITS_DEFAULT,
+        show_default=True,
+        help="2^bits slots for each actor type of a namespace that its first host creates by joining.",
+    ),
+    click.option(
+        "--dial",
+        type=NamedAddresses(),
+        default=(),
+        help="Dial the gRPC services of these replicas here, not at the addresses that they announce (for proxies).",
+    ),
+)
+
+
+def native_settings(flags: dict[str, Any]) -> NativeSettings:
+    """Check the flags against each other. Raises click.UsageError with the arithmetic."""
+    times = {name: flags[name] for name in (f"{each.replace('-', '_')}_ms" for each in TIMES)}
+    handoff = HandoffSettings(**times, rate_error_ppm=flags["rate_error_ppm"])
+    problem = handoff.problem()
+    if problem is not None:
+        raise click.UsageError(f"--{', --'.join(TIMES)} do not fit: {problem}")
+    return NativeSettings(
+        slot_bits=flags["slot_bits"],
+        handoff=handoff,
+        replicas=tuple((name, joined(host, port)) for name, host, port in flags["dial"]),
+    )

@@ -1,0 +1,149 @@
+"""Checks of messages from sidecars: the rules of the Dapr protocol, and our limits.
+
+Texts and codes of `identity_problem` and of the first checks in `message_problem` are Dapr's, since tests and
+operators of sidecars look for them. They apply to every message of a stream, so acknowledgements need application id
+and namespace too.
+"""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+from callboard.core.dapr.events import ACKNOWLEDGED_PHASE, HostOperation, SidecarReport
+from callboard.core.state.records import CONTROL_CHARACTER, NAME_LENGTH_MAX
+from callboard.core.state.sidecar_membership import host_problem
+from callboard.core.state.sidecar_records import SidecarRecord
+
+INTERNAL_PREFIX = "dapr.internal"
+
+
+@frozen
+class SidecarMessage:
+    """A `Host` message as it came from the wire, with the fields that matter."""
+
+    name: str = ""
+    app_id: str = ""
+    namespace: str = ""
+    actor_types: tuple[str, ...] = ()
+    port: int = 0
+    operation: int = 0
+    version: int | None = None
+
+
+@frozen
+class Refusal:
+    """Why a stream is ended: the name of a gRPC status, and its text."""
+
+    status: str
+    text: str
+
+
+def check_message(message: SidecarMessage, certified: tuple[str, str] | None) -> Refusal | None:
+    """All checks, in Dapr's order. `certified`: the namespace and application id for which the client's certificate
+    speaks; None without TLS."""
+    return (
+        _presence_problem(message)
+        or (identity_problem(message, *certified) if certified is not None else None)
+        or _internal_type_problem(message)
+        or _operation_problem(message)
+        or _limit_problem(message)
+    )
+
+
+def identity_problem(message: SidecarMessage, namespace: str, app_id: str) -> Refusal | None:
+    """Refuse a sidecar whose certificate names another application id or namespace."""
+    if message.app_id != app_id:
+        return Refusal(
+            "PERMISSION_DENIED",
+            f"provided app ID {_shortened(message.app_id)} doesn't match the one in the SPIFFE ID ({app_id})",
+        )
+    if message.namespace != namespace:
+        return Refusal(
+            "PERMISSION_DENIED",
+            f"provided client namespace {_shortened(message.namespace)} doesn't match the one in the SPIFFE ID "
+            f"({namespace})",
+        )
+    return None
+
+
+def _presence_problem(message: SidecarMessage) -> Refusal | None:
+    if message.operation == HostOperation.UNKNOWN and message.version is not None:
+        return Refusal("INVALID_ARGUMENT", "both operation and version must be set or both must be unset")
+    if message.app_id and not message.namespace and message.operation == HostOperation.UNKNOWN:
+        text = "this sidecar reports no namespace, as those before Dapr 1.14 do; supported are 1.16 to 1.18"
+        return Refusal("FAILED_PRECONDITION", text)
+    if not message.app_id or not message.namespace:
+        return Refusal("INVALID_ARGUMENT", "host ID and namespace must be provided")
+    return None
+
+
+def _internal_type_problem(message: SidecarMessage) -> Refusal | None:
+    """Actor types under dapr.internal belong to one application each: workflows, for example."""
+    own = f"{INTERNAL_PREFIX}.{message.namespace}.{message.app_id}"
+    for actor_type in message.actor_types:
+        internal = actor_type == INTERNAL_PREFIX or actor_type.startswith(INTERNAL_PREFIX + ".")
+        if internal and actor_type != own and not actor_type.startswith(own + "."):
+            text = (
+                f"entity {_shortened(actor_type)} is not allowed for app ID {_shortened(message.app_id)} "
+                f"in namespace {_shortened(message.namespace)}"
+            )
+            return Refusal("PERMISSION_DENIED", text)
+    return None
+
+
+def _operation_problem(message: SidecarMessage) -> Refusal | None:
+    if message.operation not in set(HostOperation):
+        return Refusal("INVALID_ARGUMENT", f"unknown host operation {message.operation}")
+    if message.operation in ACKNOWLEDGED_PHASE and message.version is None:
+        name = HostOperation(message.operation).name
+        return Refusal("INVALID_ARGUMENT", f"operation {name} acknowledges an order and must have its version")
+    return None
+
+
+def _limit_problem(message: SidecarMessage) -> Refusal | None:
+    if message.operation in ACKNOWLEDGED_PHASE:
+        return None  # nothing of it but its version is kept
+    if message.actor_types and not message.name:
+        return Refusal("INVALID_ARGUMENT", "host name must be provided, since others find its actors there")
+    for what, text in (("host name", message.name), ("host ID", message.app_id), ("namespace", message.namespace)):
+        if len(text) > NAME_LENGTH_MAX:
+            return Refusal("INVALID_ARGUMENT", f"{what} has {len(text)} characters; the limit is {NAME_LENGTH_MAX}")
+        if CONTROL_CHARACTER.search(text):
+            return Refusal("INVALID_ARGUMENT", f"{what} {text!r} has control characters")
+    if not 0 <= message.port <= 65535:
+        return Refusal("INVALID_ARGUMENT", f"port {message.port} is not between 0 and 65535")
+    if not message.actor_types:
+        return None  # it never becomes a member
+    types = tuple(sorted(set(message.actor_types)))
+    problem = host_problem(SidecarRecord(message.name, message.app_id, types, message.port))
+    if problem is not None:
+        return Refusal("INVALID_ARGUMENT", problem)
+    for actor_type in types:
+        if CONTROL_CHARACTER.search(actor_type):
+            return Refusal("INVALID_ARGUMENT", f"actor type {actor_type!r} has control characters")
+    return None
+
+
+def _shortened(text: str) -> str:
+    """Shorten a name from a stranger: texts of statuses travel in headers, and are logged."""
+    return text if len(text) <= NAME_LENGTH_MAX else text[:NAME_LENGTH_MAX] + "..."
+
+
+def first_message_problem(message: SidecarMessage) -> Refusal | None:
+    """Check what only the first message of a stream must satisfy, after `check_message`."""
+    if message.operation in ACKNOWLEDGED_PHASE:
+        name = HostOperation(message.operation).name
+        return Refusal("INVALID_ARGUMENT", f"the first message must be a report, not the acknowledgement {name}")
+    return None
+
+
+def report_of(message: SidecarMessage) -> SidecarReport:
+    """Return the barrier protocol's form of a message that passed `check_message`."""
+    return SidecarReport(
+        name=message.name,
+        app_id=message.app_id,
+        actor_types=tuple(sorted(set(message.actor_types))),
+        port=message.port,
+        operation=HostOperation(message.operation),
+        version=message.version,
+    )

@@ -1,0 +1,435 @@
+"""The leader's record of each native host. It decides which members and tombstones to remove, and which slots are
+clear: no earlier owner holds them any more.
+
+A host reports: at version v I held exactly these slots, and have released all others. That stays true, so the leader
+keeps the newest report of each incarnation until it removes the incarnation's tombstone, also after the host's stream
+has ended. Rules L1, L2 and L4 of ExclusiveHandoff, and Leases, in tla/.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator
+from itertools import groupby
+from operator import attrgetter
+
+from attrs import define, evolve, field
+
+from callboard.core.hosts.leases import NEVER_MS, overdue_after_ms
+from callboard.core.hosts.messages import Held, Renewal, SlotRun
+from callboard.core.hosts.slot_index import NO_ACTORS, Holding, SlotIndex, excepting, held_runs
+from callboard.core.hosts.tables import runs
+from callboard.core.state.commands import ConfirmClear, FenceSpan, RaiseFences, RemoveTombstones, Room, SlotSpan
+from callboard.core.state.slot_records import Cause, NativeNamespace
+
+LAGGING_IGNORED = 20
+"""Changes of members never wait for so few lagging hosts."""
+
+
+@define(eq=False)
+class KnownHost:
+    """The leader's record of one member or tombstone, in this epoch.
+
+    `process`: its token; empty for a tombstone without one (`Tombstone.process`). `heard_ms`: when the host last sent
+    something itself, or when the epoch began. `answered_ms`: when this leader last answered a renewal of it. `version`,
+    `holding`: its newest report. `holding_number`: the renewal on `connection` that completed `holding`; 0 if a renewal
+    was lost, so that the leader has to ask for a full report. `owing`: for slots that the host still holds although a
+    table took them away, the version of this table, and when the host first reported this version or a later one.
+    `behind`: the oldest version that the leader sent and the host has not reported, and when it was sent.
+    `removed_as_overdue`: the leader removes the host since it was overdue, and answers no renewal of it any more.
+    `grants`: what the leader would grant now; None if it has to be computed anew. `snapshot_from_ms`: from when on the
+    host may request a snapshot again.
+    """
+
+    incarnation: int
+    name: str
+    process: str = field(repr=False)
+    actor_types: tuple[str, ...]
+    heard_ms: int
+    stream_id: int | None = None
+    connection: int = 0
+    answered_ms: int | None = None
+    last_number: int = 0
+    version: int = 0
+    holding: Holding = field(factory=Holding)
+    holding_number: int = 0
+    sent_version: int = 0
+    behind: tuple[int, int] | None = None
+    owing: dict[int, int] = field(factory=dict)
+    removed_as_overdue: bool = False
+    farewell: bool = False
+    grants: tuple[Held, ...] | None = None
+    snapshot_from_ms: int = 0
+
+    @property
+    def holding_known(self) -> bool:
+        """Whether the leader has all renewals that the newest report builds on. If not, `version` may be old too."""
+        return self.holding_number != 0
+
+    def connected(self, stream_id: int, connection: int) -> None:
+        """Note a newer connection of the host. Its first report there must be a full one."""
+        self.stream_id, self.connection, self.holding_number = stream_id, connection, 0
+
+    def may_request_snapshot(self, now_ms: int, tick_ms: int) -> bool:
+        """Whether to answer the host's request for a snapshot. The leader answers at most two requests a tick; hosts
+        send at most one."""
+        if now_ms < self.snapshot_from_ms:
+            return False
+        self.snapshot_from_ms = now_ms + tick_ms // 2
+        return True
+
+    def take_in(self, renewal: Renewal) -> bool:
+        """Note what a renewal reports. Returns whether that changed the leader's record. A report that builds on a lost
+        renewal changes nothing."""
+        self.last_number = renewal.number
+        if renewal.base_number == 0:
+            self.holding = Holding()
+        elif renewal.base_number != self.holding_number:
+            self.holding_number = 0
+            return False
+        said = renewal.taken or renewal.dropped or renewal.retained
+        changed = bool(renewal.base_number == 0 or said or renewal.version != self.version)
+        self.holding.change(renewal.taken, renewal.dropped)
+        self.holding.retain(renewal.retained)
+        self.holding_number = renewal.number
+        self.version = max(self.version, renewal.version)
+        if changed:
+            self.grants = None
+        return changed
+
+    def has_released(self, kind: str, slot: int, since: int) -> bool:
+        """Whether the host holds no right to the slot from before version `since`, and never will again, but for actors
+        that it retains."""
+        return self.version >= since and not self.holding.has_before(kind, slot, since)
+
+    def retained(self, kind: str, slot: int) -> frozenset[str]:
+        """Actors of a released slot whose last turns still run there."""
+        return self.holding.retained.get((kind, slot), NO_ACTORS)
+
+
+@define(eq=False)
+class Liveness:
+    """Decides which members are silent or lag, and which tombstones are over. The epoch began at `started_ms`."""
+
+    namespace: NativeNamespace
+    started_ms: int
+    hosts: dict[int, KnownHost] = field(init=False, factory=dict)
+    tombstone_due_ms: int | None = field(init=False, default=None)
+    """When the next tombstone may be removed."""
+    removals: dict[int, tuple[Cause, str]] = field(init=False, factory=dict)
+    """Members to remove for another reason than silence, with cause and reason."""
+    newest: int = field(init=False, default=0)
+    """The newest incarnation that this leader ever knew."""
+    _heard: dict[int, int] = field(init=False, factory=dict)
+    """When each member last sent something, the longest silent first."""
+    _behind: dict[int, int] = field(init=False, factory=dict)
+    _patient_until_ms: int = field(init=False, default=-NEVER_MS)
+
+    def leader_was_late(self, now_ms: int) -> None:
+        """Count the silence of all hosts from now on, as at the start of an epoch: the leader's process stood still,
+        and hosts' messages may wait to be read."""
+        self._patient_until_ms = now_ms + self.namespace.settings.failure_timeout_ms
+
+    def is_member(self, incarnation: int) -> bool:
+        """Whether the incarnation is a member in the newest state that this leader has seen."""
+        return incarnation in self._heard
+
+    def follow(self, namespace: NativeNamespace, now_ms: int) -> list[KnownHost]:
+        """Follow a change of members or tombstones. Returns the hosts that are no members any more."""
+        self.namespace = namespace
+        present = {member.incarnation: member for member in namespace.members.values()}
+        for incarnation, member in present.items():
+            known = self.hosts.get(incarnation)
+            if known is None:
+                host = member.host
+                self.hosts[incarnation] = KnownHost(incarnation, host.name, host.process, host.actor_types, now_ms)
+                self._heard[incarnation] = now_ms
+            elif known.actor_types != member.host.actor_types:
+                known.actor_types, known.grants = member.host.actor_types, None
+        removed = [self.hosts[incarnation] for incarnation in self._heard if incarnation not in present]
+        for known in removed:
+            self._heard.pop(known.incarnation)
+            self.removals.pop(known.incarnation, None)
+            self._behind.pop(known.incarnation, None)
+        for incarnation, tombstone in namespace.tombstones.items():
+            if incarnation not in self.hosts:
+                self.hosts[incarnation] = KnownHost(incarnation, tombstone.name, tombstone.process, (), now_ms)
+        for incarnation in [each for each in self.hosts if each not in present and each not in namespace.tombstones]:
+            del self.hosts[incarnation]
+        self.newest = max((self.newest, *self.hosts))
+        self.schedule_tombstones(now_ms)
+        return removed
+
+    def stays(self, incarnation: int) -> bool:
+        """Whether the incarnation is a member, and the leader is not about to remove it."""
+        return incarnation in self._heard and incarnation not in self.removals
+
+    def note_heard(self, known: KnownHost, now_ms: int) -> None:
+        """Note that the member itself sent something, and not a relay for it."""
+        known.heard_ms = now_ms
+        self._heard.pop(known.incarnation, None)
+        self._heard[known.incarnation] = now_ms
+
+    def note_tables_sent(self, known: KnownHost, now_ms: int) -> None:
+        """Note that the leader has sent tables up to `sent_version` to the host."""
+        if known.behind is None:
+            known.behind = (known.sent_version, now_ms)
+            self._behind[known.incarnation] = now_ms
+
+    def note_installed(self, known: KnownHost, now_ms: int) -> None:
+        """Note that the host reported a version. Its time for installing newer tables counts from now."""
+        if known.behind is not None and known.version >= known.behind[0]:
+            known.behind = None
+            self._behind.pop(known.incarnation, None)
+            if known.version < known.sent_version:
+                self.note_tables_sent(known, now_ms)
+
+    def silent(self, now_ms: int) -> list[int]:
+        """Members that the leader has not heard for the failure timeout, the longest silent first."""
+        return self._longer_than_timeout(self._heard, now_ms)
+
+    def to_remove(self, now_ms: int, items_max: int) -> dict[int, tuple[Cause, str]]:
+        """Members to remove, with cause and reason, as many as one command takes; silent ones first."""
+        timeout_s = self.namespace.settings.failure_timeout_ms / 1000
+        silent = {
+            each: (Cause.SILENT, f"{self.hosts[each].name} was silent for {timeout_s:g} s")
+            for each in self.silent(now_ms)
+        }
+        return dict(list({**silent, **self.removals}.items())[:items_max])
+
+    def most_lag(self) -> bool:
+        """Whether most members, and not only a few, have not installed the newest tables that the leader sent."""
+        return len(self._behind) > max(LAGGING_IGNORED, len(self._heard) // 2)
+
+    def lagging(self, now_ms: int) -> list[int]:
+        """Members that have not installed a table for the failure timeout since it was sent."""
+        return self._longer_than_timeout(self._behind, now_ms)
+
+    def _longer_than_timeout(self, from_ms: dict[int, int], now_ms: int) -> list[int]:
+        limit_ms = now_ms - self.namespace.settings.failure_timeout_ms
+        found: list[int] = []
+        if now_ms < self._patient_until_ms:
+            return found
+        for incarnation, at_ms in from_ms.items():
+            if at_ms > limit_ms:
+                break
+            found.append(incarnation)
+        return found
+
+    def timeouts_ms(self) -> list[int]:
+        """When the longest silent member, and the one that lags longest, reach the failure timeout."""
+        timeout_ms = self.namespace.settings.failure_timeout_ms
+        oldest = (next(iter(from_ms.values()), None) for from_ms in (self._heard, self._behind))
+        return [max(at_ms + timeout_ms, self._patient_until_ms) for at_ms in oldest if at_ms is not None]
+
+    def wait_over_ms(self, incarnation: int) -> int:
+        """When the last possible lease of a removed incarnation has surely run out (rule L2).
+
+        One tombstone may stand for all hosts of another placement cluster. They may have renewed their leases until
+        this namespace took their store."""
+        known, others_lease_ms = self.hosts[incarnation], self.namespace.tombstones[incarnation].lease_ms
+        last_ms = known.heard_ms if others_lease_ms else known.answered_ms
+        from_ms = self.started_ms if last_ms is None else max(self.started_ms, last_ms)
+        return from_ms + self.namespace.settings.wait_ms(others_lease_ms)
+
+    def schedule_tombstones(self, now_ms: int) -> None:
+        """Compute when the next tombstone may be removed, after a change of tombstones or a farewell."""
+        due = [self._tombstone_until_ms(incarnation, now_ms) for incarnation in self.namespace.tombstones]
+        self.tombstone_due_ms = min(due, default=None)
+
+    def removable_tombstones(self, name: str, now_ms: int, entry_bytes: int) -> RemoveTombstones | None:
+        """The command for tombstones of incarnations that surely hold nothing any more (rule L2), as many as fit, or
+        None."""
+        if self.tombstone_due_ms is None or now_ms < self.tombstone_due_ms:
+            return None
+        gone = (each for each in self.namespace.tombstones if self._tombstone_until_ms(each, now_ms) <= now_ms)
+        fitting = Room.beside(RemoveTombstones(name, ()), entry_bytes).take(gone)
+        return RemoveTombstones(name, fitting) if fitting else None
+
+    def _tombstone_until_ms(self, incarnation: int, now_ms: int) -> int:
+        return now_ms if self.hosts[incarnation].farewell else self.wait_over_ms(incarnation)
+
+
+@define(eq=False)
+class Releases:
+    """Finds the slots that are clear, so that the leader can grant them to their owners; the fences that owners ask
+    for; and the hosts that are late with releasing slots."""
+
+    index: SlotIndex
+    hosts: dict[int, KnownHost]
+    retained: dict[tuple[str, int], frozenset[str]] = field(init=False, factory=dict)
+    """Busy actors of slots that all earlier owners have released otherwise. None are left when their last turns are
+    over; the slot stays here until the log says that it is clear."""
+    _ready: dict[tuple[str, int], int] = field(init=False, factory=dict)
+    fence_wishes: dict[int, tuple[int, tuple[Held, ...]]] = field(init=False, factory=dict)
+    """By owner: since when it has asked for higher fences, and the slots of its newest request that still need one."""
+    _overdue_from_ms: dict[int, int] = field(init=False, factory=dict)
+    """When each host that owes slots becomes overdue."""
+
+    @property
+    def namespace(self) -> NativeNamespace:
+        """The namespace as of the last `update`."""
+        return self.index.namespace
+
+    def update(self, namespace: NativeNamespace, now_ms: int) -> set[int]:
+        """Follow a change of the namespace. Returns the incarnations whose grants may have changed."""
+        rights_before = self.namespace.rights
+        affected = self.index.update(namespace)
+        if namespace.rights is not rights_before:
+            self._ready, self._overdue_from_ms, self.retained = {}, {}, {}
+            for incarnation, (_, wished) in list(self.fence_wishes.items()):
+                self.request(incarnation, wished, now_ms)
+            for incarnation in self.index.waiting:
+                if incarnation in self.hosts:
+                    affected |= self.examine(self.hosts[incarnation], now_ms)
+            for host in self.hosts.values():
+                if host.incarnation not in self.index.waiting:
+                    host.owing = {}
+        return affected
+
+    def examine(self, host: KnownHost, now_ms: int) -> set[int]:
+        """Find the slots that are clear now (rule L1), completely or except for retained actors, since this host has
+        reported something or other slots wait for it. Returns the owners of slots whose retained actors changed."""
+        owed, owners = set[int](), set[int]()
+        for kind, slots in self.index.waiting.get(host.incarnation, {}).items():
+            table, pending = self.namespace.tables[kind], self.namespace.rights[kind].pending
+            since = table.since
+            for slot in slots:
+                if host.has_released(kind, slot, since[slot]):
+                    retained = self._retained(pending[slot], kind, slot, since[slot])
+                    if retained is None:
+                        continue
+                    if not retained:
+                        self._ready[kind, slot] = since[slot]
+                    if self.retained.get((kind, slot), NO_ACTORS) != retained:
+                        self.retained[kind, slot] = retained
+                        owners.add(table.owners[slot])
+                elif host.version >= since[slot]:
+                    owed.add(since[slot])
+        host.owing = {since: host.owing.get(since, now_ms) for since in sorted(owed)}
+        if owed:
+            from_ms = min(host.owing.values()) + overdue_after_ms(self.namespace.settings)
+            self._overdue_from_ms[host.incarnation] = from_ms
+        else:
+            self._overdue_from_ms.pop(host.incarnation, None)
+        for owner in owners & self.hosts.keys():
+            self.hosts[owner].grants = None
+        return owners
+
+    def _retained(self, givers: Iterable[int], kind: str, slot: int, since: int) -> frozenset[str] | None:
+        """The actors that earlier owners retain, or None if one of them has not released the slot."""
+        retained = NO_ACTORS
+        for giver in givers:
+            known = self.hosts.get(giver)
+            if known is None or not known.has_released(kind, slot, since):
+                return None
+            retained |= known.retained(kind, slot)
+        return retained
+
+    def pending_sinces(self) -> set[int]:
+        """The `since` of all slots that wait for earlier owners."""
+        tables = self.namespace.tables
+        return {tables[kind].since[slot] for kind, rights in self.namespace.rights.items() for slot in rights.pending}
+
+    def overdue_ms(self, host: KnownHost, now_ms: int) -> int | None:
+        """For how long the host has been overdue, or None if it is not.
+
+        A host is overdue if it reported a table and still holds slots that this table took away after
+        `overdue_after_ms`, or if it renews its lease but has not installed a table for the failure timeout.
+        """
+        late = [now_ms - at_ms - overdue_after_ms(self.namespace.settings) for at_ms in host.owing.values()]
+        if host.behind is not None and host.heard_ms > host.behind[1]:
+            late.append(now_ms - host.behind[1] - self.namespace.settings.failure_timeout_ms)
+        worst = max(late, default=-1)
+        return worst if worst >= 0 else None
+
+    def overdue_times_ms(self, removals: Container[int]) -> list[int]:
+        """When each host that owes slots becomes overdue; without hosts that the leader removes anyway."""
+        return [at_ms for each, at_ms in self._overdue_from_ms.items() if each not in removals]
+
+    def owing_too_long(self, now_ms: int) -> list[int]:
+        """Hosts that are overdue with releasing slots."""
+        return [each for each, at_ms in self._overdue_from_ms.items() if at_ms <= now_ms]
+
+    def request(self, owner: int, requests: Iterable[Held], now_ms: int) -> None:
+        """Note for which slots an owner asks for higher fences (rule L4): only those that it asks for with the present
+        `since` and fence. If it names a lower fence, it has missed a grant, which the leader repeats anyway. A host
+        repeats its requests until they are granted, so that only its newest message counts."""
+        wished = tuple(run for held in requests for run in self._present(held, owner))
+        from_ms, _ = self.fence_wishes.pop(owner, (now_ms, ()))
+        if wished:
+            self.fence_wishes[owner] = from_ms, wished
+
+    def _present(self, held: Held, owner: int) -> list[Held]:
+        """The slots of `held` that `owner` has now with this `since` and fence.
+
+        One short message can name all slots of a thousand types, so that this loop has to be quick.
+        """
+        kind, first, end = held.actor_type, held.first, held.first + held.count
+        rights = self.namespace.rights.get(kind)
+        if rights is None:
+            return []
+        table, wanted = self.namespace.tables[kind], (owner, held.since, held.fence)
+        now = zip(table.owners[first:end], table.since[first:end], rights.fences[first:end], strict=True)
+        slots = [slot for slot, each in enumerate(now, first) if each == wanted]
+        if len(slots) == held.count:
+            return [held]
+        return [Held(kind, *run, held.since, held.fence) for run in runs(slots)]
+
+    def confirmation(self, name: str, entry_bytes: int) -> ConfirmClear | None:
+        """The command for slots that are clear, as many as fit, or None."""
+        if not self._ready:
+            return None
+        clear = (span for kind in sorted({kind for kind, _ in self._ready}) for span in self._clear_spans(kind))
+        return ConfirmClear(name, Room.beside(ConfirmClear(name, ()), entry_bytes).take(clear))
+
+    def _clear_spans(self, kind: str) -> Iterator[SlotSpan]:
+        """The fewest spans that name the clear slots of a type, and no slot that has to wait on.
+
+        A span reaches over slots that have another `since` or wait for nobody, which `apply` leaves alone (rule S4).
+        After many changes a host's slots are scattered, and a span for each would take dozens of commands.
+        """
+        since = self.namespace.tables[kind].since
+        waiting = sorted((since[slot], slot) for slot in self.namespace.rights[kind].pending)
+        for clear_since, group in groupby((slot for _, slot in waiting), lambda slot: self._ready.get((kind, slot))):
+            if clear_since is not None:
+                slots = list(group)
+                yield SlotSpan(kind, slots[0], slots[-1] - slots[0] + 1, clear_since)
+
+    def raised_fences(self, name: str, entry_bytes: int) -> RaiseFences | None:
+        """The command for fences that owners asked for, as many as fit, or None."""
+        if not self.fence_wishes:
+            return None
+        wished = sorted(
+            (held for _, each in self.fence_wishes.values() for held in each), key=attrgetter("actor_type", "first")
+        )
+        spans = (FenceSpan(each.actor_type, each.first, each.count, each.since, each.fence) for each in wished)
+        return RaiseFences(name, Room.beside(RaiseFences(name, ()), entry_bytes).take(spans))
+
+    def grants(self, host: KnownHost) -> tuple[Held, ...]:
+        """Return the slots that are granted to the host and that it does not report as held (rule L3)."""
+        if host.grants is None:
+            found = held_runs(self.index.granted(host.incarnation, host.actor_types, host.holding, self.retained))
+            spans = excepting(found, {key: actors for key, actors in self.retained.items() if actors})
+            host.grants = tuple(self._naming_hosts(each) if each.without else each for each in spans)
+        return host.grants
+
+    def _naming_hosts(self, granted: Held) -> Held:
+        """The grant of a slot with the incarnations that retain its actors."""
+        kind, slot = granted.actor_type, granted.first
+        hosts = [self.hosts[each] for each in self.namespace.rights[kind].pending.get(slot, ()) if each in self.hosts]
+        found = {actor_id: host.incarnation for host in hosts for actor_id in host.retained(kind, slot)}
+        return evolve(granted, retained_by=tuple(found.get(actor_id, 0) for actor_id in granted.without))
+
+
+def renewal_problem(renewal: Renewal, namespace: NativeNamespace) -> str | None:
+    """Why no correct host sends this, as one line naming field and value, or None."""
+    if renewal.version > namespace.version.wire:
+        return f"table version {renewal.version} is above the newest, {namespace.version.wire}"
+    named: tuple[Held | SlotRun, ...] = (*renewal.taken, *renewal.dropped, *renewal.requests)
+    for each in named:
+        if each.first < 0 or each.count < 1 or each.first + each.count > namespace.slots:
+            last = each.first + each.count - 1
+            return f"slots {each.first} to {last} are not within 0 to {namespace.slots - 1}"
+        if each.actor_type not in namespace.tables:
+            return f"no actor type {each.actor_type[:255]}"
+    return None

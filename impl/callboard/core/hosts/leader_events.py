@@ -1,0 +1,219 @@
+"""Bounds, events and effects of the leader's side of the native protocol (leader.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from attrs import field, frozen
+
+from callboard.core.hosts.messages import (
+    Farewell,
+    Gone,
+    Grants,
+    Hello,
+    Renewal,
+    RenewalAnswer,
+    TableRequest,
+    Tick,
+    Welcome,
+)
+from callboard.core.hosts.tables import TableDelta
+from callboard.core.state.commands import Command
+from callboard.core.state.records import Answer
+from callboard.core.state.slot_records import NativeNamespace
+
+
+@frozen
+class LeaderLimits:
+    """Bounds of one namespace's leader. `grants_max`: spans in one message; the others follow with the next answer.
+
+    `steps_kept`: how many changes of version a host may have missed to get deltas and no snapshot.
+    `command_bytes_max`: the largest command that the log takes. `stores_may_change`: whether hosts may bring another
+    state store than the namespace had, without an operator's word, once no host has the former one.
+    """
+
+    streams_max: int = 20_000
+    batch_items_max: int = 500
+    command_bytes_max: int = 48 * 1024
+    grants_max: int = 5000
+    steps_kept: int = 64
+    stores_may_change: bool = False
+
+
+# -- events ----------------------------------------------------------------------------------------------
+
+
+@frozen
+class StateChanged:
+    """The replicated namespace changed. Comes before the events of later log entries.
+
+    `epoch` is that of the replicated state: a leader of an earlier epoch does nothing any more.
+    """
+
+    namespace: NativeNamespace
+    epoch: int
+
+
+@frozen
+class HelloReceived:
+    """A hello came by a stream. Stream ids are never used twice."""
+
+    stream_id: int
+    hello: Hello
+
+
+@frozen
+class RenewalReceived:
+    """A renewal came by a stream."""
+
+    stream_id: int
+    renewal: Renewal
+
+
+@frozen
+class RenewalsReceived:
+    """Several renewals came at about the same time. To take them in together costs less than one by one."""
+
+    renewals: Sequence[RenewalReceived]
+
+
+@frozen
+class FarewellReceived:
+    """A farewell came by a stream."""
+
+    stream_id: int
+    farewell: Farewell
+
+
+@frozen
+class TableRequested:
+    """A host requested a snapshot of the tables."""
+
+    stream_id: int
+    request: TableRequest
+
+
+@frozen
+class StreamEnded:
+    """A stream ended, from whichever side."""
+
+    stream_id: int
+
+
+@frozen
+class LeadershipConfirmed:
+    """The check succeeded: its entry, proposed after `RequestLeadershipCheck`, was applied in this leader's epoch."""
+
+    check_id: int
+
+
+@frozen
+class LeadershipNotConfirmed:
+    """The check's entry did not commit, or its outcome is unknown."""
+
+    check_id: int
+
+
+@frozen
+class ProposalDone:
+    """The command was applied, with this answer. `StateChanged` with its effect came before."""
+
+    proposal_id: int
+    answer: Answer
+
+
+@frozen
+class ProposalFailed:
+    """The command was not applied, or its outcome is unknown. The leader computes it anew after a pause."""
+
+    proposal_id: int
+
+
+MessageFromHost = HelloReceived | RenewalReceived | FarewellReceived | TableRequested
+LeaderEvent = (
+    StateChanged
+    | MessageFromHost
+    | RenewalsReceived
+    | StreamEnded
+    | LeadershipConfirmed
+    | LeadershipNotConfirmed
+    | ProposalDone
+    | ProposalFailed
+    | Tick
+)
+
+
+# -- effects ---------------------------------------------------------------------------------------------
+
+
+@frozen
+class SendWelcome:
+    """Write a welcome to a stream."""
+
+    stream_id: int
+    welcome: Welcome
+
+
+@frozen
+class SendTable:
+    """Write a delta or snapshot of the tables to a stream. One encoding serves all streams."""
+
+    stream_id: int
+    delta: TableDelta
+
+
+@frozen
+class SendAnswer:
+    """Write an answer to a stream."""
+
+    stream_id: int
+    answer: RenewalAnswer
+
+
+@frozen
+class SendGrants:
+    """Write grants to a stream."""
+
+    stream_id: int
+    grants: Grants
+
+
+@frozen
+class SendGone:
+    """Write GONE to a stream. The host ends the stream."""
+
+    stream_id: int
+    gone: Gone
+
+
+@frozen
+class CloseStream:
+    """End a stream with a gRPC status (its name, as in `FAILED_PRECONDITION`). Its `StreamEnded` may be left out."""
+
+    stream_id: int
+    status: str
+    text: str
+
+
+@frozen
+class RequestLeadershipCheck:
+    """Ask a quorum whether this leader still leads: propose `ConfirmEpoch(epoch)` after this effect, and report the
+    outcome. One entry may serve several namespaces that asked before it was proposed.
+
+    `renewals`: those that the leader answers once it is confirmed, as numbers by incarnation.
+    """
+
+    check_id: int
+    renewals: Mapping[int, int] = field(factory=dict, eq=False)
+
+
+@frozen
+class Propose:
+    """Put this command into the log. `ProposalDone` or `ProposalFailed` answers."""
+
+    proposal_id: int
+    command: Command
+
+
+MessageToHost = SendWelcome | SendAnswer | SendGrants | SendGone
+LeaderEffect = MessageToHost | SendTable | CloseStream | RequestLeadershipCheck | Propose

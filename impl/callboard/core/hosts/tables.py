@@ -1,0 +1,219 @@
+"""Views of a namespace's tables, as hosts have them, and deltas between the views.
+
+`patch(before, diff(before, after)) == after`. Each delta names the version that it starts from and the digest of its
+result, so a host that applies it to anything else, or whose own copy went wrong, refuses it and keeps what it has
+(`TableAgreement`). A snapshot is a delta from nothing (`from_version` 0).
+
+Actor types with the same changes are one group; consecutive slots with the same change are one range. No loop in here
+runs over all slots: differences are found by comparing long pieces, digests by packing whole tables.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from attrs import define, field, frozen
+
+from callboard.core.state.slot_records import NOBODY, NativeNamespace, SlotTable
+from callboard.core.state.table_view import (
+    HostEntry,
+    TableError,
+    TableView,
+    changed_between,
+    empty_view,
+    make_view,
+    view_of,
+)
+
+
+class SlotRange(NamedTuple):
+    """Consecutive slots that came to the same owner (an incarnation, or 0 for nobody) at the same version."""
+
+    first: int
+    length: int
+    owner: int
+    since: int
+
+
+@frozen
+class TypeChanges:
+    """The slots that changed alike in each of these actor types. A type not seen before starts with all slots empty."""
+
+    actor_types: tuple[str, ...]
+    ranges: tuple[SlotRange, ...]
+
+
+@frozen
+class TableDelta:
+    """The difference between the tables of `from_version` (0: no tables) and those of `to_version`.
+
+    `hosts`: new or changed entries, ascending by incarnation; `hosts_gone`: incarnations that left, ascending;
+    `types_gone`: actor types without a table any more, sorted; `digest`: of the view after it.
+    """
+
+    from_version: int
+    to_version: int
+    slot_bits: int
+    hosts: tuple[HostEntry, ...] = ()
+    hosts_gone: tuple[int, ...] = ()
+    changes: tuple[TypeChanges, ...] = ()
+    types_gone: tuple[str, ...] = ()
+    digest: bytes = b""
+
+    @property
+    def is_snapshot(self) -> bool:
+        """Whether it can be applied to whatever is installed."""
+        return self.from_version == 0
+
+
+def diff(before: TableView | None, after: TableView) -> TableDelta:
+    """Return the difference from `before` to `after`, which is newer; a snapshot if `before` is None."""
+    origin = before if before is not None else empty_view(after.slot_bits)
+    hosts = tuple(entry for key, entry in after.hosts.items() if origin.hosts.get(key) != entry)
+    gone = tuple(key for key in origin.hosts if key not in after.hosts)
+    ranges_of: dict[tuple[int, int], tuple[SlotRange, ...]] = {}
+    groups: dict[tuple[bool, tuple[SlotRange, ...]], list[str]] = {}
+    blank = _blank(after.slot_bits)
+    for kind, table in after.tables.items():
+        old = origin.tables.get(kind, blank)
+        key = (id(old), id(table))
+        if key not in ranges_of:
+            ranges_of[key] = _ranges(table, changed_between(old, table))
+        if ranges_of[key] or kind not in origin.tables:
+            groups.setdefault((kind in origin.tables, ranges_of[key]), []).append(kind)
+    return TableDelta(
+        from_version=origin.version,
+        to_version=after.version,
+        slot_bits=after.slot_bits,
+        hosts=hosts,
+        hosts_gone=gone,
+        changes=tuple(TypeChanges(tuple(kinds), ranges) for (_, ranges), kinds in groups.items()),
+        types_gone=tuple(kind for kind in origin.tables if kind not in after.tables),
+        digest=after.digest,
+    )
+
+
+def patch(view: TableView, delta: TableDelta) -> TableView:
+    """Return the view after `delta`. Raises TableError if the delta starts from another version, names slots that do
+    not exist, or has another digest than the result. Does not change `view`."""
+    origin = empty_view(delta.slot_bits) if delta.is_snapshot else view
+    if origin.version != delta.from_version:
+        raise TableError(f"delta starts from version {delta.from_version}, but {origin.version} is installed")
+    if delta.to_version <= view.version:
+        raise TableError(f"delta leads to version {delta.to_version}, but {view.version} is installed")
+    if origin.slot_bits != delta.slot_bits:
+        raise TableError(f"delta has 2^{delta.slot_bits} slots, but 2^{origin.slot_bits} are installed")
+    hosts, tables = dict(origin.hosts), dict(origin.tables)
+    for incarnation in delta.hosts_gone:
+        hosts.pop(incarnation, None)
+    for kind in delta.types_gone:
+        tables.pop(kind, None)
+    hosts.update((entry.incarnation, entry) for entry in delta.hosts)
+    blank = _blank(delta.slot_bits)
+    for change in delta.changes:
+        patched: dict[int, SlotTable] = {}
+        for kind in change.actor_types:
+            old = tables.get(kind, blank)
+            if id(old) not in patched:
+                patched[id(old)] = _patch_table(old, change.ranges)
+            tables[kind] = patched[id(old)]
+    result = make_view(delta.to_version, delta.slot_bits, hosts, tables)
+    if result.digest != delta.digest:
+        text = f"digest {result.digest.hex()} of the result at version {delta.to_version} is not {delta.digest.hex()}"
+        raise TableError(text)
+    return result
+
+
+def runs(slots: Iterable[int]) -> list[tuple[int, int]]:
+    """Ascending slots as (first, count) of consecutive ones."""
+    found: list[tuple[int, int]] = []
+    for slot in slots:
+        if found and slot == found[-1][0] + found[-1][1]:
+            found[-1] = (found[-1][0], found[-1][1] + 1)
+        else:
+            found.append((slot, 1))
+    return found
+
+
+def _ranges(table: SlotTable, slots: list[int]) -> tuple[SlotRange, ...]:
+    found: list[tuple[int, int, int, int]] = []
+    for slot in slots:
+        owner, since = table.owners[slot], table.since[slot]
+        if found:
+            first, count, last_owner, last_since = found[-1]
+            if first + count == slot and last_owner == owner and last_since == since:
+                found[-1] = (first, count + 1, owner, since)
+                continue
+        found.append((slot, 1, owner, since))
+    return tuple(map(SlotRange._make, found))
+
+
+def _blank(slot_bits: int) -> SlotTable:
+    return SlotTable((NOBODY,) * (1 << slot_bits), (0,) * (1 << slot_bits))
+
+
+def _patch_table(before: SlotTable, ranges: tuple[SlotRange, ...]) -> SlotTable:
+    owners, since = list(before.owners), list(before.since)
+    for each in ranges:
+        end = each.first + each.length
+        if each.first < 0 or each.length < 1 or end > len(owners):
+            raise TableError(f"delta changes slots {each.first} to {end - 1} of {len(owners)}")
+        owners[each.first : end] = [each.owner] * each.length
+        since[each.first : end] = [each.since] * each.length
+    return SlotTable(tuple(owners), tuple(since))
+
+
+def former_owners(before: TableView, delta: TableDelta) -> set[int]:
+    """The owners, before `delta`, of the slots that it changes."""
+    found = set[int]()
+    for change in delta.changes:
+        tables = {id(table): table for kind in change.actor_types if (table := before.tables.get(kind)) is not None}
+        for table in tables.values():
+            found.update(*(table.owners[each.first : each.first + each.length] for each in change.ranges))
+    return found
+
+
+def changed_types(before: TableView | None, after: TableView) -> tuple[str, ...]:
+    """Actor types whose owners, or whose owners' addresses, may be others than before."""
+    if before is None or before.hosts != after.hosts:
+        return tuple(after.tables)
+    return tuple(kind for kind, table in after.tables.items() if before.tables.get(kind) is not table)
+
+
+@define(eq=False)
+class TableFeed:
+    """Keeps `steps_kept` changes of version: hosts that missed more get a snapshot."""
+
+    steps_kept: int
+    view: TableView
+    _steps: deque[tuple[bytes, TableDelta]] = field(init=False)
+    """The digest before each kept change, and the change."""
+    _snapshot: TableDelta | None = field(init=False, default=None)
+
+    def __attrs_post_init__(self) -> None:
+        self._steps = deque(maxlen=self.steps_kept)
+
+    def follow(self, namespace: NativeNamespace) -> None:
+        """Keep the change from the last version to the namespace's present one."""
+        earlier, self.view, self._snapshot = self.view, view_of(namespace), None
+        self._steps.append((earlier.digest, diff(earlier, self.view)))
+
+    def path(self, version: int, digest: bytes | None = None) -> list[TableDelta]:
+        """The deltas that lead from a table to the newest one; a snapshot if no others do.
+
+        `digest`: of the table; None if it is known to be right.
+        """
+        if version == self.view.version and digest in {None, self.view.digest}:
+            return []
+        steps = [(before, step) for before, step in self._steps if step.from_version >= version]
+        if not steps or steps[0][1].from_version != version or digest not in {None, steps[0][0]}:
+            return [self.snapshot()]
+        return [step for _, step in steps]
+
+    def snapshot(self) -> TableDelta:
+        """The delta from the empty table to the newest one."""
+        if self._snapshot is None:
+            self._snapshot = diff(None, self.view)
+        return self._snapshot

@@ -1,0 +1,76 @@
+"""Translates effects of hosts and leaders into steps of the specification, for traces (callboard.core.state.tracing)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from callboard.core.hosts.host_events import (
+    CancelTurns,
+    Ended,
+    Granted,
+    HostEffect,
+    SendHello,
+    SendRenewal,
+    SendTableRequest,
+    TurnsOf,
+)
+from callboard.core.hosts.leader_events import LeaderEffect, Propose, RequestLeadershipCheck, SendAnswer, SendGrants
+from callboard.core.hosts.messages import Held, Renewal, SlotRun
+from callboard.core.state.commands import ConfirmClear
+from callboard.core.state.tracing import Step
+
+
+def leader_step(effect: LeaderEffect) -> Step | None:
+    """The step of the specification that an effect of the leader stands for, or None."""
+    match effect:
+        case SendAnswer(_, answer):
+            told = {"incarnation": answer.incarnation, "number": answer.number, "version": answer.version}
+            return "SendAnswer", {**told, "grants": held_fields(answer.grants)}
+        case SendGrants(_, grants):
+            return "SendGrants", {"incarnation": grants.incarnation, "grants": held_fields(grants.grants)}
+        case RequestLeadershipCheck(check_id, renewals):
+            return "ProposeRound", {"round": check_id, "items": [list(each) for each in renewals.items()]}
+        case Propose(_, ConfirmClear(_, spans)):
+            slots = [[each.actor_type, each.first, each.count, each.since] for each in spans]
+            return "ProposeConfirm", {"slots": slots}
+    return None
+
+
+def host_step(effect: HostEffect, epoch: int) -> Step | None:
+    """The step of the specification that an effect of a host stands for, or None. `epoch`: the newest it knows."""
+    match effect:
+        case SendHello(_, hello) if hello.incarnation:
+            return "SendReport", {"version": hello.have_version}
+        case SendTableRequest(_, request):
+            return "SendReport", {"version": request.have_version}
+        case SendRenewal(_, renewal):
+            return "SendRenewal", _renewal_fields(renewal)
+        case Granted(spans, again=False) if spans[0].fence:  # else the policy is `eventual`
+            return "Accept", {"rights": held_fields(spans), "epoch": epoch}
+        case Ended(spans, reason):
+            return "LetGo", {"slots": run_fields(spans), "reason": reason.value}
+        case CancelTurns(turns_of=TurnsOf.ALL):
+            return "Cancel", {}
+    return None
+
+
+def _renewal_fields(renewal: Renewal) -> dict[str, object]:
+    return {
+        "number": renewal.number,
+        "base_number": renewal.base_number,
+        "version": renewal.version,
+        "taken": held_fields(renewal.taken),
+        "dropped": run_fields(renewal.dropped),
+        "retained": run_fields(SlotRun(each.actor_type, each.slot, 1) for each in renewal.retained),
+        "requests": held_fields(renewal.requests),
+    }
+
+
+def held_fields(spans: Iterable[Held]) -> list[list[object]]:
+    """Rights as [actor type, first slot, count, since, fence]."""
+    return [[each.actor_type, each.first, each.count, each.since, each.fence] for each in spans]
+
+
+def run_fields(runs: Iterable[SlotRun]) -> list[list[object]]:
+    """Slots as [actor type, first slot, count]."""
+    return [[each.actor_type, each.first, each.count] for each in runs]

@@ -1,0 +1,166 @@
+"""Shows operators what the leader knows: which slots wait, for whom, since when and why; and leases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from attrs import define, field, frozen
+
+from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases
+from callboard.core.hosts.leases import overdue_after_ms
+from callboard.core.state.slot_records import NOBODY
+
+# -- views of operators ----------------------------------------------------------------------------------
+
+
+FINISHES_TURNS = "finishes turns"
+
+
+@frozen
+class Giver:
+    """An earlier owner that slots wait for, or THE_LEADER. `why`: `draining`, `not heard`, `removed` (its lease runs
+    out), `overdue`, `released` (the slots wait only for others), or `finishes turns` (only of the actors in `retained`;
+    the owner serves all others). `remaining_ms`: at most so long, if there is a bound."""
+
+    incarnation: int
+    name: str
+    why: str
+    remaining_ms: int | None
+    retained: tuple[str, ...] = ()
+
+
+THE_LEADER = Giver(NOBODY, "the leader", "gives new fences", None)
+"""Slots whose owner had lost its lease wait for the leader, until their new fences are in the log."""
+
+
+@frozen
+class Waiting:
+    """Consecutive slots that are not granted to `owner` yet, and the earlier owners that they wait for, or THE_LEADER.
+
+    `waited_ms`: since this leader first saw that change of owner, or first heard the owner ask for new fences.
+    """
+
+    actor_type: str
+    first: int
+    count: int
+    owner: int
+    since: int
+    waited_ms: int
+    givers: tuple[Giver, ...]
+
+    @property
+    def is_served(self) -> bool:
+        """Whether the owner serves these slots, and only waits for the last turns of some actors."""
+        return all(giver.retained or giver.why == "released" for giver in self.givers)
+
+
+@frozen
+class LeaseState:
+    """One member as the leader sees it. `heard_ms`: since its last renewal. `margin_ms`: the rest of the failure
+    timeout, after which the leader removes the member."""
+
+    incarnation: int
+    name: str
+    connected: bool
+    heard_ms: int
+    margin_ms: int
+
+
+GiverOf = Callable[[int, str, int, int], Giver]
+
+
+@define(eq=False)
+class OperatorViews:
+    """What operators see of one leader epoch. Times are readings of the leader's clock."""
+
+    _releases: Releases
+    _liveness: Liveness
+    _waits_from_ms: dict[int, int] = field(init=False, factory=dict)
+    """Since when slots have waited, by their `since`."""
+
+    def note_waits(self, now_ms: int) -> None:
+        """Note since when each slot waits, after a change of the slots that wait."""
+        sinces = self._releases.pending_sinces()
+        self._waits_from_ms = {since: self._waits_from_ms.get(since, now_ms) for since in sinces}
+
+    def handoffs(self, now_ms: int) -> list[Waiting]:
+        """Slots that are not granted to their owner yet: the answer to "why is my actor not served?". As runs with the
+        same owner, `since` and givers: by actor type and slot, and then those that wait for new fences."""
+        found: list[Waiting] = []
+        for kind, slot, owner, since, givers in _pending(self._releases, self._giver_at(now_ms)):
+            last = found[-1] if found else None
+            if (
+                last is not None
+                and (last.actor_type, last.first + last.count, last.owner, last.since) == (kind, slot, owner, since)
+                and last.givers == givers
+            ):
+                found[-1] = Waiting(kind, last.first, last.count + 1, owner, since, last.waited_ms, givers)
+            else:
+                waited_ms = max(0, now_ms - self._waits_from_ms.get(since, now_ms))
+                found.append(Waiting(kind, slot, 1, owner, since, waited_ms, givers))
+        return found + self.without_fence(now_ms)
+
+    def without_fence(self, now_ms: int) -> list[Waiting]:
+        """Slots whose owners lost their leases and wait for THE_LEADER."""
+        return [
+            Waiting(each.actor_type, each.first, each.count, owner, each.since, max(0, now_ms - from_ms), (THE_LEADER,))
+            for owner, (from_ms, wished) in self._releases.fence_wishes.items()
+            for each in wished
+        ]
+
+    def _giver_at(self, now_ms: int) -> GiverOf:
+        releases = self._releases
+
+        def giver(incarnation: int, kind: str, slot: int, since: int) -> Giver:
+            known = releases.hosts.get(incarnation)
+            tombstone = releases.namespace.tombstones.get(incarnation)
+            if tombstone is not None:
+                wait_ms = max(0, self._liveness.wait_over_ms(incarnation) - now_ms)
+                return Giver(incarnation, tombstone.name, "removed", wait_ms)
+            if known is None:
+                return Giver(incarnation, "", "not heard", None)
+            why, remaining_ms = _why(releases, known, (kind, slot, since), now_ms)
+            retained = tuple(sorted(known.retained(kind, slot))) if why == FINISHES_TURNS else ()
+            return Giver(incarnation, known.name, why, remaining_ms, retained)
+
+        return giver
+
+    def leases(self, now_ms: int) -> list[LeaseState]:
+        """Every member as the leader sees it, by incarnation."""
+        timeout_ms = self._releases.namespace.settings.failure_timeout_ms
+        return [
+            LeaseState(
+                incarnation=known.incarnation,
+                name=known.name,
+                connected=known.stream_id is not None,
+                heard_ms=now_ms - known.heard_ms,
+                margin_ms=max(0, known.heard_ms + timeout_ms - now_ms),
+            )
+            for known in _members(self._releases)
+        ]
+
+
+def _pending(releases: Releases, giver: GiverOf) -> Iterator[tuple[str, int, int, int, tuple[Giver, ...]]]:
+    for kind, rights in releases.namespace.rights.items():
+        table = releases.namespace.tables[kind]
+        for slot, incarnations in sorted(rights.pending.items()):
+            since = table.since[slot]
+            yield kind, slot, table.owners[slot], since, tuple(giver(each, kind, slot, since) for each in incarnations)
+
+
+def _why(releases: Releases, known: KnownHost, of: tuple[str, int, int], now_ms: int) -> tuple[str, int | None]:
+    kind, slot, since = of
+    settings = releases.namespace.settings
+    if known.has_released(kind, slot, since):
+        return (FINISHES_TURNS, None) if known.retained(kind, slot) else ("released", 0)
+    if releases.overdue_ms(known, now_ms) is not None:
+        return "overdue", None
+    if known.version >= since:
+        from_ms = known.owing.get(since, now_ms)
+        return "draining", from_ms + overdue_after_ms(settings) - now_ms
+    return "not heard", max(0, known.heard_ms + settings.failure_timeout_ms - now_ms)
+
+
+def _members(releases: Releases) -> list[KnownHost]:
+    incarnations = sorted(member.incarnation for member in releases.namespace.members.values())
+    return [releases.hosts[incarnation] for incarnation in incarnations]

@@ -1,0 +1,216 @@
+"""The encoding of the whole replicated state, and its digest.
+
+A snapshot is MAGIC, one byte of format version, a BLAKE2b-128 checksum of the rest, and the state as msgpack with
+sorted keys. Equal states give equal bytes on every replica and Python version, so `digest` compares replicas
+(`ReplicaAgreement`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from itertools import groupby
+
+import msgspec
+from attrs import Factory, evolve, fields, fields_dict, frozen
+
+from callboard.core.state.feature_levels import require_known_level
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import (
+    SLOT_BITS_MAX,
+    HandoffSettings,
+    HostHistory,
+    HostMark,
+    NativeMember,
+    NativeNamespace,
+    OwnedStore,
+    SlotRights,
+    SlotTable,
+    Tombstone,
+)
+from callboard.core.state.versions import Policy, Version
+
+Runs = list[tuple[int, int]]
+"""(how often, number), in order."""
+
+
+@frozen
+class StoredTable:
+    """A `SlotTable`, and its rights under policy `exclusive`."""
+
+    owners: Runs
+    since: Runs
+    fences: Runs = Factory(list)
+    pending: dict[int, tuple[int, ...]] = Factory(dict)
+
+
+@frozen
+class StoredNamespace:
+    """A `NativeNamespace`; `actor_types` gives each type's position in `tables`."""
+
+    policy: Policy
+    version: Version
+    slot_bits: int
+    settings: HandoffSettings
+    fence: int
+    members: dict[str, NativeMember]
+    marks: dict[str, HostMark]
+    tombstones: dict[int, Tombstone]
+    actor_types: dict[str, int]
+    tables: list[StoredTable]
+    stores: tuple[OwnedStore, ...] = ()
+    history: dict[str, HostHistory] = Factory(dict)
+    restored_store_id: str = ""
+
+
+KEPT_AS_THEY_ARE = tuple(each for each in fields_dict(StoredNamespace) if each not in {"actor_types", "tables"})
+"""The fields of a namespace that a snapshot has in the same form."""
+
+
+def stored(namespace: NativeNamespace) -> StoredNamespace:
+    """Equal namespaces give equal records, whether or not their equal tables are one object in memory."""
+    tables: list[StoredTable] = []
+    by_identity: dict[tuple[int, int], int] = {}
+    actor_types: dict[str, int] = {}
+    for kind, table in sorted(namespace.tables.items()):
+        rights = namespace.rights.get(kind)
+        identity = (id(table), id(rights))
+        if identity not in by_identity:
+            content = _stored_table(table, rights)
+            if content not in tables:
+                tables.append(content)
+            by_identity[identity] = tables.index(content)
+        actor_types[kind] = by_identity[identity]
+    kept = {name: getattr(namespace, name) for name in KEPT_AS_THEY_ARE}
+    kept |= {name: dict(sorted(each.items())) for name, each in kept.items() if isinstance(each, dict)}
+    return StoredNamespace(**kept, actor_types=actor_types, tables=tables)
+
+
+def restored(content: StoredNamespace) -> NativeNamespace:
+    """The inverse of `stored`; equal tables are one object. Raises ValueError or IndexError for nonsense."""
+    if content.slot_bits > SLOT_BITS_MAX:
+        raise ValueError(f"slot_bits {content.slot_bits} is above {SLOT_BITS_MAX}")
+    slots = 1 << content.slot_bits
+    tables = [SlotTable(_numbers(kept.owners, slots), _numbers(kept.since, slots)) for kept in content.tables]
+    rights = [
+        SlotRights(_numbers(kept.fences, slots), kept.pending) if kept.fences else None for kept in content.tables
+    ]
+    by_type = content.actor_types.items()
+    return NativeNamespace(
+        **{name: getattr(content, name) for name in KEPT_AS_THEY_ARE},
+        tables={kind: tables[position] for kind, position in by_type},
+        rights={kind: kept for kind, position in by_type if (kept := rights[position]) is not None},
+    )
+
+
+def _stored_table(table: SlotTable, rights: SlotRights | None) -> StoredTable:
+    owners, since = _runs(table.owners), _runs(table.since)
+    if rights is None:
+        return StoredTable(owners, since)
+    return StoredTable(owners, since, _runs(rights.fences), dict(sorted(rights.pending.items())))
+
+
+def _runs(numbers: Sequence[int]) -> Runs:
+    return [(sum(1 for _ in run), number) for number, run in groupby(numbers)]
+
+
+def _numbers(runs: Runs, slots: int) -> tuple[int, ...]:
+    counts = [count for count, _ in runs]
+    empty = next((count for count in counts if count < 1), None)
+    if empty is not None:  # others could make up for it, and be of any length
+        raise ValueError(f"a run of {empty} slots")
+    if sum(counts) != slots:
+        raise ValueError(f"a table of {sum(counts)} slots in a namespace of {slots}")
+    return tuple(number for count, number in runs for _ in range(count))
+
+
+MAGIC = b"callboard-state\n"
+
+
+FORMAT_VERSION = 1
+
+
+CHECKSUM_BYTES = 16
+
+
+class SnapshotError(ValueError):
+    """The bytes are no snapshot of a state that this callboard can read; the message is one line."""
+
+
+def encode_state(state: ReplicatedState) -> bytes:
+    body = _canonical_bytes(state)
+    return MAGIC + bytes([FORMAT_VERSION]) + _checksum(body) + body
+
+
+def decode_state(snapshot: bytes) -> ReplicatedState:
+    """The state of a snapshot.
+
+    Raises:
+        SnapshotError: not a snapshot, damaged, or of an unknown format version.
+        UnknownFeatureLevelError: written at a feature level that this callboard does not know.
+    """
+    header_bytes = len(MAGIC) + 1 + CHECKSUM_BYTES
+    if not snapshot.startswith(MAGIC) or len(snapshot) < header_bytes:
+        raise SnapshotError("not a callboard snapshot: it does not start with the magic line")
+    version = snapshot[len(MAGIC)]
+    if version != FORMAT_VERSION:
+        raise SnapshotError(f"snapshot has format version {version}; this callboard knows {FORMAT_VERSION}")
+    checksum, body = snapshot[len(MAGIC) + 1 : header_bytes], snapshot[header_bytes:]
+    if _checksum(body) != checksum:
+        raise SnapshotError(f"snapshot of {len(snapshot)} bytes is damaged: its checksum does not match")
+    level = _feature_level(body)
+    require_known_level(level)
+    try:
+        native = msgspec.msgpack.decode(body, type=_NativePart).native
+        rest = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
+        rest.pop("native", None)
+        state = msgspec.msgpack.decode(msgspec.msgpack.encode(rest), type=ReplicatedState)
+        return evolve(state, native={name: restored(kept) for name, kept in native.items()})
+    except (msgspec.DecodeError, ValueError, IndexError) as error:
+        raise SnapshotError(f"snapshot holds no state: {error}") from None
+
+
+def digest(state: ReplicatedState) -> str:
+    """A hexadecimal name of the state's content: equal exactly for equal states."""
+    return _checksum(_canonical_bytes(state)).hex()
+
+
+def _canonical_bytes(state: ReplicatedState) -> bytes:
+    """Every map sorted by key, every record's fields in the order of their definition."""
+    sessions = {
+        number: evolve(session, answers=dict(sorted(session.answers.items())))
+        for number, session in sorted(state.sessions.items())
+    }
+    namespaces = {
+        name: evolve(namespace, members=dict(sorted(namespace.members.items())))
+        for name, namespace in sorted(state.namespaces.items())
+    }
+    changed = {
+        "sessions": sessions,
+        "namespaces": namespaces,
+        "deleted_namespaces": dict(sorted(state.deleted_namespaces.items())),
+        "native": {name: stored(namespace) for name, namespace in sorted(state.native.items())},
+        "deleted_native": dict(sorted(state.deleted_native.items())),
+    }
+    names = sorted(field.name for field in fields(ReplicatedState))
+    content = {name: changed[name] if name in changed else getattr(state, name) for name in names}
+    return msgspec.msgpack.encode(content)
+
+
+@frozen
+class _NativePart:
+    """The part of a snapshot that is stored in another form than it has in memory."""
+
+    native: dict[str, StoredNamespace] = Factory(dict)
+
+
+def _checksum(body: bytes) -> bytes:
+    return hashlib.blake2b(body, digest_size=CHECKSUM_BYTES).digest()
+
+
+def _feature_level(body: bytes) -> int:
+    try:
+        content = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
+        return msgspec.msgpack.decode(content.get("feature_level", b"\x01"), type=int)
+    except msgspec.DecodeError as error:
+        raise SnapshotError(f"snapshot holds no state: {error}") from None

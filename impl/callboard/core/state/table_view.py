@@ -1,0 +1,115 @@
+"""A namespace as its hosts see it: the tables of one version with their digest, and how two tables differ."""
+
+from __future__ import annotations
+
+import hashlib
+from array import array
+from collections.abc import Sequence
+
+import msgspec
+from attrs import field, frozen
+
+from callboard.core.state.slot_records import NativeNamespace, SlotTable
+
+DIGEST_BYTES = 16
+
+
+_PIECE = 256
+
+
+class TableError(ValueError):
+    """The delta cannot be applied: another version is installed, or the result is not what its digest says."""
+
+
+@frozen
+class HostEntry:
+    """A member as all hosts see it: the address where it answers calls, and its labels, sorted."""
+
+    incarnation: int
+    name: str
+    address: str
+    labels: tuple[tuple[str, str], ...] = ()
+
+
+@frozen
+class TableView:
+    """The tables of one version: members by incarnation (ascending), tables by actor type (sorted).
+
+    Equal tables of several types may be one object; that saves work everywhere. `digest` is of all the rest.
+    """
+
+    version: int
+    slot_bits: int
+    hosts: dict[int, HostEntry]
+    tables: dict[str, SlotTable]
+    digest: bytes = field(eq=False)
+
+
+def make_view(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> TableView:
+    """A view with its digest. Both mappings are taken over, sorted by key."""
+    hosts, tables = dict(sorted(hosts.items())), dict(sorted(tables.items()))
+    return TableView(version, slot_bits, hosts, tables, _digest(version, slot_bits, hosts, tables))
+
+
+def view_of(namespace: NativeNamespace) -> TableView:
+    """Return a namespace as its hosts see it."""
+    hosts = {
+        member.incarnation: HostEntry(member.incarnation, member.name, member.host.address, member.host.labels)
+        for member in namespace.members.values()
+    }
+    return make_view(namespace.version.wire, namespace.slot_bits, hosts, dict(namespace.tables))
+
+
+def empty_view(slot_bits: int) -> TableView:
+    """The view before the first snapshot: version 0, nobody."""
+    return make_view(0, slot_bits, {}, {})
+
+
+def changed_slots(before: Sequence[int], after: Sequence[int]) -> list[int]:
+    """Ascending positions at which two equally long sequences differ; quick where they are mostly equal."""
+    if before is after or before == after:
+        return []
+    changed: list[int] = []
+    for start in range(0, len(after), _PIECE):
+        old, new = before[start : start + _PIECE], after[start : start + _PIECE]
+        if old != new:
+            changed.extend(start + at for at, number in enumerate(new) if old[at] != number)
+    return changed
+
+
+def changed_between(before: SlotTable, after: SlotTable) -> list[int]:
+    """Ascending slots whose owner or `since` differ."""
+    if before is after:
+        return []
+    moved = changed_slots(before.since, after.since)
+    other = changed_slots(before.owners, after.owners)
+    return moved if moved == other else sorted({*moved, *other})
+
+
+def _digest(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> bytes:
+    """BLAKE2b over version, hosts and each type's table, every part with its length or in a self-delimiting form."""
+    entries = [(entry.incarnation, entry.name, entry.address, entry.labels) for entry in hosts.values()]
+    of_table: dict[int, bytes] = {}
+    named: list[tuple[str, bytes]] = []
+    try:
+        for kind, table in tables.items():
+            if id(table) not in of_table:
+                of_table[id(table)] = _table_digest(table)
+            named.append((kind, of_table[id(table)]))
+        content = msgspec.msgpack.encode((version, slot_bits, entries, named))
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise TableError(f"tables of version {version} hold what no table may hold: {error}") from None
+    return hashlib.blake2b(content, digest_size=DIGEST_BYTES).digest()
+
+
+def _table_digest(table: SlotTable) -> bytes:
+    hashed = hashlib.blake2b(digest_size=DIGEST_BYTES)
+    for numbers in (table.owners, table.since):
+        packed = array("Q", numbers)
+        if _BIG_ENDIAN:
+            packed.byteswap()
+        hashed.update(packed.tobytes())
+    return hashed.digest()
+
+
+_BIG_ENDIAN = array("H", [1]).tobytes() == b"\x00\x01"

@@ -1,0 +1,61 @@
+"""Replaces the hosts of a notebook when a cell defines their actor classes again.
+
+A cell that runs again also overwrites the variable with its former host. That host would go on serving a share of the
+actors with the former code, and nobody could stop it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from callboard.host.common.logs import library_logger
+
+if TYPE_CHECKING:
+    from callboard.host.host import Host  # which imports this module
+
+log = library_logger(__name__)
+
+_running: dict[Host, tuple[asyncio.AbstractEventLoop, Sequence[type]]] = {}
+"""The hosts of this notebook with their event loops and actor classes. Empty in other programs."""
+
+
+def is_notebook() -> bool:
+    """Whether this process is a kernel of Jupyter."""
+    return "ipykernel.kernelapp" in sys.modules
+
+
+def class_defined(actor_class: type) -> None:
+    """Log a warning for each host that runs a former definition of the class."""
+    for host in _outdated([actor_class]):
+        text = "a host still runs the former definition of this class: start a new Host, which takes its place"
+        log.warning(text, host=host.name, actor_class=actor_class.__qualname__)
+
+
+async def host_starts(host: Host, classes: Sequence[type]) -> None:
+    """Have the hosts of the same namespace leave that run former definitions of these classes, and wait for them."""
+    if not is_notebook():
+        return
+    for former in _outdated(classes):
+        if former.namespace == host.namespace and (found := _running.pop(former, None)) and not found[0].is_closed():
+            leaving = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(former.leave(), found[0]))
+            # The present cell may block the former host's event loop.
+            await asyncio.wait([leaving], timeout=former.settings.leave_timeout_ms / 1000)
+    _running[host] = asyncio.get_running_loop(), classes
+
+
+def host_stopped(host: Host) -> None:
+    """Forget a host. Idempotent."""
+    _running.pop(host, None)
+
+
+def _outdated(classes: Iterable[type]) -> list[Host]:
+    """Return the hosts that run other classes of the same names."""
+    newest = {(each.__module__, each.__qualname__): each for each in classes}
+    return [
+        host
+        for host, (_, runs) in _running.copy().items()
+        if any(newest.get((each.__module__, each.__qualname__), each) is not each for each in runs)
+    ]

@@ -1,0 +1,579 @@
+"""A process sends all its calls to one host over one gRPC stream: `CallStream` is the caller's end, `ServedCalls` the
+host's.
+
+Each message carries the calls or replies that came together while the previous message was written.
+
+`DefiniteOrUnknown`: a call surely did not run if the stream ended before the call was written, or if the host named an
+earlier call as the last one that it began. After any other end of the stream, nobody knows whether the call ran.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable
+from typing import TypeAlias
+
+from attrs import define
+from google.protobuf.message import DecodeError
+
+from callboard.host.client.results import Results, Sink
+from callboard.host.common.limits import answer_ms
+from callboard.host.common.logs import library_logger
+from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
+from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, StreamCall
+from callboard.transport.tls import Certificates
+from callboard.util.byte_window import ByteWindow
+from callboard.util.futures import TimeLimit, fail
+
+log = library_logger(__name__)
+
+EXCHANGE = "/callboard.actors.v1.Actors/Exchange"
+OPEN_MS = 1_000
+"""The longest wait for a host's first answer on a stream."""
+CALLS_MAX = 20_000
+"""The most calls that run at once over one stream."""
+BATCH_BYTES = 64 * 1024
+"""Once a message has so many bytes, further calls or replies go into the next one."""
+FAILURE_BYTES_MAX = 512 * 1024
+"""The size that a message may have besides the payload of a call: its chain, or an exception with its traceback."""
+REPLY_BYTES_MAX = 16 * 1024 * 1024
+"""The most bytes of replies that one stream keeps for its caller to read, with room for those of running calls."""
+DEPTHS_MAX = 4
+"""A stream keeps separate room for replies at each of so many depths of call chains; deeper calls share the last one.
+Outer calls hold their room while they wait for inner calls, so that one room for both could deadlock."""
+ROOM_BYTES_MAX = REPLY_BYTES_MAX * 3 // 4
+"""The most room that a call takes before it begins. If it needed all, it would wait as long as any small call runs."""
+ARGUMENT_BYTES_MAX = 256 * 1024 * 1024
+"""The host reads no more calls of a stream while those that wait or run have more bytes."""
+SMALL_REPLY_BYTES = 4 * 1024
+"""Calls of methods whose last replies were smaller do not wait for room, as long as the caller reads: so slow calls
+with large replies do not hold them up."""
+SHRINKS_MAX = 16
+"""A call reserves at least 1/SHRINKS_MAX of its method's largest reply. If all replies are suddenly that large again,
+a stream keeps up to SHRINKS_MAX * REPLY_BYTES_MAX bytes for each depth."""
+FIRST_CALLS_MS = 100
+"""How long a call of a method that has never returned holds room for the largest reply. If it held the room until it
+returned, a few such calls could wait for ever for others that get no room."""
+UNREAD_MS = 10_000
+"""A stream ends when half of the room for replies is full, and its caller reads nothing for so long."""
+TAKEN_STEP = 16
+"""A reader reports the results that it has taken when they are so many, or after a quarter of the time that the turn
+waits for it; and at once for a result that came with a change of the actor's state."""
+TIMEOUT_MS_MAX = 2**32 - 1
+
+
+def message_bytes_max(payload_bytes_max: int) -> int:
+    """The size of a message whose largest payload has so many bytes."""
+    return payload_bytes_max + FAILURE_BYTES_MAX + BATCH_BYTES
+
+
+@define(eq=False)
+class _Waiting:
+    """A call without its reply. `timer`: ends it at its deadline."""
+
+    reply: asyncio.Future[InvokeReply]
+    results: Results | None
+    timer: asyncio.TimerHandle
+    taken: int = 0
+    """Streamed results that the reader has taken since it reported some."""
+    reported_s: float = 0.0
+
+
+class CallStream:
+    """The caller's end. It opens at the first call, and serves no new ones once `over`.
+
+    `certificates`: with which it was dialled. `ended`: called once, when nothing is left of it.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        namespace: str,
+        payload_bytes_max: int,
+        certificates: Certificates | None,
+        ended: Callable[[CallStream], None],
+    ) -> None:
+        self.certificates = certificates
+        self.over = False
+        self.payload_bytes_max = payload_bytes_max
+        """Of arguments that the host accepts, once the stream is open."""
+        self._channel = channel
+        self._ended = ended
+        self._opening = CallerMessage(namespace=namespace, payload_bytes_max=payload_bytes_max)
+        self._waiting: dict[int, _Waiting] = {}
+        self._number = 0
+        self._written = 0
+        """The number of the newest call that may have reached the host."""
+        self._asked_s = math.inf
+        """When the first call was made since the host sent its last message."""
+        self._unsent: deque[tuple[int, bytes]] = deque()
+        self._given_up: list[int] = []
+        self._taken: list[int] = []
+        self._news = asyncio.Event()
+        self._opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._task = asyncio.ensure_future(self._run())
+
+    # -- calls -------------------------------------------------------------------------------------------
+
+    async def call(self, request: InvokeRequest, timeout_ms: int, results: Results | None = None) -> InvokeReply:
+        """Make one call. `results`: for those that the method streams. Cancelling this cancels the call. Raises
+        StatusError, whose `sent` says whether the call may have run."""
+        ends = asyncio.get_running_loop().time() + timeout_ms / 1000
+        if not self._opened.done():
+            await asyncio.wait((self._opened,), timeout=timeout_ms / 1000)
+            if not self._opened.done():
+                raise _not_sent("the server accepts no connection")
+        self._opened.result()
+        if self.over:
+            raise _not_sent("the host takes no more calls")
+        size = request.ByteSize()
+        if len(request.arguments) > self.payload_bytes_max or size > self.payload_bytes_max + FAILURE_BYTES_MAX:
+            text = f"the call has {size} bytes; the host accepts arguments of {self.payload_bytes_max}"
+            raise StatusError(Code.INVALID_ARGUMENT, text, sent=False)
+        if len(self._waiting) >= CALLS_MAX:
+            raise _not_sent(f"{len(self._waiting)} calls are open already")
+        return await self._exchange(request, ends, results)
+
+    async def _exchange(self, request: InvokeRequest, ends: float, results: Results | None) -> InvokeReply:
+        loop = asyncio.get_running_loop()
+        self._number = number = request.number = self._number + 1
+        request.timeout_ms = min(max(0, round((ends - loop.time()) * 1000)), TIMEOUT_MS_MAX)
+        call = _Waiting(loop.create_future(), results, loop.call_at(ends, self._expire, number))
+        if results is not None:
+            request.results_wait_ms = min(results.wait_ms, TIMEOUT_MS_MAX)
+            results.report = lambda: self._take(number, call, results)
+        self._waiting[number] = call
+        self._asked_s = min(self._asked_s, loop.time())
+        self._unsent.append((number, request.SerializeToString()))
+        self._news.set()
+        try:
+            return await call.reply
+        finally:
+            call.timer.cancel()
+            del self._waiting[number]
+            if call.reply.cancelled():
+                self._give_up(number)
+            if self.over and not self._waiting:
+                self._news.set()
+
+    def _give_up(self, number: int) -> None:
+        if number <= self._written:
+            self._given_up.append(number)
+            self._news.set()
+        if asyncio.get_running_loop().time() - self._asked_s >= OPEN_MS / 1000:
+            self.retire()  # the connection may be dead: see whether the host accepts another stream
+
+    def _expire(self, number: int) -> None:
+        call = self._waiting[number]
+        if not call.reply.done():
+            fail(call.reply, StatusError(Code.DEADLINE_EXCEEDED, "no answer in time", sent=number <= self._written))
+            self._give_up(number)
+
+    def _take(self, number: int, call: _Waiting, results: Results) -> None:
+        """The reader has taken a streamed result."""
+        call.taken += 1
+        if number in self._waiting:
+            self._renew(number, call, results)
+            now_s = asyncio.get_running_loop().time()
+            late = now_s - call.reported_s >= results.wait_ms / 4000
+            if call.taken >= TAKEN_STEP or late or results.to_change == 0:
+                self._taken += [number] * call.taken
+                call.taken, call.reported_s = 0, now_s
+                self._news.set()
+
+    def _renew(self, number: int, call: _Waiting, results: Results) -> None:
+        """Restart the call's timer, since a streamed result arrived or was read."""
+        call.timer.cancel()
+        call.timer = asyncio.get_running_loop().call_later(results.wait_ms / 1000, self._expire, number)
+
+    # -- the stream --------------------------------------------------------------------------------------
+
+    def retire(self) -> None:
+        """Take no new calls, and end after the last one. Idempotent."""
+        self.over = True
+        self._news.set()
+
+    def give_up(self) -> None:
+        """End the stream at once: the calls that run fail with an unknown outcome. Idempotent."""
+        self.over = True
+        self._task.cancel()
+
+    async def close(self, grace_ms: int = 0) -> None:
+        """Take no new calls, wait for `grace_ms` at most for those that run, and give up the rest."""
+        self.retire()
+        if grace_ms:
+            await asyncio.wait((self._task,), timeout=grace_ms / 1000)
+        self.give_up()
+        await asyncio.gather(self._task, return_exceptions=True)
+
+    async def _run(self) -> None:
+        end = StatusError(Code.CANCELLED, "the call was given up while it ran")
+        try:
+            await self._open_and_read()
+            end = StatusError(Code.UNAVAILABLE, "the host ended the stream")
+        except StatusError as error:
+            end = StatusError(Code.UNAVAILABLE, error.text)
+        finally:
+            self.over = True
+            fail(self._opened, _not_sent(end.text))
+            for number, call in self._waiting.items():
+                fail(call.reply, StatusError(end.code, end.text, sent=number <= self._written))
+            self._ended(self)
+            await self._channel.close()
+
+    async def _open_and_read(self) -> None:
+        stream: StreamCall | None = None
+        writer: asyncio.Task[None] | None = None
+        try:
+            try:
+                async with TimeLimit(OPEN_MS / 1000):
+                    stream = self._channel.stream(EXCHANGE)
+                    await stream.write(self._opening.SerializeToString())
+                    answer = await stream.read()
+                if answer is None:
+                    raise StatusError(Code.UNAVAILABLE, "the host takes no calls")
+            except TimeoutError:
+                raise StatusError(Code.UNAVAILABLE, "the server accepts no connection") from None
+            except StatusError as error:
+                fail(self._opened, StatusError(error.code, error.text, sent=False))
+                raise
+            self.payload_bytes_max = HostMessage.FromString(answer).payload_bytes_max
+            writer = asyncio.ensure_future(self._write(stream))
+            self._opened.set_result(None)
+            while (payload := await stream.read()) is not None:
+                self._received(HostMessage.FromString(payload))
+        except DecodeError:
+            raise StatusError(Code.INTERNAL, "the host sent what is no HostMessage") from None
+        finally:
+            if writer is not None:
+                writer.cancel()
+                await asyncio.gather(writer, return_exceptions=True)
+            if stream is not None:
+                stream.close()
+
+    def _received(self, message: HostMessage) -> None:
+        self._asked_s = math.inf
+        for payload in message.replies:
+            reply = InvokeReply.FromString(payload)
+            call = self._waiting.get(reply.number)
+            if call is None or call.reply.done():
+                continue  # the call was given up
+            if not reply.HasField("streamed"):
+                call.reply.set_result(reply)
+            elif call.results is not None:
+                self._renew(reply.number, call, call.results)
+                call.results.arrived(reply.streamed, changed=reply.changed)
+        if message.HasField("last_call"):
+            self.retire()
+            for number, call in self._waiting.items():
+                if number > message.last_call:
+                    fail(call.reply, _not_sent("the host takes no more calls"))
+
+    async def _write(self, stream: StreamCall) -> None:
+        while self._waiting or not self.over:
+            await self._news.wait()
+            self._news.clear()
+            while self._unsent or self._given_up or self._taken:
+                await stream.write(self._next_message())
+        await stream.end_writing()
+
+    def _next_message(self) -> bytes:
+        message, size = CallerMessage(given_up=self._given_up, taken=self._taken), 0
+        self._given_up, self._taken = [], []
+        while self._unsent and size < BATCH_BYTES:
+            number, payload = self._unsent.popleft()
+            call = self._waiting.get(number)
+            if call is not None and not call.reply.done():  # else its caller may have heard that it was not sent
+                message.calls.append(payload)
+                size += len(payload)
+                self._written = number
+        return message.SerializeToString()
+
+
+def _not_sent(text: str) -> StatusError:
+    return StatusError(Code.UNAVAILABLE, text, sent=False)
+
+
+# -- the host's end ------------------------------------------------------------------------------------------------
+
+Answer = Callable[[InvokeRequest, int, Sink | None], Awaitable[InvokeReply]]
+"""Runs a call. Its arguments: the request, the size of the largest result that the caller accepts, and what takes
+streamed results."""
+
+
+class _Streamed(Sink):
+    """Sends the results of a turn to the caller's process."""
+
+    def __init__(self, calls: ServedCalls, number: int, wait_ms: int) -> None:
+        super().__init__(wait_ms)
+        self._calls = calls
+        self._number = number
+
+    async def put(self, result: bytes, *, changed: bool = False) -> None:
+        await self.room()
+        self.count(changed=changed)
+        reply = InvokeReply(number=self._number, streamed=result, changed=changed)
+        await self._calls.send_when_there_is_room(reply)
+
+
+@define(eq=False)
+class _Room:
+    """Bytes that a call holds for its reply. `is_guess`: its method had never returned when the size was chosen."""
+
+    window: ByteWindow
+    size_bytes: int
+    is_guess: bool
+
+    def release(self) -> None:
+        """Give the room back. Idempotent."""
+        self.window.release(self.size_bytes)
+        self.size_bytes = 0
+
+
+@define
+class ReplySize:
+    """The size that a host expects of the next reply of a method, and the size of the largest reply so far."""
+
+    expected_bytes: int = 0
+    largest_bytes: int = 0
+
+    def note(self, size_bytes: int) -> None:
+        """A larger reply raises the expected size at once. A smaller one halves it, down to a share of the largest."""
+        self.largest_bytes = max(self.largest_bytes, size_bytes)
+        self.expected_bytes = max(size_bytes, self.expected_bytes // 2, self.largest_bytes // SHRINKS_MAX)
+
+
+ReplySizes: TypeAlias = "dict[tuple[str, str], ReplySize]"
+"""Of each method (actor type, method) that has run. Calls of unknown methods are refused, so that there are no more
+entries than the host's actor classes have methods."""
+
+
+class ServedCalls:
+    """The host's end. `answer` runs each call; it is cancelled if the caller gives the call up, or is gone.
+
+    A call takes room for its reply before it begins, as much as the last replies of its method took (`sizes`, which all
+    streams of a host share), and waits if there is none: so a caller that does not read fills little memory. A call
+    that gets no room before its deadline fails as busy.
+    """
+
+    def __init__(
+        self, stream: ServerCall, answer: Answer, payload_bytes_max: int, caller_bytes_max: int, sizes: ReplySizes
+    ) -> None:
+        self._stream = stream
+        self._answer = answer
+        self._caller_bytes_max = caller_bytes_max
+        self._sizes = sizes
+        self._replies = [ByteWindow(REPLY_BYTES_MAX) for _ in range(DEPTHS_MAX)]
+        self._results = ByteWindow(REPLY_BYTES_MAX)
+        """Streamed results have their own window: calls that fill `_replies` may wait for the turn that streams."""
+        self._first_in_line = {window: asyncio.Lock() for window in self._replies}
+        """Held by the one call that waits for the window. Later calls learn their sizes when they are first in line."""
+        self._argument_bytes = 0
+        self._reading_limit: asyncio.Timeout | None = None
+        self._running: dict[int, asyncio.Task[None]] = {}
+        self._streamed: dict[int, _Streamed] = {}
+        self._newest = 0
+        self._retired = False
+        self._complete = False
+        """No more messages come."""
+        self._first = HostMessage(payload_bytes_max=payload_bytes_max)
+        self._unsent: deque[tuple[bytes, ByteWindow]] = deque()
+        self._unread_bytes = 0
+        self._news = asyncio.Event()
+        self._less = asyncio.Event()
+        """Set when fewer arguments or unread replies are kept."""
+
+    async def serve(self) -> Status:
+        """Serve calls until the caller ends the stream, or `retire` is called, and all running calls have replies. Give
+        up earlier if the caller reads no replies."""
+        try:
+            async with TimeLimit(None) as self._reading_limit:
+                return await self._serve()
+        except TimeoutError:
+            if self._reading_limit is None or not self._reading_limit.expired():
+                raise
+            text = "a caller reads no replies: its calls are given up"
+            log.warning(text, certificate=str(self._stream.peer or ""), unread_bytes=self._unread_bytes, ms=UNREAD_MS)
+            return Status(Code.RESOURCE_EXHAUSTED, f"{self._unread_bytes} bytes of replies were not read")
+
+    async def _serve(self) -> Status:
+        await self._stream.write(self._first.SerializeToString())
+        reader = asyncio.ensure_future(self._read())
+        told = False
+        try:
+            while True:
+                while self._unsent:
+                    await self._write()
+                if self._retired and not told:
+                    told = True
+                    await self._stream.write(HostMessage(last_call=self._newest).SerializeToString())
+                    continue
+                if reader.done():
+                    reader.result()
+                if not self._running and (self._complete or self._retired):
+                    return OK
+                self._news.clear()
+                await self._news.wait()
+        finally:
+            reader.cancel()
+            for task in self._running.values():
+                task.cancel()
+            await asyncio.gather(reader, *self._running.values(), return_exceptions=True)
+
+    def retire(self) -> None:
+        """Take no more calls, and let the caller know which one was the last."""
+        self._retired = True
+        self._news.set()
+
+    async def _read(self) -> None:
+        """Raises StatusError for messages that no caller sends."""
+        try:
+            while (payload := await self._stream.read()) is not None:
+                self._received(CallerMessage.FromString(payload))
+                while self._unread_bytes > REPLY_BYTES_MAX or self._argument_bytes > ARGUMENT_BYTES_MAX:
+                    self._less.clear()
+                    await self._less.wait()
+        except DecodeError:
+            raise StatusError(Code.INVALID_ARGUMENT, "the caller sent what is no CallerMessage") from None
+        finally:
+            self._complete = True
+            self._news.set()
+
+    def _received(self, message: CallerMessage) -> None:
+        for number in message.given_up:
+            if number in self._running:
+                self._running[number].cancel()
+        for payload in message.calls:
+            if not self._retired:
+                self._begin(InvokeRequest.FromString(payload), len(payload))
+        for number in message.taken:
+            if number in self._streamed:
+                self._streamed[number].taken()
+
+    def _begin(self, request: InvokeRequest, size: int) -> None:
+        if request.number <= self._newest:
+            raise StatusError(Code.INVALID_ARGUMENT, f"call {request.number} came after call {self._newest}")
+        self._newest = request.number
+        if len(self._running) < CALLS_MAX:
+            self._argument_bytes += size
+            task = self._running[request.number] = asyncio.ensure_future(self._answered(request))
+            # Not in a `finally` of the task: asyncio runs nothing of a task that is cancelled before its first step.
+            task.add_done_callback(lambda _: self._ended(request.number, size))
+        else:
+            busy = Failure(kind=Failure.BUSY, text=f"{len(self._running)} calls of this caller run already")
+            self._send(request, InvokeReply(number=request.number, failure=busy).SerializeToString())
+
+    def _ended(self, number: int, size: int) -> None:
+        del self._running[number]
+        self._argument_bytes -= size
+        self._less.set()
+        if self._complete or self._retired:
+            self._news.set()
+
+    async def _answered(self, request: InvokeRequest) -> None:
+        number, sink = request.number, None
+        if request.results_wait_ms:
+            wait_ms = request.results_wait_ms - answer_ms(request.results_wait_ms)
+            sink = self._streamed[number] = _Streamed(self, number, wait_ms)
+        room = first = None
+        try:
+            room = self._small_room(request) or await self._wait_for_room(request)
+            if room is None:
+                reply = InvokeReply(failure=self._no_room(request))
+            else:
+                if room.is_guess:
+                    first = asyncio.get_running_loop().call_later(FIRST_CALLS_MS / 1000, room.release)
+                reply = await self._answer(request, self._caller_bytes_max, sink)
+            reply.number = number
+            payload = reply.SerializeToString()
+            if not reply.HasField("failure") or reply.failure.kind == Failure.ACTOR_FAILED:
+                self._sizes.setdefault((request.actor_type, request.method), ReplySize()).note(len(payload))
+            self._send(request, payload)
+        finally:
+            if first is not None:
+                first.cancel()
+            if room is not None:
+                room.release()
+            self._streamed.pop(number, None)
+
+    def _window(self, request: InvokeRequest) -> ByteWindow:
+        return self._replies[min(request.depth, DEPTHS_MAX - 1)]
+
+    def _needed(self, request: InvokeRequest) -> _Room:
+        """Return the room that a call needs for its reply, not taken yet."""
+        if request.results_wait_ms:  # each streamed result waits for room of its own
+            return _Room(self._window(request), 0, is_guess=False)
+        known = self._sizes.get((request.actor_type, request.method))
+        size_bytes = self._caller_bytes_max if known is None else known.expected_bytes
+        return _Room(self._window(request), min(size_bytes, ROOM_BYTES_MAX), is_guess=known is None)
+
+    def _small_room(self, request: InvokeRequest) -> _Room | None:
+        """Return room for a small reply at once, as long as the caller reads; None if the call has to wait."""
+        room = self._needed(request)
+        if room.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes > REPLY_BYTES_MAX:
+            return None
+        room.window.overdraw(room.size_bytes)
+        return room
+
+    async def _wait_for_room(self, request: InvokeRequest) -> _Room | None:
+        """Return room for the reply, and take the wait off the call's timeout; None if the timeout ends first."""
+        loop = asyncio.get_running_loop()
+        came_s, first_in_line = loop.time(), self._first_in_line[self._window(request)]
+        try:
+            async with TimeLimit((request.timeout_ms - answer_ms(request.timeout_ms)) / 1000), first_in_line:
+                if (room := self._small_room(request)) is None:
+                    room = self._needed(request)
+                    await room.window.acquire(room.size_bytes)
+        except TimeoutError:
+            return None
+        request.timeout_ms = max(0, request.timeout_ms - round((loop.time() - came_s) * 1000))
+        return room
+
+    def _no_room(self, request: InvokeRequest) -> Failure:
+        text = (
+            f"{request.actor_type}.{request.method} got no room for its result before the deadline: it needs "
+            f"{self._needed(request).size_bytes} bytes, and this caller's other calls fill {REPLY_BYTES_MAX}"
+        )
+        return Failure(kind=Failure.BUSY, text=text)
+
+    def _send(self, request: InvokeRequest, payload: bytes) -> None:
+        """Send a reply with the next message."""
+        window = self._window(request)
+        window.overdraw(len(payload))
+        self._queue(payload, window)
+
+    async def send_when_there_is_room(self, reply: InvokeReply) -> None:
+        """Send a streamed result with the next message, once the caller has read enough of those before."""
+        payload = reply.SerializeToString()
+        await self._results.acquire(len(payload))
+        self._queue(payload, self._results)
+
+    def _queue(self, payload: bytes, window: ByteWindow) -> None:
+        was_within = self._unread_bytes <= REPLY_BYTES_MAX // 2
+        self._unsent.append((payload, window))
+        self._unread_bytes += len(payload)
+        self._news.set()
+        if was_within:
+            self._limit_reading()
+
+    def _limit_reading(self) -> None:
+        """Give the caller UNREAD_MS to read the next message, if half of the room for replies is full."""
+        if self._reading_limit is not None and not self._reading_limit.expired():
+            is_within = self._unread_bytes <= REPLY_BYTES_MAX // 2
+            self._reading_limit.reschedule(None if is_within else asyncio.get_running_loop().time() + UNREAD_MS / 1000)
+
+    async def _write(self) -> None:
+        message, size, sizes = HostMessage(), 0, Counter[ByteWindow]()
+        while self._unsent and size < BATCH_BYTES:
+            payload, window = self._unsent.popleft()
+            message.replies.append(payload)
+            size += len(payload)
+            sizes[window] += len(payload)
+        await self._stream.write(message.SerializeToString())
+        self._unread_bytes -= size
+        for window, size_bytes in sizes.items():
+            window.release(size_bytes)
+        self._less.set()
+        self._limit_reading()

@@ -1,0 +1,89 @@
+"""The library's own log: standard logging under `callboard.host`, so that the application decides what it prints."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import logging
+from collections.abc import MutableMapping
+from typing import Any
+
+from attrs import define, field
+
+from callboard.host.common.errors import RightLostError
+from callboard.host.common.remote_errors import traceback_text
+from callboard.host.stores.base import StaleFenceError, StoreUnavailableError
+from callboard.util.log_throttle import Refusals
+
+WARNINGS_PER_MINUTE = 60
+
+
+class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
+    """Writes one line, `event: field=value ...`, with the traceback of the exception `traceback_of` below it."""
+
+    def process(self, msg: str, kwargs: MutableMapping[str, Any]) -> tuple[str, MutableMapping[str, Any]]:
+        error = kwargs.pop("traceback_of", None)
+        fields = " ".join(f"{name}={value!r}" for name, value in kwargs.items())
+        line = f"{msg}: {fields}" if fields else msg
+        return line if error is None else f"{line}\n{traceback_text(error)}", {}
+
+
+def library_logger(name: str) -> Any:
+    """A logger with fields, on top of the standard logger of that name: nothing below WARNING unless configured."""
+    return _FieldsLogger(logging.getLogger(name), {})
+
+
+class _LastResort(logging.Handler):
+    """Prints callboard's warnings with time and level while the application has set up no handler. Python's own last
+    resort prints the bare message."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None:
+            if any(handler is not self for handler in logger.handlers):
+                return
+            logger = logger.parent if logger.propagate else None
+        if logging.lastResort is not None:
+            at = dt.datetime.fromtimestamp(record.created, dt.UTC)
+            line = f"{at:%Y-%m-%dT%H:%M:%S}.{at.microsecond // 1000:03}Z {record.levelname} {record.getMessage()}"
+            logging.lastResort.handle(logging.makeLogRecord(record.__dict__ | {"msg": line, "args": ()}))
+
+
+logging.getLogger("callboard").addHandler(_LastResort(logging.WARNING))
+log = library_logger(__name__)
+
+
+@define(eq=False)
+class TurnWarnings:
+    """Logs what is wrong with turns of actors: WARNINGS_PER_MINUTE at most, and how many more there were."""
+
+    _count: int = field(init=False, default=0)
+    _minute: asyncio.TimerHandle | None = field(init=False, default=None)
+    _outages: Refusals = field(init=False, factory=Refusals)
+
+    def failed(self, turn: str, error: BaseException) -> None:
+        """Log the exception that ended a turn. A lost right and an unavailable store are no bugs of the actor: their
+        lines have no traceback. The store fails many turns for one cause, which is logged once a minute."""
+        if isinstance(error, StoreUnavailableError):
+            if self._outages.is_due("store", str(error), asyncio.get_running_loop().time()):
+                self.warn("turns fail because the state store is unavailable", turn=turn, error=str(error))
+        elif isinstance(error, RightLostError | StaleFenceError):
+            self.warn("a turn went on after its host had lost the actor", turn=turn, error=str(error))
+        else:
+            self.warn("an actor raised an exception", turn=turn, traceback_of=error)
+
+    def warn(self, text: str, **fields: object) -> None:
+        """Log a warning, unless there were too many in this minute."""
+        if self._minute is None:
+            self._minute = asyncio.get_running_loop().call_later(60, self.minute_over)
+        self._count += 1
+        if self._count <= WARNINGS_PER_MINUTE:
+            log.warning(text, **fields)
+
+    def minute_over(self) -> None:
+        """Log how many warnings were left out since the minute began, and begin anew. Idempotent."""
+        if self._minute is not None:
+            self._minute.cancel()
+        left_out, self._count, self._minute = self._count - WARNINGS_PER_MINUTE, 0, None
+        if left_out > 0:
+            log.warning("there were more warnings about turns than are logged in a minute", left_out=left_out)

@@ -1,0 +1,45 @@
+"""Lets calls wait, within their deadlines and a bound, that came before their slot was granted."""
+
+from __future__ import annotations
+
+import asyncio
+
+from callboard.host.common.errors import BusyError
+from callboard.util.futures import TimeLimit
+
+
+class EarlyCalls:
+    """Calls that wait until their slot is granted, in the order in which they came. `limit`: the most that may wait at
+    once."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._waiting: dict[tuple[str, int], dict[asyncio.Future[None], None]] = {}
+        self.count = 0
+        """Calls that wait now."""
+
+    async def wait(self, actor_type: str, slot: int, timeout_ms: int) -> None:
+        """Return at the next `wake`, or when the time is over. Raises BusyError if too many calls wait already."""
+        if self.count >= self._limit:
+            raise BusyError(f"{self.count} calls wait here for actors that may still run at earlier hosts")
+        changed = asyncio.get_running_loop().create_future()
+        waiting = self._waiting.setdefault((actor_type, slot), {})
+        waiting[changed] = None
+        self.count += 1
+        try:
+            async with TimeLimit(timeout_ms / 1000):
+                await changed
+        except TimeoutError:
+            pass
+        finally:
+            self.count -= 1
+            waiting.pop(changed, None)
+            if not waiting and self._waiting.get((actor_type, slot)) is waiting:
+                del self._waiting[actor_type, slot]
+
+    def wake(self) -> None:
+        """Wake all waiting calls, so that they look again: grants, tables or leases have changed."""
+        for waiting in self._waiting.values():
+            for changed in waiting:
+                if not changed.done():
+                    changed.set_result(None)

@@ -1,0 +1,442 @@
+"""Runs `Connection`, which keeps a host a member: gives it time and messages, and carries out its effects.
+
+`Connection` (core) decides which replica to dial and when, when to leave it, and what to send. This module opens the
+streams and accesses the host's state store. It passes effects on actors to the host.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError
+
+from callboard.core.hosts.connection import (
+    LONGEST_PAUSE_MS,
+    Connection,
+    ConnectionEffect,
+    ConnectionEvent,
+    Dial,
+    EndStream,
+    Failed,
+    Left,
+    Reached,
+    StoreAwaited,
+    Welcomed,
+)
+from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host_events import (
+    CancelTurns,
+    Connected,
+    Disconnected,
+    GoneReceived,
+    LeaveRequested,
+    MessageToLeader,
+    SendFarewell,
+    SendRenewal,
+    Stopped,
+    WelcomeReceived,
+)
+from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick
+from callboard.core.hosts.replicas import ReplicaAddresses
+from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.store_owners import FAILOVER
+from callboard.core.state.tracing import TraceSink
+from callboard.core.state.versions import Policy
+from callboard.host.client.client import Changes
+from callboard.host.common.logs import library_logger
+from callboard.host.runtime.stalls import LateTimers
+from callboard.host.stores.base import StateStore
+from callboard.host.stores.ownership import check_floor, find_floor, set_floor
+from callboard.protos import convert
+from callboard.protos.generated import host_pb2
+from callboard.system import System
+from callboard.transport import Code, StatusError, StreamCall
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.addresses import with_advice
+from callboard.util.futures import TimeLimit
+from callboard.util.log_throttle import LastingTrouble
+from callboard.util.tick_timer import TickTimer
+
+log = library_logger(__name__)
+
+Result = TypeVar("Result")
+
+HOST_STREAM = "/callboard.host.v1.Placement/Session"
+OUTGOING_MAX = 1024
+CUT_OFF_MS = 2000
+"""How long a host that leaves waits for the turns that it has cancelled."""
+FAREWELL_MS = 5000
+"""How long a host that leaves waits for the answer to its farewell: longer than an election takes."""
+FAILOVER_CHECK_S = 2
+"""How often a host asks its state store whether the database has failed over."""
+FINAL = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION, Code.UNIMPLEMENTED})
+"""The codes of refusals that a retry would not change."""
+
+
+class HostRefusedError(Exception):
+    """Every replica refused this host, and retries would not help. The message has the last reason."""
+
+
+class HostRunner:
+    """Keeps one host a member. `start`, then `leave` or `stop`."""
+
+    def __init__(
+        self,
+        *,
+        cluster: Sequence[str],
+        namespace: str,
+        policy: Policy,
+        record: NativeHostRecord,
+        carry_out: Callable[[ConnectionEffect], None],
+        load: Callable[[], host_pb2.Load] = host_pb2.Load,
+        store: StateStore | None = None,
+        certificates: RenewedCertificates | None = None,
+        system: System | None = None,
+        trace: TraceSink | None = None,
+        farewell_of: Hello | None = None,
+    ) -> None:
+        """`carry_out` gets all effects except those on streams, in their order; it may call `handle` with new events.
+        `load` returns the host's load, which replicas show to operators. `farewell_of`: see `Connection`."""
+        self._carry_out_in_host = carry_out
+        self._load = load
+        self._store = store
+        self._certificates = certificates
+        self._system = system or System()
+        # Hosts begin at different replicas, so that one that is frozen takes a share of them at most.
+        replicas = ReplicaAddresses(cluster, zlib.crc32(record.name.encode("utf-8", "surrogatepass")))
+        token, random = self._system.token, self._system.random.random
+        self.connection = Connection(namespace, policy, record, replicas, token, random, trace, farewell_of)
+        self.farewell_confirmed = False
+        """Whether a leader has confirmed that this host is no member any more."""
+        self.for_development = False
+        """Whether the last welcome came from `callboard dev`."""
+        self._events = deque[ConnectionEvent]()
+        """The event whose effects `handle` is carrying out, then the events that came meanwhile."""
+        self._changes = Changes()
+        self._timer = TickTimer(self._tick)
+        self._late_timers = LateTimers(self._system)
+        self._speaks_for_dead = farewell_of is not None
+        self.no_contact = ""
+        """Why the last stream ended, as long as no replica has welcomed this host since."""
+        self.store_trouble = ""
+        """Why this host's own last access to the state store failed; empty if it succeeded."""
+        self._talking: asyncio.Task[Disconnected] | None = None
+        """Runs the newest stream to a replica, which may have ended."""
+        self._outgoing: asyncio.Queue[host_pb2.HostMessage] | None = None
+        """Messages to write to the stream; None once it ends."""
+        self._ending = ""
+        """Why this host last ended a stream itself."""
+        self._has_joined = self._is_hurried = self._is_stopped = False
+        self._unheard = LastingTrouble(after_s=0)
+        self._older_leader = LastingTrouble(after_s=0)
+        self._store_trouble = LastingTrouble(after_s=0)
+        self._watching_store: asyncio.Task[None] | None = None
+
+    @property
+    def protocol(self) -> NativeHost:
+        """The protocol of the present incarnation."""
+        return self.connection.host
+
+    @property
+    def connected(self) -> bool:
+        """Whether a stream is open."""
+        return self._outgoing is not None
+
+    # -- life cycle --------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Connect and become a member. Raises HostRefusedError, also if another process took the name meanwhile."""
+        self.handle(Tick())
+        await self._until(lambda: self._has_joined or self._is_over())
+        if not self._has_joined and self.connection.over is not None:
+            await self.stop()
+            raise HostRefusedError(self.connection.over.reason)
+        if self._store is not None and getattr(self._store, "may_fail_over", False) is True:
+            self._watching_store = asyncio.ensure_future(self._watch_store(self._store))
+
+    async def leave(self, timeout_ms: int) -> bool:
+        """Let turns finish, release all slots, send the farewell, and wait until a leader confirms it.
+
+        Cancels the turns that still run after `timeout_ms` or at `hurry`, and returns whether there were none. Waits
+        FAREWELL_MS at most for the leader, and not at all if every replica refuses connections.
+        """
+        self.handle(LeaveRequested("the application stops"))
+        await self._until(lambda: self._is_hurried or self._is_over(), timeout_ms)
+        done = self._is_over()
+        if not done:
+            shuts_ms = self._system.clock.now_ms() + CUT_OFF_MS
+            self._carry_out_in_host(CancelTurns(self.protocol.live_runs(), shuts_ms))
+            await self._until(self._is_over, CUT_OFF_MS)
+        if self._is_over():
+            await self.say_farewell(min(timeout_ms, FAREWELL_MS))
+        await self.stop()
+        return done
+
+    async def say_farewell(self, timeout_ms: int) -> None:
+        """Wait until a leader has confirmed this host's farewell, or every replica refuses connections."""
+        await self._until(lambda: self.connection.has_left, timeout_ms)
+        if not self.connection.has_left:
+            log.info("nobody answered the farewell", host=self.connection.record.name)
+
+    def hurry(self) -> None:
+        """Have `leave` cancel turns instead of waiting for them. Idempotent."""
+        self._is_hurried = True
+        self._changes.notify()
+
+    async def stopped(self) -> Stopped:
+        """Return why this host is out for good, once it has left or must not serve any more. Cancel-safe."""
+        await self._until(self._is_over)
+        assert self.connection.over is not None
+        return self.connection.over
+
+    async def stop(self) -> None:
+        """End the stream. Without a farewell, other hosts get the slots only when the lease is over. Idempotent."""
+        self._is_stopped = True
+        self._timer.cancel()
+        tasks = [task for task in (self._talking, self._watching_store) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _is_over(self) -> bool:
+        return self.connection.over is not None
+
+    async def _until(self, condition: Callable[[], bool], timeout_ms: int | None = None) -> None:
+        """Wait until the condition holds, or the time is over."""
+        with suppress(TimeoutError):
+            async with TimeLimit(None if timeout_ms is None else timeout_ms / 1000):
+                while not condition():
+                    await self._changes.wait()
+
+    # -- the protocol ------------------------------------------------------------------------------------
+
+    def handle(self, event: ConnectionEvent) -> None:
+        """Give an event to the protocol, and carry out its effects in their order; none of them blocks. If an effect
+        causes another event, as the runtime's reports do, handle this event after all effects of the first."""
+        if self._is_stopped:
+            return
+        self._events.append(event)
+        if len(self._events) > 1:
+            return
+        try:
+            while self._events:
+                for effect in self.connection.handle(self._events[0], self._system.clock.now_ms()):
+                    self._carry_out(effect)
+                self._events.popleft()
+        finally:
+            self._events.clear()
+        self._timer.set(self.connection.next_deadline_ms(), self._system.clock.now_ms())
+
+    def _tick(self) -> None:
+        self._late_timers.fired(self._timer.due_ms, self.connection.record.name)
+        self.handle(Tick())
+
+    def _carry_out(self, effect: ConnectionEffect) -> None:
+        name = self.connection.record.name
+        match effect:
+            case _ if isinstance(effect, MessageToLeader):
+                self._send(effect)
+                return
+            case Dial():
+                self._outgoing = asyncio.Queue(OUTGOING_MAX)
+                self._talking = asyncio.ensure_future(self._talk(effect, self._outgoing))
+                self._talking.add_done_callback(partial(self._disconnected, effect))
+                return
+            case EndStream(reason):
+                self._end_stream(reason)
+                return
+            case Welcomed():
+                self._has_joined, self.no_contact = True, ""
+                if self._unheard.succeeded():
+                    log.warning("a replica takes this host now", host=name, replica=self.connection.address)
+            case Stopped(reason, returns=True):
+                log.warning("this host is no member any more, and joins again", host=name, reason=reason)
+            case Stopped(reason, replaced=replaced):
+                say = log.error if self._has_joined and not self.connection.is_stopping else log.info
+                text = "this host is out until its name is free" if replaced else "this host is out"
+                say(text, host=name, reason=reason)
+            case Left(is_heard):
+                self.farewell_confirmed = is_heard
+        self._changes.notify()
+        self._carry_out_in_host(effect)
+
+    # -- the stream --------------------------------------------------------------------------------------
+
+    def _send(self, effect: MessageToLeader) -> None:
+        if self._outgoing is None:
+            return
+        message = convert.host_message(effect)
+        if isinstance(effect, SendRenewal):
+            message.renewal.load.CopyFrom(self._load())
+        elif isinstance(effect, SendFarewell):
+            message.farewell.has_crashed = self._speaks_for_dead
+        try:
+            self._outgoing.put_nowait(message)
+        except asyncio.QueueFull:
+            self._end_stream(f"{OUTGOING_MAX} messages wait to be sent")
+
+    def _end_stream(self, reason: str) -> None:
+        if self._outgoing is not None and self._talking is not None:
+            self._outgoing, self._ending = None, reason
+            self._talking.cancel()
+
+    async def _talk(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
+        """Open a stream to a replica, and take in messages until the replica ends it. Returns its reason."""
+        floor = None
+        if self._store is not None and self.connection.joins:
+            floor = await self._ask_store(partial(find_floor, self._store, self.protocol, self._system.clock.wall_ms()))
+        channel = self._system.wire.dial(
+            dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
+        )
+        call = channel.stream(HOST_STREAM)
+        writing = asyncio.ensure_future(self._write(dial, call, outgoing))
+        try:
+            self.handle(Connected(dial.connection, floor))
+            while (payload := await call.read()) is not None:
+                try:
+                    message = _decoded(payload)
+                    event = convert.host_event(dial.connection, message)
+                    if isinstance(event, WelcomeReceived):
+                        check_floor(event.welcome, self._system.clock.wall_ms())
+                except ValueError as error:
+                    return Disconnected(dial.connection, f"the replica sent what no replica sends: {error}")
+                if isinstance(event, WelcomeReceived):
+                    self.for_development = message.welcome.for_development
+                    self._warn_of_older_leader(event.welcome.epoch)
+                    event = await self._take_floor(event)
+                if event is not None:
+                    self.handle(event)
+            return Disconnected(dial.connection, "the replica ended the stream")
+        except StatusError as error:
+            return Disconnected(dial.connection, error.text, error.code in FINAL, error.sent)
+        finally:
+            self._outgoing = None
+            writing.cancel()
+            call.close()
+            await asyncio.gather(writing, return_exceptions=True)
+            await channel.close()
+
+    def _warn_of_older_leader(self, epoch: int) -> None:
+        """The protocol ignores a leader of an older epoch. Without this warning, the lease would end in silence."""
+        if epoch < self.protocol.epoch and self._older_leader.failed(self._system.clock.now_ms() / 1000):
+            log.warning(
+                "this host ignores a leader of an older epoch",
+                host=self.connection.record.name,
+                replica=self.connection.address,
+                reason=f"epoch {epoch} after {self.protocol.epoch}. If this lasts, the replicas' data went back: "
+                "restore a backup with `callboard restore` before you restart this host",
+            )
+
+    async def _write(self, dial: Dial, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
+        await call.write((await outgoing.get()).SerializeToString())  # waits until the replica accepts the connection
+        self.handle(Reached(dial.connection))
+        while True:
+            await call.write((await outgoing.get()).SerializeToString())
+
+    def _disconnected(self, dial: Dial, talking: asyncio.Task[Disconnected]) -> None:
+        """Report the end of a stream to the protocol, which then dials the next replica."""
+        if self._is_stopped:
+            return
+        name, error = self.connection.record.name, None if talking.cancelled() else talking.exception()
+        if error is not None:
+            log.error("a fault in callboard ends this host", host=name, traceback_of=error)
+            self.handle(Failed(f"a fault in callboard: {error!r}"))
+            return
+        end = Disconnected(dial.connection, self._ending) if talking.cancelled() else talking.result()
+        log.info("a stream to a replica ended", host=name, replica=dial.address, reason=end.reason)
+        self.no_contact = f"{dial.address}: {end.reason}"
+        self.handle(end)
+        # A member waits longer for each silent replica, so that its lease ends long before it has tried them all.
+        is_member = self.protocol.incarnation != NO_INCARNATION and self.connection.over is None
+        is_cut_off = (
+            talking.cancelled() and is_member and self.protocol.lease_remaining_ms(self._system.clock.now_ms()) == 0
+        )
+        waits = (self.connection.is_unwelcome or is_cut_off) and not self.connection.has_left
+        is_cause = end.is_refusal or not self.connection.is_refused  # a replica that is down is not, if others refuse
+        if waits and is_cause and self._unheard.failed(self._system.clock.now_ms() / 1000):
+            reason = with_advice(end.reason)
+            log.warning("no replica takes this host", host=name, replica=dial.address, reason=reason)
+
+    # -- the state store ---------------------------------------------------------------------------------
+
+    async def _take_floor(self, event: WelcomeReceived) -> WelcomeReceived | GoneReceived:
+        """Before a joining host takes in its welcome, set the floor that this names in the state store."""
+        if self._store is not None and self.connection.joins:
+            self.handle(StoreAwaited(event.connection))
+            if not await self._ask_store(partial(set_floor, self._store, self.protocol, event.welcome)):
+                text = "another placement cluster took the state store"
+                return GoneReceived(event.connection, Gone(NO_INCARNATION, text))
+        return event
+
+    async def _watch_store(self, store: StateStore) -> None:
+        """Join anew when the store's database has failed over. Then the cluster takes the store in a new generation,
+        and all hosts load their actors again. Only asking shows it: the actors may use their own tables only."""
+        while self.protocol.policy is Policy.EXCLUSIVE:
+            await asyncio.sleep(FAILOVER_CHECK_S)
+            incarnation = self.protocol.incarnation
+            if incarnation == NO_INCARNATION:
+                continue
+            read = partial(store.floor, self.protocol.namespace)
+            floor = await self._try_store(read, "the state store of this host does not answer")
+            if not isinstance(floor, Exception) and FAILOVER in floor.owner:
+                gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
+                self.handle(GoneReceived(self.connection.streams_ended + 1, gone))
+
+    async def _ask_store(self, access: Callable[[], Awaitable[Result]]) -> Result:
+        """Repeat an access to the state store until the store answers."""
+        while True:
+            result = await self._try_store(access, "this host cannot join without its state store")
+            if not isinstance(result, Exception):
+                return result
+            await asyncio.sleep(LONGEST_PAUSE_MS / 1000)
+
+    async def _try_store(self, access: Callable[[], Awaitable[Result]], warning: str) -> Result | Exception:
+        """Return the result of an access to the state store, or its error, which the log and `doctor` then report."""
+        try:
+            result = await access()
+        except Exception as error:  # noqa: BLE001  # a store of the application may raise what it likes
+            self.store_trouble = repr(error)
+            if self._store_trouble.failed(self._system.clock.now_ms() / 1000):
+                log.warning(warning, host=self.connection.record.name, reason=repr(error))
+            return error
+        self.store_trouble = ""
+        if self._store_trouble.succeeded():
+            log.warning("the state store of this host answers now", host=self.connection.record.name)
+        return result
+
+
+async def say_farewell(
+    hello: Hello, *, cluster: Sequence[str], certificates: RenewedCertificates | None, timeout_ms: int
+) -> bool:
+    """Send the farewell of a host that is dead, and return whether a leader confirmed it in time.
+
+    `hello`: the host's last one, with the token that proves the farewell. The caller must know that the host's process
+    is dead, because other hosts get its slots without a wait for its lease.
+    """
+    runner = HostRunner(
+        cluster=cluster,
+        namespace=hello.namespace,
+        policy=hello.policy,
+        record=hello.host,
+        carry_out=lambda _effect: None,
+        certificates=certificates,
+        farewell_of=hello,
+    )
+    runner.handle(LeaveRequested("the process is dead"))
+    await runner.say_farewell(timeout_ms)
+    await runner.stop()
+    return runner.farewell_confirmed
+
+
+def _decoded(payload: bytes) -> host_pb2.ServerMessage:
+    """Raises ValueError for bytes that are no ServerMessage."""
+    try:
+        return host_pb2.ServerMessage.FromString(payload)
+    except DecodeError:
+        raise ValueError(f"{len(payload)} bytes are no ServerMessage") from None

@@ -1,0 +1,376 @@
+"""Refuses a value that would not come back equal after it has been stored or sent, and names the field.
+
+`registration` refuses annotations for which that can be foreseen. What remains depends on the value: what stands for
+`Any`, objects of subclasses, and what validators do. Of a state, only the parts that have changed are checked.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import marshal
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from datetime import datetime, time
+from decimal import Decimal
+from functools import cache
+from itertools import compress, count, islice
+from operator import getitem, ne, setitem
+from typing import Any, TypeVar, Union
+
+import attrs
+import msgspec
+
+from callboard.host.serialization.encoding import (
+    Payload,
+    decoder,
+    decoder_of_parts,
+    encode,
+    encode_message,
+    is_of_pydantic,
+)
+from callboard.host.serialization.type_hints import (
+    ANY,
+    Shape,
+    attributes,
+    is_a,
+    is_model,
+    is_typed_dict,
+    shape_of,
+    type_arguments,
+)
+
+_split_list = decoder_of_parts(list[msgspec.Raw])
+_split_dict = decoder_of_parts(dict[Any, msgspec.Raw])
+_OWN_SCHEMA = ("__get_pydantic_core_schema__", "__get_validators__")
+_DECORATED = "PydanticDescriptorProxy"
+_ORDERED = (list, tuple, deque)
+_ITEMS = (*_ORDERED, AbstractSet)
+_WITHOUT_PARTS = frozenset({str, int, float, bool, bytes, type(None)})
+
+
+class Codec:
+    """Decodes and checks the values of one annotation. `stored`: they are a state, and no arguments or results.
+
+    Raises TypeError or NameError for an annotation that cannot be decoded.
+    """
+
+    def __init__(self, annotation: Any, *, stored: bool = False) -> None:
+        self.shape = shape_of(annotation)
+        self.stored = stored
+        self.decode = decoder(self.shape)
+        self.encode: Callable[[Any], bytes] = encode if stored else encode_message
+        self.has_objects = any(each.has_fields for each in self.shape.within())
+        """Whether values may have fields that only another release knows."""
+        self.needs_check = self.has_objects or any(
+            kind in (Any, time) or is_of_pydantic(kind) for kind in self.shape.kinds
+        )
+        """Whether a value that fits the annotation may still come back as another one."""
+
+    def check(self, value: Any, payload: bytes | None = None) -> None:
+        """Raises an exception if the value, whose encoding is `payload`, would not come back equal. The text calls the
+        value `$`."""
+        back = self.decode(self.encode(value) if payload is None else payload)
+        problem = difference(value, back, self.shape, stored=self.stored)
+        if problem is not None:
+            raise TypeError(f"`${problem}")
+
+    def check_change(self, value: Any, payload: Payload, former: Payload) -> None:
+        """`check` for the parts of a value whose encoding differs from `former`, which has passed the check."""
+        self.check(_changed(value, self.shape, payload, former))
+
+
+def difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
+    """Say where and how `back` differs from `value`: the path, a backtick, and the rest of a sentence. None if nowhere.
+
+    An argument or a result may arrive as the type that its annotation names, a tuple as a list for instance. A state
+    must keep its types, because the actor goes on with the value itself until it moves.
+    """
+    named, shape, kind = shape.member(value), shape.member(back), type(value)
+    if time in shape.kinds and any(map(_loses_zone, value if isinstance(value, AbstractSet | Mapping) else (value,))):
+        return "` has a time of day with a named zone, which would be lost: keep the ZoneInfo beside the time"
+    if _equality_suffices(shape.kinds, stored) and _equal(value, back):
+        return None
+    if kind in (dict, list) and _same_plain(value, back):
+        return None
+    if _class_of(value) is not _class_of(back):
+        if shape.kind is not Any and isinstance(value, int | float | str | bytes) and _equal(value, back):
+            return None
+        is_container = isinstance(value, (*_ITEMS, Mapping)) and named is shape
+        if stored or attributes(value.__class__) or shape.kind is Any or (is_a(kind, named.kind) and not is_container):
+            return _other_type(value, back, shape)
+        if not any(isinstance(value, family) and isinstance(back, family) for family in (Mapping, _ORDERED)):
+            return None
+    if stored and _loses_factory(value, back):
+        advice = "annotate its values with Annotated[..., Field(default_factory=...)], and use that function"
+        return f"` is a defaultdict, which would come back with another factory: use dict, or {advice}"
+    return _difference_of_parts(value, back, shape, stored=stored)
+
+
+def _difference_of_parts(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
+    parts: list[tuple[Any, Any, Any]]
+    if (names := attributes(value.__class__)) is not None:
+        extra = getattr(value, "__pydantic_extra__", None) or ()
+        parts = [(name, getattr(value, name, None), getattr(back, name, None)) for name in (*names, *extra)]
+    elif isinstance(value, Mapping):
+        if lost := [key for key in value if key not in back]:
+            if shape.has_fields:
+                return f".{lost[0]}` would be lost: the class that the annotation names has no such field"
+            if stored or shape.parts.get(0, ANY).kind is Any or len(value) != len(back):
+                return f"` has the key {lost[0]!r:.60}, which would not come back equal"
+        parts = [(key, part, back[key]) for key, part in value.items() if key in back]
+    elif isinstance(value, _ORDERED) and isinstance(back, _ORDERED) and len(value) == len(back):
+        if stored and getattr(value, "maxlen", None) != getattr(back, "maxlen", None):
+            return "` is a deque, which would come back without its maxlen"
+        parts = list(zip(count(), value, back))
+    elif _equal(value, back):
+        return None
+    else:
+        return f"` is {value!r:.60}, and would come back as {back!r:.60}"
+    for key, part, part_back in parts:
+        problem = difference(part, part_back, shape.part(key), stored=stored)
+        if problem is not None:
+            return _step(value, key) + problem
+    return None
+
+
+def _loses_factory(value: Any, back: Any) -> bool:
+    """Whether a defaultdict would give another value for a missing key. Pydantic takes the factory from the type."""
+    if not isinstance(value, defaultdict) or value.default_factory in (None, back.default_factory):
+        return False
+    made = [each.default_factory() for each in (value, back) if each.default_factory]
+    return len(made) < 2 or difference(made[0], made[1], ANY, stored=True) is not None
+
+
+def _loses_zone(value: Any) -> bool:
+    """Whether a value is a time of day whose zone has no fixed offset. It is encoded as, and equal to, one without."""
+    return isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None
+
+
+def _same_plain(value: Any, back: Any) -> bool:
+    """Whether two values are the same and have only Python's basic types: quick also for a megabyte of JSON."""
+    try:
+        return marshal.dumps(value, 2) == marshal.dumps(back, 2)  # version 2 does not note which parts are one object
+    except ValueError:  # another type, or a subclass
+        return False
+
+
+def _class_of(value: Any) -> Any:
+    """The class of a value. Pydantic makes a class for each `Page[int]`, whose objects are equal to those of `Page`."""
+    return getattr(type(value), "__pydantic_generic_metadata__", {}).get("origin") or type(value)
+
+
+@cache
+def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
+    """Whether `==` notices each change of a value with parts of these kinds. It does not if the value may have any type
+    (a StrEnum is equal to its text), in a state's dicts (a defaultdict is equal to a dict), in times of day
+    (`_loses_zone`), and if a class compares only some fields, as by an id."""
+    if Any in kinds or time in kinds or (stored and not kinds.isdisjoint((dict, Mapping, deque, defaultdict))):
+        return False
+    classes = [kind for kind in kinds if isinstance(kind, type) and attributes(kind) is not None]
+    return not any(
+        _has_own_equality(kind) or (is_model(kind) and kind.model_config.get("extra") == "allow")  # type: ignore[attr-defined]
+        for kind in classes
+    )
+
+
+def _has_own_equality(kind: type) -> bool:
+    """Whether the application has written the `__eq__` of a class, or has left a field out of a generated one."""
+    if dataclasses.is_dataclass(kind) and not all(each.compare for each in dataclasses.fields(kind)):
+        return True
+    if attrs.has(kind) and not all(each.eq for each in attrs.fields(kind)):
+        return True
+    code = getattr(kind.__eq__, "__code__", None)
+    is_generated = code is None or code.co_filename.startswith(("<attrs", "<string>"))
+    return not is_generated and not kind.__eq__.__module__.startswith("pydantic.")
+
+
+def _equal(value: Any, back: Any) -> bool:
+    if isinstance(value, float | Decimal | complex) and repr(value) == repr(back):  # nan is not equal to itself
+        return True
+    if isinstance(value, datetime) and isinstance(back, datetime) and value.tzinfo and back.tzinfo:
+        return not value - back  # `==` is false for each time in the hour that a zone repeats
+    try:
+        return bool(value == back)
+    except (ArithmeticError, ValueError):
+        return False
+
+
+def _other_type(value: Any, back: Any, shape: Shape) -> str:
+    own, other = attributes(value.__class__), attributes(back.__class__)
+    if own is not None and other is not None and (lost := [name for name in own if name not in other]):
+        return f".{lost[0]}` would be lost: the class that the annotation names has no such field"
+    advice = ": annotate it with its type instead of Any" if shape.kind is Any else ""
+    return f"` has type {type(value).__qualname__}, and would come back as {type(back).__qualname__}{advice}"
+
+
+def _step(container: Any, key: object) -> str:
+    return "[...]" if isinstance(container, _ITEMS) else f".{key}"
+
+
+def encoding_problem(value: Any, error: BaseException) -> str:
+    """The text of an error that `encode` has raised, with the path of the part that it cannot encode."""
+    path = ""
+    while not isinstance(error, RecursionError):
+        names = attributes(value.__class__)
+        parts: Iterable[tuple[Any, Any]] = enumerate(value) if isinstance(value, _ITEMS) else ()
+        if names is not None or isinstance(value, Mapping):
+            parts = value.items() if names is None else ((name, getattr(value, name, None)) for name in names)
+        failing = next(((key, part) for key, part in parts if not can_encode(part)), None)
+        if failing is None or len(path) > 200:
+            return f"{error} - at `${path}`" if path else str(error)
+        path, value = path + _step(value, failing[0]), failing[1]
+    return "it has itself as a part, or is nested too deeply"
+
+
+def takes_any_attribute(kind: Any) -> bool:
+    """Whether objects of this class accept attributes that are no fields. False if the class has `__post_init__`."""
+    if attributes(kind) is None or is_model(kind):
+        return False
+    return bool(kind.__dictoffset__) and not _checks_itself(kind)
+
+
+def stray_attribute(value: Any) -> str | None:
+    """Return a message about the first nested object that has an attribute which is no field, such as a misspelt one.
+    The message begins with the attribute's path. None if there is no such object."""
+    parts: Iterable[tuple[Any, Any]] = ()
+    if isinstance(value, dict):
+        parts = value.items()
+    elif isinstance(value, _ORDERED):
+        parts = enumerate(value)
+    elif (names := attributes(value.__class__)) and not _checks_itself(value.__class__):  # a hook may set attributes
+        parts = [(name, getattr(value, name, None)) for name in names]
+    for key, part in parts:
+        if (kind := part.__class__) in _WITHOUT_PARTS:
+            continue
+        if (names := attributes(kind)) is not None:
+            for name in getattr(part, "__dict__", ()):
+                if name not in names and name[:1] != "_" and not hasattr(kind, name) and takes_any_attribute(kind):
+                    return f"{_step(value, key)}.{name}` would be lost: {kind.__qualname__} has no such field"
+        if (problem := stray_attribute(part)) is not None:
+            return _step(value, key) + problem
+    return None
+
+
+def can_encode(value: Any) -> bool:
+    """Whether `encode` takes the value."""
+    try:
+        encode(value)
+    except Exception:  # noqa: BLE001  # what classes of the application raise
+        return False
+    return True
+
+
+def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
+    """Return a copy of a value whose lists and dicts have only the items that `former` did not have."""
+    outer, shape, kind, form = shape, shape.member(value), type(value), _header(payload)[0]
+    if form is None or _is_constrained(outer, value) or form is not _header(former)[0]:
+        return value  # a constraint, such as a least length, is about the whole value
+    if _members(outer, form) > 1:
+        return value  # what has not changed may have passed the check as a part of another member
+    if not shape.has_fields and (shape.kind is Any or is_a(kind, shape.kind)):
+        if kind is list or kind is dict:
+            return _changed_items(value, shape, payload, former)
+        return kind() if kind in (set, frozenset) and payload == former else value
+    if shape.kind is not kind and not (kind is dict and is_typed_dict(shape.kind)):
+        return value
+    if _checks_itself(kind) or _has_other_constraints(shape.kind):
+        return value
+    if getattr(kind, "__pydantic_root_model__", False):
+        return value.model_copy(update={"root": _changed(value.root, shape.part("root"), payload, former)})
+    if form is not dict:
+        return value
+    fields, before, reduced = _split_dict(payload), _split_dict(former), copy.copy(value)
+    set_field: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+    get_field, set_field = (getitem, setitem) if kind is dict else (getattr, set_field)
+    for name, key in (attributes(kind) or {name: name for name in shape.parts}).items():
+        if key in fields and key in before:
+            set_field(reduced, name, _changed(get_field(value, name), shape.part(name), fields[key], before[key]))
+    return reduced
+
+
+def _is_constrained(shape: Shape, value: Any) -> bool:
+    """Whether `Annotated` adds something to the value's shape, or to a union around that shape. A type variable may
+    have constraints in its choices or its default."""
+    if shape.metadata or isinstance(shape.annotation, TypeVar):
+        return True
+    members = shape.parts.values() if shape.kind is Union else ()
+    return any(_is_constrained(each, value) for each in members if each.member(value) is shape.member(value))
+
+
+def _members(shape: Shape, form: type) -> int:
+    """How many members of a union may be encoded as a `list`, or as a `dict`. At most 1 for what is no union."""
+    if shape.kind is Union:
+        return sum(_members(each, form) for each in shape.parts.values())
+    return bool(shape.parts) and shape.kind is not (dict if form is list else list)
+
+
+def _changed_items(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
+    (_, begin, _), (_, former_begin, former_length) = _header(payload), _header(former)
+    if bytes(payload).startswith(memoryview(former)[former_begin:], begin):  # items were added at the end, or none
+        if isinstance(value, list):
+            return value[former_length:]
+        return dict(islice(value.items(), former_length, None))
+    if isinstance(value, dict):
+        entries, before = _split_dict(payload), _split_dict(former)
+        if len(entries) != len(value):  # two keys have one encoding
+            return value
+        differ = map(ne, entries.values(), map(before.get, entries))
+        return {
+            key: _changed(value[key], shape.part(key), part, before[stored]) if stored in before else value[key]
+            for key, (stored, part) in compress(zip(value, entries.items(), strict=True), differ)
+        }
+    parts, old = _split_list(payload), _split_list(former)
+    places = list(compress(count(), map(ne, parts, old)))
+    if len(places) <= len(parts) // 2 + 1:
+        return [_changed(value[at], shape.part(at), parts[at], old[at]) for at in places] + value[len(old) :]
+    encoded = list(map(bytes, parts))  # items have moved
+    added = Counter(encoded) - Counter(map(bytes, old))
+    return list(compress(value, map(added.__contains__, encoded)))
+
+
+def _header(payload: Payload) -> tuple[type | None, int, int]:
+    """Read the first bytes of msgpack: whether it is a list or a dict, where its items begin, and their number."""
+    view = memoryview(payload)
+    if 0x80 <= view[0] <= 0x9F:
+        return dict if view[0] < 0x90 else list, 1, view[0] & 0x0F
+    if 0xDC <= view[0] <= 0xDF:
+        begin = 5 if view[0] & 1 else 3
+        return list if view[0] < 0xDE else dict, begin, int.from_bytes(view[1:begin])
+    return None, 0, 0
+
+
+@cache
+def _has_other_constraints(kind: Any) -> bool:
+    """Whether a class may have constraints outside of its annotations. Pydantic takes them from a schema that the class
+    makes, from decorators in a dataclass or a TypedDict, and from the `metadata` or default of a dataclass's field."""
+    for base in type_arguments(kind):  # unlike `__mro__`, this has the bases of a TypedDict
+        own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
+        if own.keys() & _OWN_SCHEMA or any(type(each).__name__ == _DECORATED for each in own.values()):
+            return True
+        if "__pydantic_decorators__" in own and _has_validators(base):  # pydantic may collect the decorators here
+            return True
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+    return any(each.metadata or type(each.default).__name__ == "FieldInfo" for each in fields)
+
+
+def _has_validators(kind: Any) -> bool:
+    own = kind.__pydantic_decorators__
+    return any((own.field_validators, own.model_validators, own.validators, own.root_validators))
+
+
+@cache
+def _checks_itself(kind: Any) -> bool:
+    """Whether code of the class runs when an object is decoded. Such code may need the complete value."""
+    if is_model(kind):
+        return _has_validators(kind) or bool(
+            kind.__pydantic_post_init__ or (kind.__pydantic_custom_init__ and not kind.__pydantic_root_model__)
+        )
+    if attrs.has(kind) and any(each.validator or each.converter for each in attrs.fields(kind)):
+        return True
+    return (
+        hasattr(kind, "__post_init__")
+        or hasattr(kind, "__attrs_post_init__")
+        or hasattr(kind, "__pydantic_validator__")
+    )

@@ -1,0 +1,366 @@
+"""Checks, when a class is registered, that its values come back equal after they have been stored or sent.
+
+Each class in an annotation is tried with made-up values, so that its `__post_init__` and its validators run: if they
+change a value each time, it would change with each save and each move.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import inspect
+import re
+import sys
+from collections import OrderedDict, abc, deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from itertools import cycle, islice
+from types import NoneType
+from typing import Any, ForwardRef, Literal, Union
+from uuid import UUID
+
+import attrs
+import msgspec
+
+from callboard.host.serialization.encoding import (
+    SIMPLE,
+    TEXTS,
+    adapter,
+    decoder,
+    has_pydantic_rules,
+    is_of_pydantic,
+    pydantic_decodes,
+    text_about,
+)
+from callboard.host.serialization.round_trip import Codec, can_encode, encoding_problem
+from callboard.host.serialization.type_hints import ANY, Shape, attributes, is_a, is_model, is_typed_dict, shape_of
+
+SAMPLES: dict[Any, list[Any]] = {
+    Any: [7],
+    NoneType: [None],
+    bool: [True],
+    int: [7],
+    float: [1.5],
+    str: ["QUJD", "7"],
+    bytes: [b"QUJD"],
+    bytearray: [bytearray(b"QUJD")],
+    date: [date(2001, 2, 3)],
+    time: [time(4, 5, 6)],
+    datetime: [datetime(2001, 2, 3, 4, 5, 6, tzinfo=UTC), datetime.fromisoformat("2001-02-03T00:00")],
+    timedelta: [timedelta(1, 5)],
+    Decimal: [Decimal("1.5")],
+    UUID: [UUID("6f1f7c5e-3b0a-4c57-9a6b-0f0c4d1e2a3b")],
+    re.Pattern: [re.compile("a+")],
+    msgspec.UnsetType: [],
+}
+"""Values of simple types."""
+INPUTS = (
+    "QUJD",
+    "7",
+    7,
+    "[7]",
+    '{"a": 7}',
+    "10.0.0.1",
+    "::1",
+    "https://example.com/a",
+    "a@example.com",
+    "UTC",
+    "os.getpid",
+)
+"""What validators, and types that are made of text, may accept."""
+CONTAINERS: dict[Any, Any] = {
+    **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection), list),
+    **dict.fromkeys((set, abc.Set, abc.MutableSet), set),
+    **dict.fromkeys((dict, abc.Mapping, abc.MutableMapping), dict),
+    tuple: tuple,
+    frozenset: frozenset,
+}
+"""The class of the decoded values, by the annotation."""
+PASSING = {
+    **dict.fromkeys(("FutureDate", "FutureDatetime"), "once that time has passed: use date or datetime"),
+    "PathType": "where the files are others than at the save: use Path",
+}
+"""Types and marks of pydantic that accept a value today and refuse it later, and when that is."""
+SAMPLES_MAX = 50
+"""How many values of a class the classes around it are tried with."""
+
+
+def checked_codec(annotation: Any, *, stored: bool = False) -> Codec:
+    """Return the codec of an annotation. `stored`: for a state.
+
+    Raises TypeError, which names the class and its field, if values with this annotation may come back as others.
+    """
+    try:
+        hash(annotation)
+    except TypeError:
+        return _checked_codec.__wrapped__(annotation, stored)
+    return _checked_codec(annotation, stored)
+
+
+@lru_cache(maxsize=1000, typed=True)  # each host, and each client, registers a class anew
+def _checked_codec(annotation: Any, stored: bool) -> Codec:
+    try:
+        codec = Codec(annotation, stored=stored)
+    except NameError as error:
+        raise TypeError(f"{str(error).splitlines()[0]}; annotations need names of their module") from None
+    except RecursionError:
+        raise TypeError("an alias that has itself as a part works only within a pydantic model") from None
+    except (TypeError, NotImplementedError) as error:
+        raise TypeError(f"{_undecodable_field(shape_of(annotation))}{error}") from None
+    trial = _Trial(stored)
+    trial.check(codec, trial.samples(codec.shape, "", by_pydantic=pydantic_decodes(codec.shape)), "value")
+    return codec
+
+
+def _undecodable_field(shape: Shape) -> str:
+    """Return "Class.field: " for the innermost field that msgspec refuses, whose own errors name none."""
+    for each in reversed(list(shape.within(models=False))):
+        for name, part in each.parts.items() if each.has_fields and not is_model(each.kind) else ():
+            try:
+                decoder(part)
+            except (TypeError, NotImplementedError):
+                return f"{each.kind.__qualname__}.{name}: "
+    return ""
+
+
+@attrs.define
+class _Trial:
+    """Makes up values of the parts of one annotation, and checks them. `stored`: as a state."""
+
+    stored: bool
+    _of_classes: dict[tuple[Shape, bool], list[Any]] = attrs.Factory(dict)
+    _begun: set[Shape] = attrs.Factory(set)
+
+    def check(self, codec: Codec, values: list[Any], name: str) -> None:
+        """Raises TypeError if one of the values does not come back equal."""
+        for value in values:
+            try:
+                codec.check(value)
+            except Exception as error:
+                text = text_about(name, error if can_encode(value) else encoding_problem(value, error))
+                raise TypeError(text if f"`{name}" in text else f"{name} would not come back: {text}") from error
+
+    def samples(self, shape: Shape, field: str, *, by_pydantic: bool, validated: bool = False) -> list[Any]:
+        """Make up values of an annotation. Raises TypeError for one that cannot be stored or sent.
+
+        `field`: "Class.field: " if a field has the annotation. `by_pydantic`: pydantic decodes the values.
+        `validated`: a model validates the samples before they are used; else they would break constraints unnoticed.
+        """
+        kind, inner = shape.kind, partial(self.samples, field=field, by_pydantic=by_pydantic, validated=validated)
+        for mark in (kind, *shape.metadata) if self.stored else ():
+            if problem := PASSING.get(getattr(mark, "__name__", type(mark).__name__)):
+                raise TypeError(f"{field}the state could not be loaded {problem}")
+        _check_rules(shape, field, by_pydantic=by_pydantic)
+        if is_a(kind, abc.Mapping) and any(map(_is_encoded_as_dict, shape.parts.get(0, ANY).kinds)):
+            raise TypeError(f"{field}objects with fields cannot be keys of a dict: use a tuple or a NamedTuple")
+        if shape in self._begun:  # a class or an alias that has itself as a part
+            return []
+        self._begun.add(shape)
+        if shape.has_fields:
+            found = self._of_class(shape, by_pydantic=by_pydantic or is_model(kind))[:SAMPLES_MAX]
+        else:
+            found = _made_up(shape, inner, field, by_pydantic=by_pydantic)
+        self._begun.remove(shape)
+        return found if validated or not shape.metadata else []
+
+    def _of_class(self, shape: Shape, *, by_pydantic: bool) -> list[Any]:
+        """Make up objects of a class with fields, and check them."""
+        key, kind = (shape, by_pydantic), shape.kind
+        if key in self._of_classes:
+            return self._of_classes[key]
+        _check_declaration(kind, stored=self.stored)
+        given = {
+            name: self.samples(part, f"{kind.__qualname__}.{name}: ", by_pydantic=by_pydantic, validated=is_model(kind))
+            for name, part in shape.parts.items()
+        }
+        found = self._of_classes[key] = list(_objects(kind, given))
+        if self.stored and not is_typed_dict(kind):
+            _check_defaults(shape, found[0] if found else None)
+        if is_model(kind) or not by_pydantic:
+            self.check(Codec(shape.annotation, stored=self.stored), found, kind.__qualname__)
+        return found
+
+
+def check_plain_defaults(title: str, signature: inspect.Signature) -> None:
+    """Raises TypeError if a default is `Field(...)` or its like, which would itself become the value."""
+    of_pydantic = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
+    kinds: Any = (of_pydantic, dataclasses.Field, type(attrs.field()), type(attrs.Factory(list)), type(msgspec.field()))
+    for name, parameter in signature.parameters.items():
+        if isinstance(parameter.default, kinds):
+            raise TypeError(
+                f"{title}: the default of `{name}` declares a field, which has no effect here: "
+                "give a plain default, and write a constraint as in `Annotated[int, Field(gt=0)]`"
+            )
+
+
+def _check_rules(shape: Shape, field: str, *, by_pydantic: bool) -> None:
+    """Raises TypeError if an annotation has rules of one library, while the other library decodes its values."""
+    if by_pydantic and any(isinstance(mark, msgspec.Meta) for mark in shape.metadata):
+        raise TypeError(f"{field}pydantic decodes this value, and would ignore msgspec.Meta: use pydantic.Field")
+    if not by_pydantic and has_pydantic_rules(shape):
+        raise TypeError(
+            f"{field}pydantic cannot check {shape.annotation!r:.80} within or beside a class that it does not know, "
+            "such as one of attrs or msgspec: use a pydantic model, or msgspec.Meta for a constraint"
+        )
+
+
+def _made_up(shape: Shape, samples: Callable[[Shape], list[Any]], field: str, *, by_pydantic: bool) -> list[Any]:
+    """Make up values of an annotation that is no class with fields. `samples` makes up those of its parts."""
+    kind = shape.kind
+    if kind is Literal or is_a(kind, Enum):
+        return list(shape.choices or islice(kind, SAMPLES_MAX))
+    if kind is Union:
+        return [value for part in shape.parts.values() for value in samples(part)]
+    if kind in CONTAINERS or (by_pydantic and is_a(kind, (dict, deque)) and not is_a(kind, OrderedDict)):
+        made = CONTAINERS.get(kind, dict if is_a(kind, dict) else deque)
+        parts = [samples(part) for part in shape.parts.values()]
+        rows = list(islice(zip(*map(cycle, parts), strict=False), max(map(len, parts), default=0)))
+        if kind is tuple and ... not in shape.parts:
+            return rows
+        return [*_accepted(made, [[row] if made is dict else row for row in rows]), made()]
+    if kind in SAMPLES or is_of_pydantic(kind) or is_a(kind, TEXTS) or (is_a(kind, SIMPLE) and not by_pydantic):
+        return simple_samples(shape)
+    if kind is ForwardRef:
+        if by_pydantic:
+            return []
+        raise TypeError(f"{field}an alias that has itself as a part works only within a pydantic model")
+    name = getattr(kind, "__qualname__", kind)
+    if hasattr(kind, "on_activate"):
+        raise TypeError(
+            f"{field}{name} is an actor class: pass the actor's id, of which the receiver makes a reference"
+        )
+    if is_a(kind, (dict, deque, abc.Iterator)) or kind is abc.Iterable:
+        raise TypeError(f"{field}{name} would not come back as it was: use {'dict' if is_a(kind, dict) else 'list'}")
+    raise TypeError(f"{field}{name} is no dataclass, no attrs or msgspec class, and no pydantic model")
+
+
+def _is_encoded_as_dict(kind: Any) -> bool:
+    """Whether objects of a class are encoded with the names of their fields. As keys, only their class could read them
+    again, and not the code that keeps unknown fields or looks for changes."""
+    is_array = getattr(getattr(kind, "__struct_config__", None), "array_like", False)
+    return attributes(kind) is not None and not is_array and not getattr(kind, "__pydantic_root_model__", False)
+
+
+def simple_samples(shape: Shape) -> list[Any]:
+    """Make up values of a type that has no parts, such as a number or a URL."""
+    if shape.kind in SAMPLES:
+        return SAMPLES[shape.kind]
+    if is_of_pydantic(shape.kind):
+        return _accepted(lambda given: adapter(shape.annotation).validate_python(given), INPUTS)
+    return _accepted(shape.kind, INPUTS)
+
+
+def _accepted(make: Callable[[Any], Any], inputs: abc.Iterable[Any]) -> list[Any]:
+    """The values that `make` returns for the inputs that it accepts."""
+    values = []
+    for given in inputs:
+        with suppress(Exception):  # whatever a class of the application raises
+            values.append(make(given))
+    return values
+
+
+def make_object(kind: Any, fields: dict[str, Any]) -> Any:
+    """Make an object of a class with fields, as an application would. Raises what the class raises."""
+    if is_model(kind):
+        given = fields["root"] if kind.__pydantic_root_model__ else fields
+        return kind.model_validate(given, strict=False, by_alias=False, by_name=True)
+    if is_typed_dict(kind) and not kind.__required_keys__ <= fields.keys():
+        raise TypeError(f"{kind.__qualname__} needs {sorted(kind.__required_keys__)}")
+    declared = {each.name: each for each in attrs.fields(kind)} if attrs.has(kind) else {}
+    declared |= getattr(kind, "__dataclass_fields__", {})
+    later = {name: value for name, value in fields.items() if name in declared and not declared[name].init}
+    made = kind(**{getattr(declared.get(name), "alias", name): fields[name] for name in fields if name not in later})
+    if not hasattr(kind, "__post_init__") and not hasattr(kind, "__attrs_post_init__"):  # which computes such fields
+        for name, value in later.items():
+            object.__setattr__(made, name, value)
+    return made
+
+
+def _objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
+    """Make up objects of a class: each differs in one field from a first one. A class may accept none of them."""
+    if is_model(kind):
+        samples = {name: [*values, *INPUTS] for name, values in samples.items()}
+    left = {name: list(values) for name, values in samples.items()}
+    for _ in range(SAMPLES_MAX):
+        first = {name: values[0] for name, values in left.items() if values}
+        try:
+            yield make_object(kind, first)
+            break
+        except Exception as error:  # noqa: BLE001
+            refused = {each["loc"][0] for each in getattr(error, "errors", list)() if each["loc"]} & first.keys()
+            for name in refused or first:
+                del left[name][0]
+    others = [first | {name: value} for name, values in samples.items() for value in values]
+    yield from _accepted(partial(make_object, kind), [{}, *others])
+
+
+def _check_defaults(shape: Shape, sample: Any) -> None:
+    """Raises TypeError if objects of a class share a mutable default: one actor would store another's changes.
+
+    The check compares two new objects. If the class requires fields, they get copies of the values in `sample`.
+    """
+
+    def two_objects(given: abc.Iterable[str]) -> list[Any]:
+        return [make_object(shape.kind, {each: copy.deepcopy(getattr(sample, each)) for each in given}) for _ in (1, 2)]
+
+    without_fields = _accepted(two_objects, [()])
+    for name in shape.parts:
+        for objects in without_fields or _accepted(two_objects, [shape.parts.keys() - {name}]):
+            one, other = (_parts_by_id(getattr(each, name, None)) for each in objects)
+            if shared := [part for key, part in one.items() if key in other and _is_mutable(part)]:
+                raise TypeError(
+                    f"{shape.kind.__qualname__}.{name} has the mutable default {shared[0]!r:.60}, which all actors "
+                    "would share: have attrs.Factory or default_factory make a new one, or leave the default out"
+                )
+
+
+def _parts_by_id(value: Any) -> dict[int, Any]:
+    """Return a value and all its stored parts, at any depth."""
+    found, left = dict[int, Any](), [value]
+    while left:
+        part = left.pop()
+        if id(part) not in found and not isinstance(part, Enum):
+            found[id(part)] = part
+            if isinstance(part, dict | list | tuple | set | frozenset | deque):
+                left += part.values() if isinstance(part, dict) else part
+            else:
+                left += [getattr(part, name, None) for name in attributes(part.__class__) or ()]
+    return found
+
+
+def _is_mutable(value: Any) -> bool:
+    if isinstance(value, abc.MutableSequence | abc.MutableSet | abc.MutableMapping):
+        return True
+    # Each library marks frozen classes in its own way, but all such classes refuse an assignment.
+    names = attributes(value.__class__) or ()
+    return bool(_accepted(lambda name: setattr(copy.copy(value), name, getattr(value, name)), names))
+
+
+def _check_declaration(kind: Any, *, stored: bool) -> None:
+    """Raises TypeError if a class has an attribute that is not stored, although it looks like a field."""
+    for each in attrs.fields(kind) if attrs.has(kind) else ():
+        if each.name.startswith("_") and each.eq:
+            raise TypeError(f"{kind.__qualname__}.{each.name} is not stored or sent, but counts for equality")
+    if is_model(kind):
+        if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < (2, 11):
+            raise TypeError(f"{kind.__qualname__}: models need pydantic 2.11 or newer")
+    elif stored and (fields := attributes(kind)) is not None:
+        for base in kind.__mro__:
+            for name, value in vars(base).items():
+                is_data = value is None or isinstance(value, (*SIMPLE, list, dict, set))
+                annotation = str(getattr(base, "__annotations__", {}).get(name))
+                if (
+                    is_data
+                    and name.islower()
+                    and name[0] != "_"
+                    and name not in fields
+                    and "ClassVar" not in annotation
+                ):
+                    raise TypeError(
+                        f"{kind.__qualname__}.{name} is no field, and would not be stored: a field needs an annotation "
+                        "in a decorated class, a constant needs ClassVar"
+                    )

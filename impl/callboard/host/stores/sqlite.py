@@ -1,0 +1,454 @@
+"""Actors' state in one SQLite file."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import sqlite3
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from time import monotonic, sleep
+from typing import LiteralString, TypeVar
+
+from callboard.core.state.slot_records import StoreFloor
+from callboard.host.runtime.activation import ActorContext
+from callboard.host.stores.base import (
+    DELETED_KEPT_MS,
+    DELETED_VERSION_MIN,
+    REMINDERS_PER_ACTOR_MAX,
+    WAITING_MAX,
+    ActorKey,
+    ActorQuery,
+    Reminder,
+    ReminderQuery,
+    StateStore,
+    Stored,
+    StoreUnavailableError,
+    check_key,
+    check_page,
+    check_reminder,
+    check_value,
+    conflict,
+    fence_arguments,
+    fence_problem,
+    finish_arguments,
+    in_sql,
+    too_many,
+)
+
+Result = TypeVar("Result")
+
+FORMAT = 1
+"""The format of new stores. No host changes that of an existing store: older hosts could not use it any more."""
+_ADDED = (
+    ("callboard_reminder", "unfinished", "INTEGER NOT NULL DEFAULT 0"),
+    ("callboard_reminder", "set_ms", "INTEGER NOT NULL DEFAULT 0"),
+)
+"""Table, name and type of columns that a host adds to a store that lacks them. Older hosts can ignore them."""
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS callboard_actor (
+    namespace TEXT NOT NULL, type TEXT NOT NULL, id TEXT NOT NULL,
+    value BLOB, version INTEGER NOT NULL DEFAULT 0, fence INTEGER NOT NULL DEFAULT 0,
+    PRIMARY KEY (namespace, type, id)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS callboard_reminder (
+    namespace TEXT NOT NULL, type TEXT NOT NULL, position INTEGER NOT NULL, id TEXT NOT NULL, name TEXT NOT NULL,
+    due_ms INTEGER NOT NULL, period_ms INTEGER, payload BLOB NOT NULL, token TEXT NOT NULL, schedule TEXT,
+    attempts INTEGER NOT NULL,
+    PRIMARY KEY (namespace, type, position, id, name)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS callboard_floor (
+    namespace TEXT PRIMARY KEY, owner TEXT NOT NULL, fence INTEGER NOT NULL, lease_ms INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE VIEW IF NOT EXISTS callboard_fence_check AS SELECT namespace, type, id, fence FROM callboard_actor;
+CREATE TRIGGER IF NOT EXISTS callboard_fence_checked INSTEAD OF INSERT ON callboard_fence_check BEGIN
+    SELECT RAISE(ABORT, 'another host serves the actor now: this one has an old fence') WHERE NEW.fence > 0 AND (
+        NEW.fence >> 32 <> coalesce((SELECT fence FROM callboard_floor WHERE namespace = NEW.namespace), 0) >> 32
+        OR EXISTS (
+            SELECT 1 FROM callboard_actor WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id)
+                AND fence >> 32 = NEW.fence >> 32 AND fence > NEW.fence
+        )
+    );
+    INSERT INTO callboard_actor (namespace, type, id, fence) VALUES (NEW.namespace, NEW.type, NEW.id, NEW.fence)
+        ON CONFLICT DO UPDATE SET fence = excluded.fence WHERE excluded.fence > 0;
+END;
+CREATE VIEW IF NOT EXISTS callboard_finish (
+    namespace, type, id, fence, position, name, token, required,
+    due_ms, set_ms, next_token, period_ms, schedule, payload, value, version
+) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 WHERE 0;
+CREATE TRIGGER IF NOT EXISTS callboard_finished INSTEAD OF INSERT ON callboard_finish BEGIN
+    INSERT INTO callboard_fence_check VALUES (NEW.namespace, NEW.type, NEW.id, NEW.fence);
+    SELECT RAISE(ABORT, 'the reminder was finished, cancelled or delivered anew meanwhile')
+        WHERE NEW.required AND NOT EXISTS (
+            SELECT 1 FROM callboard_reminder WHERE (namespace, type, position, id, name, token)
+                = (NEW.namespace, NEW.type, NEW.position, NEW.id, NEW.name, NEW.token)
+        );
+    SELECT RAISE(ABORT, 'the state was saved meanwhile') FROM callboard_actor
+        WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id)
+            AND NEW.value IS NOT NULL AND version <> NEW.version;
+    DELETE FROM callboard_reminder WHERE NEW.next_token IS NULL AND (namespace, type, position, id, name, token)
+        = (NEW.namespace, NEW.type, NEW.position, NEW.id, NEW.name, NEW.token);
+    UPDATE callboard_reminder
+        SET due_ms = NEW.due_ms, set_ms = NEW.set_ms, token = NEW.next_token, attempts = 0, unfinished = 0,
+            period_ms = NEW.period_ms, schedule = NEW.schedule, payload = NEW.payload
+        WHERE (namespace, type, position, id, name, token)
+            = (NEW.namespace, NEW.type, NEW.position, NEW.id, NEW.name, NEW.token);
+    UPDATE callboard_actor SET value = NEW.value, version = version + 1
+        WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id) AND NEW.value IS NOT NULL;
+END;
+"""
+_NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+_WRITE_ACTOR = "INSERT OR REPLACE INTO callboard_actor (namespace, type, id, value, version, fence)"
+_WHERE = "WHERE namespace = ? AND type = ? AND id = ?"
+_OF_ACTOR = "WHERE namespace = ? AND type = ? AND position = ? AND id = ?"
+_COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
+_sql = partial(in_sql, text="CAST(X'{}' AS TEXT)", binary="X'{}'")
+
+
+class SqliteStore(StateStore):
+    """One file, shared by the hosts of one computer. `refused` counts accesses under old fences."""
+
+    def __init__(self, path: Path, *, timeout_ms: int = 5000) -> None:
+        self.path = path
+        self.refused = 0
+        self._timeout_ms = timeout_ms
+        self._thread = _new_thread()
+        self._waiting = 0
+        self._connection: sqlite3.Connection | None = None
+        self._file: tuple[Path, os.stat_result] | None = None
+        """The file that is open: its absolute path, and what identifies it."""
+
+    @staticmethod
+    def fence_check(actor: ActorContext) -> LiteralString:
+        """An SQL statement for a transaction of the application in the store's file. `actor`: the context of an actor.
+
+        `PostgresStore.fence_check` says what the statement does.
+        """
+        return _sql("INSERT INTO callboard_fence_check VALUES ({})", fence_arguments(actor))
+
+    @staticmethod
+    def finish(actor: ActorContext) -> LiteralString:
+        """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
+        file. `PostgresStore.finish` says what the statement does, and what this method raises."""
+        return _sql("INSERT INTO callboard_finish VALUES ({})", finish_arguments(actor))
+
+    async def open(self) -> str:
+        return await self._run(self._open)
+
+    def _open(self) -> str:
+        if self._connection is not None:
+            return self._ready(self._connection)
+        self._end_leases_if_unused()
+        connection = sqlite3.connect(
+            self.path, timeout=self._timeout_ms / 1000, isolation_level=None, check_same_thread=False
+        )
+        try:
+            store_id = self._ready(connection)
+        except BaseException:
+            connection.close()
+            raise
+        self._connection = connection
+        path = Path(self.path).absolute()
+        self._file = path, path.stat()
+        return store_id
+
+    def _end_leases_if_unused(self) -> None:
+        """If no process has the file open, no host runs an actor with it: note that in the floors, so that a cluster
+        that takes the store does not wait for former leases. Each host that joins writes its cluster's lease again.
+
+        SQLite refuses the exclusive lock while any other connection is open, also one of a frozen process."""
+        with suppress(sqlite3.Error), closing(sqlite3.connect(self.path, timeout=0)) as alone, alone:
+            alone.execute("PRAGMA locking_mode = EXCLUSIVE")
+            if _format(alone) == FORMAT:
+                alone.execute("UPDATE callboard_floor SET lease_ms = 0 WHERE lease_ms <> 0")
+
+    def _check_file(self) -> None:
+        """Raises StoreUnavailableError if somebody has deleted or replaced the file: SQLite would go on to use the old
+        one, and lose everything when the host ends."""
+        assert self._file is not None, "a connection is open"
+        path, opened = self._file
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if os.path.samestat(path.stat(), opened):
+                return
+        raise StoreUnavailableError(f"store {path} was deleted or replaced while hosts use it: start them again")
+
+    def _use_wal(self, connection: sqlite3.Connection) -> None:
+        """Switch a new file to a write-ahead log. SQLite does not wait for another host that does so at this moment."""
+        ends_s = monotonic() + self._timeout_ms / 1000
+        while True:
+            try:
+                connection.execute("PRAGMA journal_mode = WAL")
+            except sqlite3.OperationalError as error:
+                if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or monotonic() >= ends_s:
+                    raise
+                sleep(0.01)
+            else:
+                return
+
+    def _ready(self, connection: sqlite3.Connection) -> str:
+        found = _format(connection)
+        if found > FORMAT:
+            text = f"store {self.path} has format {found}; this callboard knows formats up to {FORMAT}"
+            raise StoreUnavailableError(text)
+        self._use_wal(connection)
+        connection.execute("PRAGMA synchronous = FULL")
+        connection.executescript(_SCHEMA)
+        connection.execute("BEGIN IMMEDIATE")
+        try:
+            for table, column, kind in _ADDED:
+                if (column,) not in connection.execute("SELECT name FROM pragma_table_info(?)", (table,)).fetchall():
+                    connection.execute(f"ALTER TABLE {table} ADD {column} {kind}")
+            row = connection.execute("SELECT id FROM callboard_store").fetchone()
+            if row is None:
+                row = (f"sqlite-{secrets.token_hex(8)}",)
+                connection.execute("INSERT INTO callboard_store (id, format) VALUES (?, ?)", (*row, FORMAT))
+            connection.execute("COMMIT")
+        except BaseException:
+            connection.execute("ROLLBACK")
+            raise
+        return str(row[0])
+
+    # -- floors ------------------------------------------------------------------------------------------
+
+    async def floor(self, namespace: str) -> StoreFloor:
+        return await self._in_transaction(lambda connection: _floor(connection, namespace), begin="BEGIN")
+
+    async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
+        def write(connection: sqlite3.Connection) -> bool:
+            if _floor(connection, namespace).owner == replaces:
+                row = (namespace, floor.owner, floor.fence, floor.lease_ms)
+                connection.execute(
+                    "INSERT OR REPLACE INTO callboard_floor (namespace, owner, fence, lease_ms) VALUES (?, ?, ?, ?)",
+                    row,
+                )
+            return _floor(connection, namespace) == floor
+
+        return await self._in_transaction(write)
+
+    # -- state -------------------------------------------------------------------------------------------
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        check_key(key)
+
+        def load(connection: sqlite3.Connection) -> Stored:
+            value, version, _ = self._checked(connection, key, fence)
+            return Stored(value, version)
+
+        return await self._in_transaction(load)
+
+    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+        check_value(key, value)
+
+        def save(connection: sqlite3.Connection) -> int:
+            _, version, newest = self._checked(connection, key, fence)
+            if version != expected_version:
+                raise conflict(key, version, expected_version)
+            connection.execute(
+                f"{_WRITE_ACTOR} VALUES (?, ?, ?, ?, ?, ?)",
+                (key.namespace, key.actor_type, key.actor_id, value, version + 1, newest),
+            )
+            return version + 1
+
+        return await self._in_transaction(save)
+
+    async def delete(self, key: ActorKey, *, fence: int) -> None:
+        check_key(key)
+
+        def delete(connection: sqlite3.Connection) -> None:
+            _, version, newest = self._checked(connection, key, fence)
+            identity = (key.namespace, key.actor_type, key.actor_id)
+            row = (*identity, version + 1, newest)  # see `forget_deleted` for the version
+            connection.execute(f"{_WRITE_ACTOR} VALUES (?, ?, ?, NULL, max(?, {_NOW_MS}), ?)", row)
+            actor = (key.namespace, key.actor_type, key.position, key.actor_id)
+            connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR}", actor)  # noqa: S608
+
+        await self._in_transaction(delete)
+
+    async def forget_deleted(self, namespace: str, *, after_ms: int = DELETED_KEPT_MS) -> int:
+        """Remove id, version and fence of actors that were deleted at least `after_ms` ago. Returns how many.
+
+        Until then the fence refuses writes of hosts that were frozen before the deletion. Raises StoreUnavailableError.
+        """
+        old = f"namespace = ? AND value IS NULL AND version BETWEEN {DELETED_VERSION_MIN} AND {_NOW_MS} - ?"
+        delete = f"DELETE FROM callboard_actor WHERE {old}"  # noqa: S608
+        return await self._in_transaction(lambda connection: connection.execute(delete, (namespace, after_ms)).rowcount)
+
+    async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
+        check_page(query)
+        select = (
+            "SELECT id FROM callboard_actor WHERE namespace = ? AND type = ? AND id > ? AND value IS NOT NULL "
+            "ORDER BY id LIMIT ?"
+        )
+        place = (query.namespace, query.actor_type, query.after, query.limit)
+        return await self._in_transaction(
+            lambda connection: tuple(row[0] for row in connection.execute(select, place)), begin="BEGIN"
+        )
+
+    def _checked(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
+        """Value, version and newest fence, after `fence` was compared and stored."""
+        identity = (key.namespace, key.actor_type, key.actor_id)
+        row = connection.execute(f"SELECT value, version, fence FROM callboard_actor {_WHERE}", identity).fetchone()  # noqa: S608
+        value, version, newest = row or (None, 0, 0)
+        (floor,) = connection.execute(
+            "SELECT max(fence) FROM callboard_floor WHERE namespace = ?", identity[:1]
+        ).fetchone()
+        problem = fence_problem(key, fence, newest, floor or 0)
+        if problem is not None:
+            self.refused += 1
+            raise problem
+        if fence in {0, newest}:
+            return value, version, newest
+        connection.execute(
+            "INSERT INTO callboard_actor (namespace, type, id, fence) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT DO UPDATE SET fence = excluded.fence",
+            (*identity, fence),
+        )
+        return value, version, fence
+
+    # -- reminders ---------------------------------------------------------------------------------------
+
+    async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
+        check_reminder(reminder)
+
+        def save(connection: sqlite3.Connection) -> bool:
+            key = reminder.key
+            self._checked(connection, key, fence)
+            present = _reminder(connection, key, reminder.name)
+            if replaces is not None and (present is None or present.token != replaces):
+                return False
+            actor = (key.namespace, key.actor_type, key.position, key.actor_id)
+            if present is None:
+                counted = connection.execute(f"SELECT count(*) FROM callboard_reminder {_OF_ACTOR}", actor)  # noqa: S608
+                if counted.fetchone()[0] >= REMINDERS_PER_ACTOR_MAX:
+                    raise too_many(key)
+            times = (reminder.due_at_ms, reminder.period_ms)
+            what = (reminder.name, *times, reminder.payload, reminder.token, reminder.schedule)
+            connection.execute(
+                f"INSERT OR REPLACE INTO callboard_reminder (namespace, type, position, {_COLUMNS}) "  # noqa: S608
+                "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                (*actor, *what, reminder.attempts, reminder.unfinished, reminder.set_ms),
+            )
+            return True
+
+        return await self._in_transaction(save)
+
+    async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
+        check_key(key)
+
+        def load(connection: sqlite3.Connection) -> Reminder | None:
+            self._checked(connection, key, fence)
+            return _reminder(connection, key, name)
+
+        return await self._in_transaction(load)
+
+    async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
+        check_key(key)
+
+        def delete(connection: sqlite3.Connection) -> bool:
+            self._checked(connection, key, fence)
+            deleted = connection.execute(
+                f"DELETE FROM callboard_reminder {_OF_ACTOR} AND name = ? AND (? IS NULL OR token = ?)",  # noqa: S608
+                (key.namespace, key.actor_type, key.position, key.actor_id, name, token, token),
+            )
+            return deleted.rowcount == 1
+
+        return await self._in_transaction(delete)
+
+    async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
+        check_page(query)
+        after = query.after if query.after is not None else (-1, "", "")
+
+        def page(connection: sqlite3.Connection) -> tuple[Reminder, ...]:
+            rows = connection.execute(
+                f"SELECT {_COLUMNS} FROM callboard_reminder WHERE namespace = ? AND type = ? "  # noqa: S608
+                "AND position >= ? AND position < ? AND (position, id, name) > (?, ?, ?) "
+                "AND (due_ms < ? OR set_ms > ?) ORDER BY position, id, name LIMIT ?",
+                (
+                    *(query.namespace, query.actor_type, query.first, query.first + query.count),
+                    *(*after, query.due_before_ms, query.set_after_ms, query.limit),
+                ),
+            )
+            return tuple(
+                Reminder(ActorKey(query.namespace, query.actor_type, actor_id), *rest) for actor_id, *rest in rows
+            )
+
+        return await self._in_transaction(page, begin="BEGIN")
+
+    # -- the connection ----------------------------------------------------------------------------------
+
+    async def _in_transaction(
+        self, work: Callable[[sqlite3.Connection], Result], *, begin: str = "BEGIN IMMEDIATE"
+    ) -> Result:
+        def run() -> Result:
+            connection = self._connection
+            if connection is None:
+                raise StoreUnavailableError(f"store {self.path} is not open")
+            self._check_file()
+            connection.execute(begin)
+            try:
+                result = work(connection)
+                connection.execute("COMMIT")
+            except BaseException:
+                if connection.in_transaction:  # some errors end it by themselves
+                    connection.execute("ROLLBACK")
+                raise
+            return result
+
+        return await self._run(run)
+
+    async def _run(self, work: Callable[[], Result]) -> Result:
+        if self._waiting >= WAITING_MAX:
+            raise StoreUnavailableError(f"store {self.path}: {self._waiting} accesses wait already")
+        self._waiting += 1
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        except (sqlite3.Error, OSError) as error:
+            raise StoreUnavailableError(f"store {self.path}: {error}") from None
+        except RuntimeError as error:  # Python ends, and its threads take no work any more
+            raise StoreUnavailableError(f"store {self.path}: {error}") from None
+        finally:
+            self._waiting -= 1
+
+    async def close(self) -> None:
+        if self._connection is not None:
+            connection, self._connection = self._connection, None
+            await asyncio.get_running_loop().run_in_executor(self._thread, connection.close)
+        self._thread.shutdown()
+        self._thread = _new_thread()
+
+
+def _new_thread() -> ThreadPoolExecutor:
+    """It starts with its first work."""
+    return ThreadPoolExecutor(1, thread_name_prefix="callboard-sqlite")
+
+
+def _format(connection: sqlite3.Connection) -> int:
+    """The format of the store; 0 if the file has none yet. `PRAGMA user_version` belongs to the application."""
+    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'callboard_store'").fetchone() is None:
+        return 0
+    return int(connection.execute("SELECT coalesce(max(format), 0) FROM callboard_store").fetchone()[0])
+
+
+def _floor(connection: sqlite3.Connection, namespace: str) -> StoreFloor:
+    row = connection.execute(
+        "SELECT owner, fence, lease_ms FROM callboard_floor WHERE namespace = ?", (namespace,)
+    ).fetchone()
+    if row is not None:
+        return StoreFloor(*row)
+    (highest,) = connection.execute(
+        "SELECT max(fence) FROM callboard_actor WHERE namespace = ?", (namespace,)
+    ).fetchone()
+    return StoreFloor(fence=highest or 0)
+
+
+def _reminder(connection: sqlite3.Connection, key: ActorKey, name: str) -> Reminder | None:
+    row = connection.execute(
+        f"SELECT {_COLUMNS} FROM callboard_reminder {_OF_ACTOR} AND name = ?",  # noqa: S608
+        (key.namespace, key.actor_type, key.position, key.actor_id, name),
+    ).fetchone()
+    return None if row is None else Reminder(key, *row[1:])

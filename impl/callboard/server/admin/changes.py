@@ -1,0 +1,356 @@
+"""Handlers of the admin service that change something. Only the leader carries them out, through the log.
+
+The log keeps each request's id with the answer, so that any leader gives a repeated request the first answer. It has no
+answers to requests that changed nothing: the leader keeps these in memory, for its epoch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from attrs import evolve
+from google.protobuf.message import Message
+from google.protobuf.text_format import MessageToString
+
+from callboard.consensus.interface import NotApplied, ProposalError, ReadFailed
+from callboard.core.state.commands import (
+    Command,
+    CommitNativeBatch,
+    CreateNamespace,
+    CreateNativeNamespace,
+    DeleteNamespace,
+    EndGroup,
+    OperatorRequest,
+    RecordBackup,
+    Removal,
+    TakeStore,
+)
+from callboard.core.state.host_history import vanished
+from callboard.core.state.membership import (
+    REQUEST_DIGEST_BYTES,
+    REQUEST_ID_LENGTH_MAX,
+    operator_answer,
+    reused_request_id,
+)
+from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HostMark, NativeNamespace
+from callboard.core.state.versions import Policy
+from callboard.protos.generated import admin_pb2
+from callboard.server.hosts.views import no_native_namespace
+from callboard.server.logs import server_logger
+from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
+from callboard.transport import Code, StatusError
+from callboard.transport.identity import Identity, OperatorIdentity
+from callboard.util.addresses import parse_host_port
+
+if TYPE_CHECKING:
+    from callboard.server.leader.epoch import LeaderEpoch
+    from callboard.server.replica import Replica
+
+log = server_logger(__name__)
+
+
+ANSWERS_KEPT = 1024
+"""The most answers that a leader keeps in memory."""
+
+ONLY_THE_LEADER = "only the leader can"
+"""Replicas that do not lead begin a refusal with these words: commands then ask the next address."""
+
+LEADER_NOT_KNOWN = "it is not known"
+"""Replicas that know no leader end such a refusal with these words."""
+
+NOTHING_CHANGED = "nothing was changed"
+"""The leader begins a refusal with these words if it changed nothing and may do so later."""
+
+
+def leader_needed(replica: Replica, what: str) -> StatusError:
+    """Return the refusal of a replica that does not lead to do `what`."""
+    leader = replica.leader_id()
+    text = f"{ONLY_THE_LEADER} {what}; {f'it is {leader}' if leader else LEADER_NOT_KNOWN}"
+    return StatusError(Code.FAILED_PRECONDITION, text)
+
+
+def operator_of(peer: Identity | None) -> str:
+    """Name the operator with this certificate for the log."""
+    return peer.name if isinstance(peer, OperatorIdentity) else "(no certificate)"
+
+
+def log_change(operator: str, request: Message, answer: str = "") -> None:
+    """Log which operator changed what. Tickets and contents of files stay out of the log."""
+    given = {field.name: value for field, value in request.ListFields() if not isinstance(value, bytes)}
+    fields = MessageToString(type(request)(**given), as_one_line=True)
+    name = type(request).__name__
+    log.info("operator's change", operator=operator, request=name, fields=fields, answer=answer or "done")
+
+
+async def logged(operator: str, change: Callable[[Any], Awaitable[Message]], request: Message) -> Message:
+    """Carry out an operator's request by `change`, and log it unless it is refused. Raises what `change` does."""
+    try:
+        reply = await change(request)
+    except asyncio.CancelledError:
+        log_change(operator, request, "the caller has given up, and the change may still happen")
+        raise
+    except StatusError as error:
+        if error.code is Code.UNAVAILABLE and not error.text.startswith(NOTHING_CHANGED):
+            log_change(operator, request, error.text)
+        raise
+    log_change(operator, request, reply.text if isinstance(reply, admin_pb2.ChangeReply) else "")
+    return reply
+
+
+STATUS_OF = {
+    AnswerCode.NOT_FOUND: Code.NOT_FOUND,
+    AnswerCode.CONFLICT: Code.FAILED_PRECONDITION,
+    AnswerCode.UNSUPPORTED: Code.FAILED_PRECONDITION,
+    AnswerCode.LIMIT: Code.RESOURCE_EXHAUSTED,
+    AnswerCode.INVALID: Code.INVALID_ARGUMENT,
+    AnswerCode.STALE_EPOCH: Code.UNAVAILABLE,
+}
+
+
+CommandOf: TypeAlias = "Callable[[LeaderEpoch], Command | admin_pb2.ChangeReply]"
+"""Makes the command for the log, or the answer if there is nothing to change."""
+
+
+class AdminChanges:
+    """Handlers of the changing calls of callboard.admin.v1.Admin."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._answers: OrderedDict[tuple[int, str], tuple[OperatorRequest, admin_pb2.ChangeReply]] = OrderedDict()
+        self._turn = asyncio.Lock()
+
+    async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.ChangeReply:
+        """Create a namespace with its policy and times, for good."""
+
+        def command(_: LeaderEpoch) -> Command:
+            try:
+                policy = Policy(request.policy)
+            except ValueError:
+                choices = ", ".join(policy.value for policy in Policy)
+                raise ValueError(f"policy {request.policy!r} is none of {choices}") from None
+            # The name stands in SPIFFE ids and on command lines. Core looks at its length.
+            if not re.fullmatch(r"[^\s/\x00-\x1f\x7f]*", request.name):
+                raise ValueError(f"namespace name {request.name!r} has spaces, slashes or control characters")
+            if policy is Policy.BARRIER:
+                if request.slot_bits or any(value for _, value in request.settings.ListFields()):
+                    raise ValueError(f"namespace {request.name}: policy barrier has no slots and no times")
+                return CreateNamespace(request.name)
+            existing = self._replica.state.native.get(request.name)
+            if existing is not None:
+                _refuse_other_settings(existing, request)
+            times = {each.name: value for each, value in request.settings.ListFields()}
+            settings = evolve(self._replica.settings.native.handoff, **times)
+            problem = settings.problem(policy)
+            if problem is not None:
+                raise ValueError(f"namespace {request.name}: {problem}")
+            return CreateNativeNamespace(request.name, policy, request.slot_bits or SLOT_BITS_DEFAULT, settings)
+
+        return await self._change(request, command)
+
+    async def delete_namespace(self, request: admin_pb2.DeleteNamespaceRequest) -> admin_pb2.ChangeReply:
+        """Delete a namespace in which nobody is."""
+
+        def command(_: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
+            state = self._replica.state
+            known = request.name in state.namespaces or request.name in state.native
+            if not known and (request.name in state.deleted_namespaces or request.name in state.deleted_native):
+                return admin_pb2.ChangeReply(text=f"namespace {request.name} was deleted before")
+            return DeleteNamespace(request.name)
+
+        return await self._change(request, command)
+
+    async def take_store(self, request: admin_pb2.TakeStoreRequest) -> admin_pb2.ChangeReply:
+        """Let a namespace take its state store back from another placement cluster."""
+        return await self._change(request, lambda _: TakeStore(request.namespace))
+
+    async def record_backup(self, request: admin_pb2.RecordBackupRequest) -> admin_pb2.ChangeReply:
+        """Note when the backup was made that an operator has stored. A time in the future would silence the alert."""
+        made_ms = min(request.made_ms, self._replica.system.clock.wall_ms())
+        return await self._change(request, lambda _: RecordBackup(made_ms))
+
+    async def mark_host(self, request: admin_pb2.MarkHostRequest) -> admin_pb2.ChangeReply:
+        """Cordon, drain or weigh a host, whether or not it is a member now; or all members with certain labels, in one
+        change of the tables, so that nothing moves from one of them to another."""
+
+        def command(leader_epoch: LeaderEpoch) -> Command:
+            namespace = self._namespace(request.namespace)
+            names = _labelled(namespace, request) if request.labels else (request.host,)
+            marks = tuple(_marked(namespace.marks.get(name, HostMark(name)), request) for name in names)
+            return CommitNativeBatch(leader_epoch.number, request.namespace, marks=marks)
+
+        return await self._change(request, command)
+
+    async def remove_host(self, request: admin_pb2.RemoveHostRequest) -> admin_pb2.ChangeReply:
+        """Remove the present incarnation of a host, or acknowledge that a host has vanished."""
+
+        def command(leader_epoch: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
+            namespace, now_s = self._namespace(request.namespace), leader_epoch.clock.wall_ms() // 1000
+            member = namespace.members.get(request.host) or vanished(namespace, request.host, now_s)
+            if member is None:
+                return admin_pb2.ChangeReply(text=f"host {request.host} is no member")
+            removals = (Removal(request.host, member.incarnation),)
+            return CommitNativeBatch(
+                leader_epoch.number, request.namespace, removals=removals, reason="operator", at_s=now_s
+            )
+
+        return await self._change(request, command)
+
+    async def end_group(self, successor: str, addresses: tuple[str, ...]) -> None:
+        """End this group of replicas for good, so that `successor` can go on with its state. Raises StatusError."""
+        leader_epoch = self._replica.leader_epoch
+        if leader_epoch is None:
+            raise leader_needed(self._replica, "end its group")
+        try:
+            for address in addresses:  # hosts that cannot read one of them would follow to none
+                parse_host_port(address)
+        except ValueError as error:
+            raise StatusError(Code.INVALID_ARGUMENT, f"successor_addresses: {error}") from None
+        try:
+            answer, _ = await leader_epoch.proposer.propose_at(EndGroup(successor, addresses))
+        except ProposalError as error:
+            raise StatusError(Code.UNAVAILABLE, f"{error}; this can be repeated") from None
+        if not answer.succeeded:
+            raise StatusError(STATUS_OF.get(answer.code, Code.UNAVAILABLE), answer.detail)
+
+    def _namespace(self, name: str) -> NativeNamespace:
+        namespace = self._replica.state.native.get(name)
+        if namespace is None:
+            raise LookupError(no_native_namespace(self._replica.state, name))
+        return namespace
+
+    async def _change(self, request: Any, command_of: CommandOf) -> admin_pb2.ChangeReply:
+        leader_epoch = self._replica.leader_epoch
+        if leader_epoch is None:
+            raise leader_needed(self._replica, "change this")
+        awaited = self._replica.restore_awaited()
+        if awaited is not None:
+            raise StatusError(Code.UNAVAILABLE, f"{NOTHING_CHANGED}: {awaited}")
+        if len(request.request_id) > REQUEST_ID_LENGTH_MAX:
+            text = f"request_id has {len(request.request_id)} characters; the limit is {REQUEST_ID_LENGTH_MAX}"
+            raise StatusError(Code.INVALID_ARGUMENT, text)
+        # One change at a time: each reads marks, and looks for an earlier answer, before it writes its own.
+        async with self._turn:
+            return await self._change_in_turn(request, leader_epoch, command_of)
+
+    async def _change_in_turn(
+        self, request: Any, leader_epoch: LeaderEpoch, command_of: CommandOf
+    ) -> admin_pb2.ChangeReply:
+        asked = _asked(request)
+        if asked is not None:
+            known = self._known(leader_epoch, asked.request_id)
+            if known is not None:
+                if known[0] != asked:
+                    raise StatusError(Code.INVALID_ARGUMENT, reused_request_id(asked.request_id))
+                return known[1]
+        reply = await self._carry_out(leader_epoch, command_of, asked)
+        if asked is not None and self._of_log(asked.request_id) is None:
+            self._answers[leader_epoch.number, asked.request_id] = (asked, reply)
+            while len(self._answers) > ANSWERS_KEPT:
+                self._answers.popitem(last=False)
+        return reply
+
+    def _known(
+        self, leader_epoch: LeaderEpoch, request_id: str
+    ) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
+        """The first request under this id, and its answer."""
+        return self._of_log(request_id) or self._answers.get((leader_epoch.number, request_id))
+
+    def _of_log(self, request_id: str) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
+        kept = operator_answer(self._replica.state, request_id)
+        return None if kept is None else (OperatorRequest(request_id, kept.digest), _reply(kept.answer, kept.index))
+
+    async def _carry_out(
+        self, leader_epoch: LeaderEpoch, command_of: CommandOf, asked: OperatorRequest | None
+    ) -> admin_pb2.ChangeReply:
+        try:
+            command = await self._command(leader_epoch, command_of)
+            if isinstance(command, admin_pb2.ChangeReply):
+                return command
+            answer, index = await leader_epoch.proposer.propose_at(command, asked)
+        except LookupError as error:
+            raise StatusError(Code.NOT_FOUND, str(error.args[0])) from None
+        except ValueError as error:
+            raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
+        except (NotApplied, ReadFailed) as error:
+            raise StatusError(Code.UNAVAILABLE, f"{NOTHING_CHANGED}: {error}") from None
+        except ProposalError as error:
+            raise StatusError(
+                Code.UNAVAILABLE, f"whether it was changed is not known: {error}; it can be asked for again"
+            ) from None
+        if not answer.succeeded:
+            raise StatusError(STATUS_OF.get(answer.code, Code.UNKNOWN), answer.detail)
+        known = self._of_log(asked.request_id) if asked is not None else None
+        return known[1] if known is not None else _reply(answer, index)
+
+    async def _command(self, leader_epoch: LeaderEpoch, command_of: CommandOf) -> Command | admin_pb2.ChangeReply:
+        """Return the command for the log, or the answer if there is nothing to change. A quorum confirms the latter,
+        since this replica may be deposed without knowing it.
+
+        Raises:
+            LookupError, ValueError: as `command_of` does.
+            ReadFailed: without a quorum nobody can say that nothing has to be done.
+        """
+        with suppress(LookupError):
+            command = command_of(leader_epoch)
+            if not isinstance(command, admin_pb2.ChangeReply):
+                return command
+        await self._replica.engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+        return command_of(leader_epoch)
+
+
+def _asked(request: Any) -> OperatorRequest | None:
+    """Return the request's id and digest, by which a repetition is recognized; None without an id."""
+    if not request.request_id:
+        return None
+    content = type(request).__name__.encode() + b"\0" + request.SerializeToString(deterministic=True)
+    return OperatorRequest(request.request_id, hashlib.blake2b(content, digest_size=REQUEST_DIGEST_BYTES).digest())
+
+
+def _reply(answer: Answer, index: int) -> admin_pb2.ChangeReply:
+    return admin_pb2.ChangeReply(
+        changed=answer.code is AnswerCode.OK or bool(answer.detail),
+        version=answer.number,
+        text=answer.detail,
+        applied_index=index,
+    )
+
+
+def _refuse_other_settings(existing: NativeNamespace, request: admin_pb2.CreateNamespaceRequest) -> None:
+    """Raises ValueError if the namespace exists with other settings than the request names. They never change."""
+    pairs = {
+        field.name: (getattr(existing.settings, field.name), value) for field, value in request.settings.ListFields()
+    }
+    pairs["slot_bits"] = (existing.slot_bits, request.slot_bits)
+    for name, (present, value) in pairs.items():
+        if value and value != present:
+            raise ValueError(f"namespace {request.name} exists with {name} {present}, which cannot change to {value}")
+
+
+def _labelled(namespace: NativeNamespace, request: admin_pb2.MarkHostRequest) -> tuple[str, ...]:
+    """Members with all labels that the request names. Raises ValueError, LookupError."""
+    if request.host:
+        raise ValueError(f"host {request.host} and labels are both given; one of them is needed")
+    wanted = set(request.labels.items())
+    names = tuple(name for name, member in namespace.members.items() if wanted <= set(member.host.labels))
+    if not names:
+        text = ", ".join(f"{key}={value}" for key, value in sorted(wanted))
+        raise LookupError(f"no member of namespace {request.namespace} has labels {text}")
+    return names
+
+
+def _marked(mark: HostMark, request: admin_pb2.MarkHostRequest) -> HostMark:
+    """Return the mark with the changes that the request names."""
+    if request.HasField("cordoned"):
+        mark = evolve(mark, cordoned=request.cordoned)
+    if request.HasField("draining"):
+        mark = evolve(mark, draining=request.draining)
+    if request.HasField("weight"):
+        mark = evolve(mark, weight=request.weight or None)
+    return mark

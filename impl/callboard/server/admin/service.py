@@ -1,0 +1,317 @@
+"""The gRPC service for operators: status, members, lookups. Any replica answers; reads can be made linearizable."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from attrs import evolve
+from google.protobuf.message import Message
+
+from callboard.consensus.interface import EngineStartError, ProposalError, ReadFailed, ReplacesReplicas
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.snapshot import digest, encode_state
+from callboard.protos.generated import admin_pb2
+from callboard.server.admin.changes import AdminChanges, leader_needed, log_change, logged, operator_of
+from callboard.server.admin.restore import RestoreRefusedError, restore
+from callboard.server.dapr import views as sidecar_views
+from callboard.server.health import health
+from callboard.server.hosts import views as native_views
+from callboard.server.hosts.history import departures
+from callboard.server.requests import Request, decoded, only_request, unary
+from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
+from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, UnaryMethod, first_message
+from callboard.transport.identity import READERS, OperatorIdentity
+from callboard.version import VERSION
+
+if TYPE_CHECKING:
+    from callboard.server.replica import Replica
+
+SERVICE = "callboard.admin.v1.Admin"
+NO_QUORUM = "no linearizable read"
+CHUNK_BYTES = 256 * 1024
+LIST_BYTES = 4 * 1024 * 1024
+"""A list of members that is longer comes in several replies."""
+NEXT = "\0"
+"""Between the namespace and the host after which the next reply begins."""
+HANDOFF_MAX = 10_000
+"""Entries of waiting slots, and silent hosts, in one reply."""
+RESTORE_BYTES_MAX = 256 * 1024 * 1024
+
+
+class AdminService:
+    """Handlers of callboard.admin.v1.Admin."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self.changes = AdminChanges(replica)
+        self._restoring = asyncio.Lock()
+        self._digested: tuple[ReplicatedState, str] | None = None
+
+    def services(self) -> tuple[Service, Service]:
+        """Return the methods that read, and those that change something, which only operators may call."""
+
+        def answering(request_class: type[Request], method: Callable[[Request], Awaitable[Message]]) -> UnaryMethod:
+            return unary(request_class, lambda request, _call: method(request))
+
+        def changing_by(request_class: type[Request], method: Callable[[Request], Awaitable[Message]]) -> UnaryMethod:
+            return unary(request_class, lambda request, call: logged(operator_of(call.peer), method, request))
+
+        changes = self.changes
+        reading = {
+            "Status": answering(admin_pb2.StatusRequest, self.status),
+            "ListMembers": answering(admin_pb2.ListMembersRequest, self.list_members),
+            "Lookup": answering(admin_pb2.LookupRequest, self.lookup),
+            "Handoff": answering(admin_pb2.HandoffRequest, self.handoff),
+        }
+        changing = {
+            "CreateNamespace": changing_by(admin_pb2.CreateNamespaceRequest, changes.create_namespace),
+            "DeleteNamespace": changing_by(admin_pb2.DeleteNamespaceRequest, changes.delete_namespace),
+            "TakeStore": changing_by(admin_pb2.TakeStoreRequest, changes.take_store),
+            "MarkHost": changing_by(admin_pb2.MarkHostRequest, changes.mark_host),
+            "CancelTurn": changing_by(admin_pb2.CancelTurnRequest, self.cancel_turn),
+            "RemoveHost": changing_by(admin_pb2.RemoveHostRequest, changes.remove_host),
+            "RecordBackup": changing_by(admin_pb2.RecordBackupRequest, changes.record_backup),
+            "ReplaceReplica": changing_by(admin_pb2.ReplaceReplicaRequest, self.replace_replica),
+        }
+        streams = {"Backup": self.backup, "Restore": self.restore}
+        return (
+            Service(SERVICE, reading, callers=READERS),
+            Service(SERVICE, changing, streams, callers=(OperatorIdentity,)),
+        )
+
+    async def status(self, request: admin_pb2.StatusRequest) -> admin_pb2.StatusReply:
+        await self._confirm(request.linearizable)
+        engine, state = self._replica.engine.status(), self._replica.state
+        leadership, service = engine.leadership, state.leader_service
+        runners, native_runners = self._replica.runners(), self._replica.native_runners()
+        return admin_pb2.StatusReply(
+            replica_id=engine.replica_id,
+            callboard_version=VERSION,
+            leader=leadership.leader or "",
+            leader_address=service.address if service is not None and service.replica_id == leadership.leader else "",
+            last_backup_ms=state.last_backup_ms,
+            term=leadership.term,
+            elected=leadership.is_local,
+            leading=self._replica.leads(),
+            epoch=state.epoch,
+            generation=state.generation,
+            feature_level=state.feature_level,
+            engine=engine.engine,
+            durable=engine.durable,
+            applied_index=engine.applied_index,
+            commit_index=engine.commit_index,
+            state_digest=self._digest_of(state),
+            peers_connected=engine.peers_connected,
+            namespaces=[
+                *(
+                    sidecar_views.namespace_status(name, kept, runners.get(name))
+                    for name, kept in state.namespaces.items()
+                ),
+                *(
+                    native_views.namespace_status(name, kept, native_runners.get(name))
+                    for name, kept in state.native.items()
+                ),
+            ],
+            engine_details=dict(engine.details),
+            engine_needs=engine.needs,
+            restore_awaited=self._replica.restore_awaited() or "",
+            successor_name=state.awaiting,
+            health=health(self._replica) if request.health else None,
+        )
+
+    def _digest_of(self, state: ReplicatedState) -> str:
+        """Computed once for each state, since it costs the encoding of the whole state."""
+        if self._digested is None or self._digested[0] is not state:
+            self._digested = (state, digest(state))
+        return self._digested[1]
+
+    async def list_members(self, request: admin_pb2.ListMembersRequest) -> admin_pb2.ListMembersReply:
+        """Members by namespace and name."""
+        await self._confirm(request.linearizable)
+        self._require_restored()
+        state, runners, native_runners = self._replica.state, self._replica.runners(), self._replica.native_runners()
+        if request.namespace and request.namespace not in state.namespaces.keys() | state.native.keys():
+            raise StatusError(Code.NOT_FOUND, native_views.no_namespace(state, request.namespace))
+        reply = admin_pb2.ListMembersReply(
+            applied_index=state.applied_index, replica_id=self._replica.engine.replica_id, leading=self._replica.leads()
+        )
+        size, now_s = 0, self._replica.system.clock.wall_ms() // 1000
+        namespace_before, _, host_before = request.after.partition(NEXT)
+        for name in sorted(state.namespaces.keys() | state.native.keys()):
+            if request.namespace not in {"", name} or name < namespace_before:
+                continue
+            after = host_before if name == namespace_before else ""
+            if name in state.native:
+                runner = native_runners.get(name)
+                leases = None if runner is None else runner.leases()
+                found = native_views.members(name, state.native[name], leases, after, now_s)
+                if not after:
+                    reply.marked.extend(native_views.marked(name, state.native[name]))
+                    reply.departed.extend(departures(name, state.native[name], now_s))
+            else:
+                found = sidecar_views.members(name, state.namespaces[name], runners.get(name), after)
+            for member in found:
+                if size > LIST_BYTES:
+                    reply.next = f"{reply.members[-1].namespace}{NEXT}{reply.members[-1].name}"
+                    return reply
+                reply.members.append(member)
+                size += member.ByteSize()
+        return reply
+
+    async def lookup(self, request: admin_pb2.LookupRequest) -> admin_pb2.LookupReply:
+        """Find the owner of an actor: in the table of its namespace, or by the ring that sidecars compute."""
+        if not request.actor_type or not request.actor_id:
+            raise StatusError(Code.INVALID_ARGUMENT, "actor_type and actor_id must be given")
+        await self._confirm(request.linearizable)
+        self._require_restored()
+        state = self._replica.state
+        name = request.namespace or "default"
+        if name in state.native:
+            return await self._native_lookup(state, name, request)
+        namespace = state.namespaces.get(name)
+        if namespace is None:
+            raise StatusError(Code.NOT_FOUND, native_views.no_namespace(state, name))
+        owner = sidecar_views.owner(
+            namespace, request.actor_type, request.actor_id, self._replica.settings.sidecars.replication_factor
+        )
+        if owner is None:
+            raise StatusError(Code.NOT_FOUND, f"no host of namespace {name} hosts actor type {request.actor_type}")
+        return admin_pb2.LookupReply(
+            host=owner.name, app_id=owner.host.app_id, version=namespace.version.wire, applied_index=state.applied_index
+        )
+
+    async def _native_lookup(
+        self, state: ReplicatedState, name: str, request: admin_pb2.LookupRequest
+    ) -> admin_pb2.LookupReply:
+        namespace = state.native[name]
+        slot, owner, granted = native_views.lookup(namespace, request.actor_type, request.actor_id)
+        if owner is None:
+            raise StatusError(Code.NOT_FOUND, f"no host of namespace {name} hosts actor type {request.actor_type}")
+        return admin_pb2.LookupReply(
+            host=owner.name,
+            version=namespace.version.wire,
+            applied_index=state.applied_index,
+            slot=slot,
+            incarnation=owner.incarnation,
+            granted=granted,
+            address=owner.host.address,
+        )
+
+    async def handoff(self, request: admin_pb2.HandoffRequest) -> admin_pb2.HandoffReply:
+        """Report waiting slots with the hosts that they wait for, and silent members. Only a leader with a quorum knows
+        this: without a quorum hosts cannot renew their leases, and stop serving."""
+        await self._confirm(True)
+        self._require_restored()
+        state, runners = self._replica.state, self._replica.native_runners()
+        if request.namespace and request.namespace not in state.native:
+            raise StatusError(Code.NOT_FOUND, native_views.no_native_namespace(state, request.namespace))
+        if not self._replica.leads():
+            raise leader_needed(self._replica, "say for whom slots wait")
+        reply = admin_pb2.HandoffReply(applied_index=state.applied_index)
+        for name, runner in sorted(runners.items()):
+            namespace = state.native.get(name)
+            if namespace is not None and request.namespace in {"", name}:
+                waiting, silent = runner.handoffs(), list(native_views.silent(name, namespace, runner.leases()))
+                room = HANDOFF_MAX - len(reply.waiting), HANDOFF_MAX - len(reply.silent)
+                shown = waiting[: room[0]]
+                reply.waiting.extend(native_views.explained(name, namespace, shown, runner.moved_turns))
+                reply.silent.extend(silent[: room[1]])
+                reply.left_out += max(0, len(waiting) - room[0]) + max(0, len(silent) - room[1])
+                reply.troubles.extend(runner.troubles())
+                reply.members += len(namespace.members)
+                reply.empty_namespaces.extend(() if namespace.members else (name,))
+        return reply
+
+    async def cancel_turn(self, request: admin_pb2.CancelTurnRequest) -> admin_pb2.CancelTurnReply:
+        """Have a host cancel the turn of an actor that has moved."""
+        runner = self._replica.native_runners().get(request.namespace)
+        if not self._replica.leads():
+            raise leader_needed(self._replica, "cancel turns")
+        if runner is None:
+            raise StatusError(Code.NOT_FOUND, native_views.no_native_namespace(self._replica.state, request.namespace))
+        found = runner.cancel_turn(request.actor_type, request.actor_id)
+        if found is None:
+            text = (
+                "no host finishes a turn of this actor after its move; `callboard handoff` names those that there are"
+            )
+            raise StatusError(Code.NOT_FOUND, text)
+        host, turn = found
+        return admin_pb2.CancelTurnReply(host=host, turn=turn)
+
+    async def replace_replica(self, request: admin_pb2.ReplaceReplicaRequest) -> admin_pb2.ReplaceReplicaReply:
+        """Propose a new data directory for a replica that lost its own, or accept the proposal of another replica."""
+        engine = self._replica.engine
+        if not isinstance(engine, ReplacesReplicas):
+            text = "has no data directories to replace: start the replica with an empty one"
+            raise StatusError(Code.FAILED_PRECONDITION, f"engine {engine.status().engine} {text}")
+        try:
+            if request.ticket:
+                engine.accept_replacement(request.ticket.decode())
+                return admin_pb2.ReplaceReplicaReply()
+            found = engine.propose_replacement(request.replica_id)
+        except (EngineStartError, UnicodeDecodeError) as error:
+            raise StatusError(Code.FAILED_PRECONDITION, str(error)) from None
+        return admin_pb2.ReplaceReplicaReply(
+            peer_set=found.peer_set,
+            commit_index=found.commit_index,
+            ticket=found.ticket.encode(),
+            present=found.present.encode(),
+        )
+
+    async def backup(self, call: ServerCall) -> Status:
+        """Send the replicated state in chunks. If the request names a successor, end this group of replicas first."""
+        request = await only_request(admin_pb2.BackupRequest, call)
+        await self._confirm(True)
+        if request.successor:
+            await self.changes.end_group(request.successor, tuple(request.successor_addresses))
+            log_change(operator_of(call.peer), request)
+        if self._replica.state.successor is None:
+            self._require_restored()
+        content = encode_state(evolve(self._replica.state, last_backup_ms=self._replica.system.clock.wall_ms()))
+        for start in range(0, len(content), CHUNK_BYTES):
+            await call.write(admin_pb2.BackupChunk(content=content[start : start + CHUNK_BYTES]).SerializeToString())
+        return OK
+
+    async def restore(self, call: ServerCall) -> Status:
+        """Fill an empty cluster; see `callboard.server.admin.restore`."""
+        content, at_least_generation, successor = bytearray(), 0, ""
+        # Read all chunks before refusing any: a gRPC client that still writes would not get the reason.
+        payload = await first_message(call)
+        while payload is not None:
+            chunk = decoded(admin_pb2.RestoreChunk, payload)
+            content += chunk.content
+            at_least_generation = max(at_least_generation, chunk.at_least_generation)
+            successor = successor or chunk.successor
+            if len(content) > RESTORE_BYTES_MAX:
+                raise StatusError(Code.INVALID_ARGUMENT, f"the backup has more than {RESTORE_BYTES_MAX} bytes")
+            payload = await call.read()
+        if not self._replica.leads():
+            raise leader_needed(self._replica, "restore")
+        try:
+            async with self._restoring:
+                restored = await restore(self._replica, bytes(content), at_least_generation, successor)
+        except RestoreRefusedError as error:
+            raise StatusError(Code.FAILED_PRECONDITION, str(error)) from None
+        except ProposalError as error:
+            raise StatusError(Code.UNAVAILABLE, f"{error}; the restore of the same file can be repeated") from None
+        log_change(
+            operator_of(call.peer), admin_pb2.RestoreChunk(successor=successor), f"generation {restored.generation}"
+        )
+        await call.write(restored.SerializeToString())
+        return OK
+
+    def _require_restored(self) -> None:
+        """Refuse questions until a restore is complete: the state is empty or partial before. Raises StatusError."""
+        awaited = self._replica.restore_awaited()
+        if awaited is not None:
+            raise StatusError(Code.UNAVAILABLE, awaited)
+
+    async def _confirm(self, linearizable: bool) -> None:
+        if not linearizable:
+            return
+        try:
+            await self._replica.engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+        except ReadFailed as error:
+            raise StatusError(Code.UNAVAILABLE, f"{NO_QUORUM}: {error}") from None

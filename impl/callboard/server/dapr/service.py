@@ -1,0 +1,267 @@
+"""The gRPC service that Dapr sidecars talk to: dapr.proto.placement.v1.Placement, with its statuses and texts."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import TYPE_CHECKING
+
+from attrs import evolve
+from google.protobuf.message import DecodeError
+
+from callboard.consensus.interface import ProposalError, ReadFailed
+from callboard.core.dapr.checks import SidecarMessage, check_message, first_message_problem, report_of
+from callboard.core.dapr.events import ACKNOWLEDGED_PHASE
+from callboard.core.state.records import NAME_LENGTH_MAX
+from callboard.server.dapr.generated import placement_pb2
+from callboard.server.dapr.runner import SidecarRunner
+from callboard.server.dapr.settings import SidecarSettings
+from callboard.server.dapr.stream import SidecarStream
+from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
+from callboard.server.logs import server_logger
+from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
+from callboard.transport import Code, ServerCall, Service, Status, StatusError
+from callboard.transport.identity import SidecarIdentity
+from callboard.util.byte_window import ByteWindow
+from callboard.util.futures import TimeLimit
+from callboard.util.log_throttle import Refusals
+
+if TYPE_CHECKING:
+    from callboard.server.replica import Replica  # which imports this module
+
+log = server_logger(__name__)
+
+SERVICE = "dapr.proto.placement.v1.Placement"
+SMALL_ORDER_BYTES = 4096
+"""Orders up to this size leave at once and take no part of the send window."""
+
+
+def not_leader_text(replica_id: str) -> str:
+    """Return the text at which sidecars try the next address."""
+    return f"node id={replica_id} is not a leader. Only the leader can serve requests"
+
+
+class SidecarService:
+    """Handler of ReportDaprStatus. Leaders serve; every other replica refuses before it reads anything."""
+
+    def __init__(self, replica: Replica, settings: SidecarSettings) -> None:
+        self._replica = replica
+        self._settings = settings
+        self._stream_ids = itertools.count(1)
+        self._greeting = 0
+        """Streams that have not sent their first message yet."""
+        self._window = ByteWindow(settings.window_bytes)
+        replica.metrics.window_bytes.set_function(lambda: self._window.in_flight_bytes)
+        self._refusals = Refusals()
+
+    def service(self) -> Service:
+        return Service(SERVICE, streams={"ReportDaprStatus": self.report_dapr_status}, callers=(SidecarIdentity,))
+
+    async def report_dapr_status(self, call: ServerCall) -> Status:
+        """Serve one stream from its first message to its end."""
+        leader_epoch = self._admit()
+        stream: SidecarStream | None = None
+        runner: SidecarRunner | None = None
+        try:
+            certified = (call.peer.namespace, call.peer.app_id) if isinstance(call.peer, SidecarIdentity) else None
+            first = await self._first_message(certified, call)
+            message = _message(first)
+            runner = await self._runner(leader_epoch, first)  # nothing may wait from here to open()
+            stream = SidecarStream(next(self._stream_ids), first)
+            log.info(
+                f"Received status report connection from new namespace={first.namespace} "  # noqa: G004
+                f"id={first.id} host={first.name}"
+            )
+            report = report_of(message)
+            if not report.name:  # it hosts no actors, so nobody looks for it
+                report = evolve(report, name=f"stream {stream.stream_id} of {report.app_id}")
+            runner.open(stream, report)
+            status = await self._serve(stream, runner, leader_epoch, certified, call)
+        finally:
+            if stream is not None and runner is not None:
+                runner.disconnected(stream)
+        return status
+
+    # -- opening -----------------------------------------------------------------------------------------
+
+    def _admit(self) -> LeaderEpoch:
+        """Return the current epoch. Raises StatusError if this replica cannot serve a sidecar now."""
+        if self._replica.stopping():
+            raise StatusError(Code.UNAVAILABLE, "placement server is shutting down")
+        leader_epoch = self._replica.leader_epoch
+        if leader_epoch is None:
+            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._replica.engine.replica_id))
+        awaited = self._replica.restore_awaited()
+        if awaited is not None:
+            raise StatusError(Code.UNAVAILABLE, awaited)
+        if self._greeting >= self._settings.streams_max:
+            raise StatusError(
+                Code.RESOURCE_EXHAUSTED, f"{self._greeting} streams have not sent their first message yet"
+            )
+        return leader_epoch
+
+    async def _first_message(self, certified: tuple[str, str] | None, call: ServerCall) -> placement_pb2.Host:
+        self._greeting += 1
+        timeout_s = self._settings.round_timeout_ms / 1000
+        try:
+            async with TimeLimit(timeout_s):
+                payload = await call.read()
+        except TimeoutError:
+            raise StatusError(Code.DEADLINE_EXCEEDED, f"no host report within {timeout_s:g} s") from None
+        finally:
+            self._greeting -= 1
+        if payload is None:
+            raise StatusError(Code.UNKNOWN, "EOF")
+        first = _parse(payload)
+        if first is None:
+            raise _malformed(payload).error()
+        message = _message(first)
+        refusal = check_message(message, certified) or first_message_problem(message)
+        if refusal is not None:
+            raise self._refused(first, refusal.status, refusal.text).error()
+        return first
+
+    def _refused(self, host: placement_pb2.Host, status: str, text: str) -> Status:
+        """Record and log the refusal of a sidecar, which retries for ever. Returns the status that ends its stream."""
+        name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
+        self._replica.refused.note(f"sidecar {name!r}", text)
+        if self._refusals.is_due(name, text, asyncio.get_running_loop().time()):
+            log.warning("refused a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
+        return Status(status, text)
+
+    async def _runner(self, leader_epoch: LeaderEpoch, host: placement_pb2.Host) -> SidecarRunner:
+        namespace = host.namespace
+        try:
+            runner = await leader_epoch.runner(namespace)
+        except NamespaceRefusedError as error:
+            raise self._refused(host, Code.FAILED_PRECONDITION, str(error)).error() from None
+        except ProposalError as error:
+            raise StatusError(Code.UNAVAILABLE, f"namespace {namespace} could not be created: {error}") from None
+        if leader_epoch.closed:
+            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._replica.engine.replica_id))
+        return runner
+
+    # -- serving -----------------------------------------------------------------------------------------
+
+    async def _serve(
+        self,
+        stream: SidecarStream,
+        runner: SidecarRunner,
+        leader_epoch: LeaderEpoch,
+        certified: tuple[str, str] | None,
+        call: ServerCall,
+    ) -> Status:
+        """Read and write until one side ends the stream; returns the status to end it with."""
+        reader = asyncio.ensure_future(self._read(stream, runner, certified, call))
+        writer = asyncio.ensure_future(self._write(stream, runner, leader_epoch, call))
+        ends: tuple[asyncio.Future[Status], ...] = (stream.status, reader, writer)
+        try:
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            return next(end for end in ends if end.done()).result()
+        finally:
+            reader.cancel()
+            writer.cancel()
+            await asyncio.gather(reader, writer, return_exceptions=True)
+
+    async def _read(
+        self, stream: SidecarStream, runner: SidecarRunner, certified: tuple[str, str] | None, call: ServerCall
+    ) -> Status:
+        last_payload, last_report = b"", None
+        while True:
+            payload = await call.read()
+            if payload is None:
+                return Status(Code.UNKNOWN, "EOF")
+            if payload != last_payload or last_report is None:  # heartbeats repeat themselves every second
+                host = _parse(payload)
+                if host is None:
+                    return _malformed(payload)
+                message = _message(host)
+                refusal = check_message(message, certified)
+                if refusal is not None:
+                    return self._refused(host, refusal.status, refusal.text)
+                last_payload, last_report = payload, report_of(message)
+                if last_report.operation not in ACKNOWLEDGED_PHASE:
+                    stream.report = host
+            runner.receive(stream, last_report)
+
+    async def _write(
+        self, stream: SidecarStream, runner: SidecarRunner, leader_epoch: LeaderEpoch, call: ServerCall
+    ) -> Status:
+        order = await stream.next_order()
+        if not runner.confirmed_since_opening(stream):
+            await self._confirm_leadership(leader_epoch)
+        while True:
+            if len(order.payload) > SMALL_ORDER_BYTES:
+                await self._write_large(order.payload, stream, call)
+                runner.written(stream, order)
+            else:
+                runner.written(stream, order)  # first, because the sidecar may answer before gRPC reports the write
+                await call.write(order.payload)
+            order = await stream.next_order()
+
+    async def _confirm_leadership(self, leader_epoch: LeaderEpoch) -> None:
+        """Ask a quorum whether this replica still leads: a deposed leader could push an old table.
+
+        Streams that ask together share one question."""
+        try:
+            await self._replica.engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+        except ReadFailed as error:
+            raise StatusError(Code.UNAVAILABLE, f"leadership could not be confirmed: {error}") from None
+        if leader_epoch.closed:
+            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._replica.engine.replica_id))
+
+    async def _write_large(self, payload: bytes, stream: SidecarStream, call: ServerCall) -> None:
+        async with self._window.reserve(len(payload)):
+            watch = StallWatch(stream, self._window, len(payload), self._settings.write_stall_ms / 1000)
+            try:
+                await call.write(payload)
+            finally:
+                watch.stop()
+
+
+class StallWatch:
+    """Ends a stream that does not read its table for `stall_s` while others wait for the window.
+
+    A timer and not a task around the write: there is one for every table of every stream.
+    """
+
+    def __init__(self, stream: SidecarStream, window: ByteWindow, size_bytes: int, stall_s: float) -> None:
+        self._stream = stream
+        self._window = window
+        self._size_bytes = size_bytes
+        self._stall_s = stall_s
+        self._timer = asyncio.get_running_loop().call_later(stall_s, self._look)
+
+    def stop(self) -> None:
+        """Stop the timer: the order was written, or the stream has ended."""
+        self._timer.cancel()
+
+    def _look(self) -> None:
+        if self._window.contended:
+            text = f"{self._size_bytes} bytes were not read within {self._stall_s:g} s while other streams waited"
+            self._stream.end(Status(Code.DEADLINE_EXCEEDED, text))
+        else:
+            self._timer = asyncio.get_running_loop().call_later(self._stall_s, self._look)
+
+
+def _parse(payload: bytes) -> placement_pb2.Host | None:
+    try:
+        return placement_pb2.Host.FromString(payload)
+    except DecodeError:
+        return None
+
+
+def _malformed(payload: bytes) -> Status:
+    return Status(Code.INVALID_ARGUMENT, f"malformed host report: {len(payload)} bytes are no Host message")
+
+
+def _message(host: placement_pb2.Host) -> SidecarMessage:
+    return SidecarMessage(
+        name=host.name,
+        app_id=host.id,
+        namespace=host.namespace,
+        actor_types=tuple(host.entities),
+        port=host.port,
+        operation=int(host.operation),
+        version=host.version if host.HasField("version") else None,
+    )

@@ -1,0 +1,72 @@
+"""Serialises orders to sidecars, the tables only once per version for all streams."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from attrs import frozen
+
+from callboard.core.dapr.events import Phase
+from callboard.core.state.sidecar_records import SidecarMember
+from callboard.server.dapr.generated import placement_pb2
+
+
+def update_order(version: int, members: Mapping[str, SidecarMember], replication_factor: int) -> bytes:
+    """The "update" order that carries the tables of `members` at `version` (wire form).
+
+    Table entries hold what sidecars read and nothing else (name, application id, port if reported): a full Host
+    would repeat each host's list of types under each of its types.
+    """
+    tables = placement_pb2.PlacementTables(version=str(version), replication_factor=replication_factor)
+    for member in members.values():
+        host = member.host
+        entry = placement_pb2.Host(name=host.name, id=host.app_id, port=host.port)
+        for actor_type in host.actor_types:
+            tables.entries[actor_type].load_map[host.name].CopyFrom(entry)
+    order = placement_pb2.PlacementOrder(operation="update", version=version, tables=tables)
+    return order.SerializeToString(deterministic=True)
+
+
+def bare_order(operation: str, version: int) -> bytes:
+    """A "lock" or "unlock" order."""
+    return placement_pb2.PlacementOrder(operation=operation, version=version).SerializeToString()
+
+
+@frozen
+class OutgoingOrder:
+    """One order as bytes, with what `OrderWritten` reports once it is written."""
+
+    operation: Phase
+    version: int
+    payload: bytes
+
+
+class OrderCache:
+    """The orders of one namespace. All streams get the same ones."""
+
+    def __init__(self, replication_factor: int) -> None:
+        self._replication_factor = replication_factor
+        self._orders: dict[int, dict[Phase, OutgoingOrder]] = {}
+
+    def order(
+        self, phase: Phase, version: int, members_at: Callable[[int], Mapping[str, SidecarMember]]
+    ) -> OutgoingOrder:
+        """An order, serialised at most once while its version is among the newest."""
+        orders = self._orders.get(version)
+        if orders is None:
+            payloads = {
+                Phase.LOCK: bare_order("lock", version),
+                Phase.UPDATE: update_order(version, members_at(version), self._replication_factor),
+                Phase.UNLOCK: bare_order("unlock", version),
+            }
+            orders = {each: OutgoingOrder(each, version, payload) for each, payload in payloads.items()}
+            self._orders[version] = orders
+            # The version of the running round, and the one before.
+            for old in sorted(self._orders)[:-2]:
+                del self._orders[old]
+        return orders[phase]
+
+    @property
+    def newest_bytes(self) -> int:
+        """Size of the newest update, 0 if there is none."""
+        return len(self._orders[max(self._orders)][Phase.UPDATE].payload) if self._orders else 0

@@ -1,0 +1,333 @@
+"""Runs `NativeLeader`, the leader's protocol for one namespace: gives it time and events, and carries out its
+effects."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Protocol
+
+from attrs import define, evolve, fields
+
+from callboard.consensus.interface import ProposalError
+from callboard.core.hosts.leader import NativeLeader
+from callboard.core.hosts.leader_events import (
+    CloseStream,
+    LeaderEffect,
+    LeaderEvent,
+    LeaderLimits,
+    LeadershipConfirmed,
+    LeadershipNotConfirmed,
+    ProposalDone,
+    ProposalFailed,
+    Propose,
+    RenewalReceived,
+    RenewalsReceived,
+    RequestLeadershipCheck,
+    SendAnswer,
+    SendTable,
+    StateChanged,
+    StreamEnded,
+)
+from callboard.core.hosts.messages import Renewal, RenewalAnswer, Tick
+from callboard.core.hosts.tables import TableDelta
+from callboard.core.hosts.views import LeaseState, Waiting
+from callboard.core.state.commands import Command, CommitNativeBatch
+from callboard.core.state.records import AnswerCode
+from callboard.core.state.slot_records import NativeMember, NativeNamespace
+from callboard.protos import convert
+from callboard.protos.generated import host_pb2
+from callboard.server.logs import GatheredLog, server_logger
+from callboard.transport import Code, Status
+from callboard.util.tick_timer import TickTimer, now_ms
+
+if TYPE_CHECKING:
+    from callboard.server.leader.epoch import LeaderEpoch
+
+log = server_logger(__name__)
+
+LATE_MS = 500
+"""A leader that acts so much later than it wanted to has been frozen, or is overloaded."""
+TABLES_KEPT = 64
+"""Encoded deltas and snapshots that are kept for further streams."""
+TABLE_BYTES_MAX = convert.MESSAGE_BYTES_MAX
+"""The largest encoded table, which is the largest message that hosts take."""
+
+
+RENEWALS_GATHERED_S = 0.02
+"""How long repeated renewals wait for renewals of other hosts. The leader answers a tick later."""
+
+
+class Link(Protocol):
+    """By this the runner writes to one host, which is connected to this replica or to one that relays its stream."""
+
+    def send(self, payload: bytes) -> None:
+        """Queue an encoded ServerMessage; a link whose queue is full ends itself."""
+
+    def repeat_answer(self, number: int) -> None:
+        """Send the last answer again, for the renewal of this number."""
+
+    def end(self, status: Status) -> None:
+        """End the link with a status; the first call decides."""
+
+
+_SAID = attrgetter(*(each.name for each in fields(RenewalAnswer) if each.name != "number"))
+"""The fields of a renewal's answer without its number: equal in a repeated answer."""
+
+
+@define(eq=False)
+class _Stream:
+    """One host's stream, with the newest renewal from it and the newest answer to it."""
+
+    link: Link
+    renewal: Renewal | None = None
+    answer: RenewalAnswer | None = None
+
+
+class NativeRunner:
+    """One native namespace in one epoch."""
+
+    def __init__(self, name: str, namespace: NativeNamespace, epoch: LeaderEpoch, limits: LeaderLimits) -> None:
+        self.name = name
+        self._epoch = epoch
+        self._streams: dict[int, _Stream] = {}
+        self._repeated: list[RenewalReceived] = []
+        """Repeated renewals that wait, for RENEWALS_GATHERED_S at most, to go to the protocol together."""
+        self._gathered_log = GatheredLog(log)
+        self._members = namespace.members
+        self._loads: dict[int, host_pb2.Load | None] = _loads_of(namespace.members, {})
+        """The latest load that each member reported, by incarnation."""
+        self._cancelled: dict[int, set[tuple[str, str]]] = {}
+        """Actors whose turns operators cancelled, by incarnation of the host, until the host reports them no more."""
+        self._stream_ids = itertools.count(1)
+        self._tables: OrderedDict[tuple[int, int], bytes] = OrderedDict()
+        self._timer = TickTimer(lambda: self._dispatch(Tick()))
+        self._due_ms: int | None = None
+        """When the protocol wanted to act next."""
+        self._proposals: set[asyncio.Task[None]] = set()
+        self._closed = False
+        self._protocol = NativeLeader(name, epoch.number, namespace, now_ms(), limits, trace=epoch.trace)
+        self._dispatch(Tick())
+
+    # -- from the links ----------------------------------------------------------------------------------
+
+    def open(self, link: Link) -> int:
+        """Take in a new stream; returns its number, for `receive` and `disconnected`."""
+        stream_id = next(self._stream_ids)
+        self._streams[stream_id] = _Stream(link)
+        return stream_id
+
+    def receive(self, stream_id: int, message: host_pb2.HostMessage, *, by_relay: bool = False) -> None:
+        """Take in a message of a host. Raises ValueError for one that no host may send."""
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            return
+        if message.renewal.HasField("load") and message.renewal.incarnation in self._loads:
+            self._loads[message.renewal.incarnation] = message.renewal.load
+        event = convert.leader_event(stream_id, message, by_relay=by_relay)
+        if isinstance(event, RenewalReceived):
+            stream.renewal = event.renewal
+        if event is not None:  # None: of a newer callboard, which needs no answer
+            self._dispatch(event)
+
+    def repeat_renewal(self, stream_id: int, number: int, load: host_pb2.Load) -> None:
+        """Take in a renewal that differs from the stream's last one only in number and load."""
+        stream = self._streams.get(stream_id)
+        if stream is None or stream.renewal is None:
+            return
+        stream.renewal = evolve(stream.renewal, number=number, base_number=stream.renewal.number)
+        if stream.renewal.incarnation in self._loads:
+            self._loads[stream.renewal.incarnation] = load
+        if not self._repeated:
+            asyncio.get_running_loop().call_later(RENEWALS_GATHERED_S, self._take_repeated)
+        self._repeated.append(RenewalReceived(stream_id, stream.renewal))
+
+    def _take_repeated(self) -> None:
+        if self._repeated:
+            repeated, self._repeated = self._repeated, []
+            self._dispatch(RenewalsReceived(tuple(repeated)))
+
+    def disconnected(self, stream_id: int) -> None:
+        """Called when a host stream or its relay has ended, from either side."""
+        if self._streams.pop(stream_id, None) is not None:
+            self._dispatch(StreamEnded(stream_id))
+
+    # -- from the epoch ---------------------------------------------------------------------------------
+
+    def state_changed(self, namespace: NativeNamespace, epoch: int) -> None:
+        if namespace.members is not self._members:
+            self._members = namespace.members
+            self._loads = _loads_of(self._members, self._loads)
+            self._cancelled = {each: actors for each, actors in self._cancelled.items() if each in self._loads}
+        self._dispatch(StateChanged(namespace, epoch))
+
+    def close(self, code: str, text: str) -> None:
+        """End all streams with this status, and do nothing more."""
+        self._closed = True
+        self._protocol.close()
+        self._timer.cancel()
+        for task in self._proposals:
+            task.cancel()
+        streams, self._streams = self._streams, {}
+        for stream in streams.values():
+            stream.link.end(Status(code, text))
+
+    # -- views -------------------------------------------------------------------------------------------
+
+    def handoffs(self) -> list[Waiting]:
+        """Return slots that are not granted, with the hosts that they wait for."""
+        return self._protocol.views.handoffs(now_ms())
+
+    def without_fence(self) -> list[Waiting]:
+        """Slots whose owners wait for new fences."""
+        return self._protocol.views.without_fence(now_ms())
+
+    def leases(self) -> list[LeaseState]:
+        return self._protocol.views.leases(now_ms())
+
+    def load(self, incarnation: int) -> host_pb2.Load | None:
+        """The load that a host last reported to this leader, if it has."""
+        return self._loads.get(incarnation)
+
+    def moved_turns(self, incarnation: int) -> Sequence[host_pb2.MovedTurn]:
+        """Turns that a host finishes for actors that have moved, as it last named them."""
+        load = self._loads.get(incarnation)
+        return () if load is None else load.moved
+
+    def troubles(self) -> list[str]:
+        """Return the troubles that hosts reported last."""
+        return [
+            f"host {member.name} of namespace {self.name}: {trouble}"
+            for member in self._members.values()
+            if (load := self._loads.get(member.incarnation)) is not None
+            for trouble in load.troubles
+        ]
+
+    def cancel_turn(self, actor_type: str, actor_id: str) -> tuple[str, host_pb2.MovedTurn] | None:
+        """Have the host that finishes a turn of an actor cancel it, by the answer to its next renewal. Returns the
+        host's name and the turn, or None if no host has reported such a turn."""
+        for member in self._members.values():
+            for turn in self.moved_turns(member.incarnation):
+                if (turn.actor_type, turn.actor_id) == (actor_type, actor_id):
+                    self._cancelled.setdefault(member.incarnation, set()).add((actor_type, actor_id))
+                    return member.name, turn
+        return None
+
+    def _to_cancel(self, incarnation: int) -> tuple[tuple[str, str], ...]:
+        """The actors whose last turns a host is to cancel. The host names these turns until they are over."""
+        cancelled = self._cancelled.pop(incarnation, set())
+        moved = [(each.actor_type, each.actor_id) for each in self.moved_turns(incarnation)]
+        actors = tuple(each for each in moved if each in cancelled)
+        if actors:
+            self._cancelled[incarnation] = set(actors)
+        return actors
+
+    def stream_count(self) -> int:
+        return len(self._streams)
+
+    # -- driving the protocol -----------------------------------------------------------------------------
+
+    def _dispatch(self, event: LeaderEvent) -> None:
+        if self._closed:
+            return
+        self._take_repeated()  # first, because a host's next message builds on its renewal
+        now = now_ms()
+        if self._due_ms is not None and now - self._due_ms >= LATE_MS:
+            self._protocol.was_late(now)
+        for effect in self._protocol.handle(event, now):
+            self._carry_out(effect)
+        self._due_ms = self._protocol.next_deadline_ms()
+        self._timer.set(self._due_ms, now)
+
+    def _carry_out(self, effect: LeaderEffect) -> None:
+        match effect:
+            case SendTable(stream_id, delta):
+                self._send_table(stream_id, delta)
+            case CloseStream(stream_id, status, text):
+                stream = self._streams.pop(stream_id, None)
+                if stream is not None:
+                    self._gathered_log.info("host streams closed", namespace=self.name, status=status, text=text)
+                    stream.link.end(Status(status, text))
+            case RequestLeadershipCheck(check_id):
+                self._epoch.leadership_checks.request(lambda confirmed: self._check_ended(check_id, confirmed))
+            case Propose(proposal_id, command):
+                task = asyncio.ensure_future(self._propose(proposal_id, command))
+                self._proposals.add(task)
+                task.add_done_callback(self._proposals.discard)
+            case SendAnswer(stream_id, answer):
+                self._send_answer(stream_id, answer)
+            case message:
+                epoch = self._epoch
+                sent = convert.server_message(message, epoch.engine.replica_id, for_development=epoch.for_development)
+                self._send(message.stream_id, sent.SerializeToString())
+
+    def _send_answer(self, stream_id: int, answer: RenewalAnswer) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            return
+        if self._cancelled:
+            answer = evolve(answer, cancel=self._to_cancel(answer.incarnation))
+        last, stream.answer = stream.answer, answer
+        if last is not None and _SAID(last) == _SAID(answer):
+            stream.link.repeat_answer(answer.number)
+        else:
+            stream.link.send(host_pb2.ServerMessage(answer=convert.answer_message(answer)).SerializeToString())
+
+    def _send(self, stream_id: int, payload: bytes) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is not None:
+            stream.link.send(payload)
+
+    def _send_table(self, stream_id: int, delta: TableDelta) -> None:
+        payload, stream = self._table(delta), self._streams.get(stream_id)
+        if len(payload) <= TABLE_BYTES_MAX:
+            self._send(stream_id, payload)
+        elif stream is not None:
+            text = f"tables of namespace {self.name} take {len(payload)} bytes; the limit is {TABLE_BYTES_MAX}"
+            reason = f"{text}: use fewer slot bits"
+            self._epoch.proposer.failing.failed(f"sending tables in namespace {self.name}", reason, passing=False)
+            stream.link.end(Status(Code.RESOURCE_EXHAUSTED, text))
+
+    def _table(self, delta: TableDelta) -> bytes:
+        """Encode a delta, once for all streams."""
+        key = (delta.from_version, delta.to_version)
+        payload = self._tables.get(key)
+        if payload is None:
+            payload = host_pb2.ServerMessage(table=convert.delta_message(delta)).SerializeToString()
+            self._tables[key] = payload
+            while len(self._tables) > TABLES_KEPT:
+                self._tables.popitem(last=False)
+        return payload
+
+    def _check_ended(self, check_id: int, confirmed: bool) -> None:
+        self._dispatch(LeadershipConfirmed(check_id) if confirmed else LeadershipNotConfirmed(check_id))
+
+    async def _propose(self, proposal_id: int, command: Command) -> None:
+        """Report a proposal as failed unless it was surely applied: the protocol computes it anew from the present
+        state."""
+        if isinstance(command, CommitNativeBatch):
+            command = evolve(command, at_s=self._epoch.clock.wall_ms() // 1000)
+        try:
+            answer = await self._epoch.proposer.propose(command)
+        except ProposalError:  # the proposer has logged it
+            self._dispatch(ProposalFailed(proposal_id))
+            return
+        except Exception as error:
+            log.exception("proposing failed", namespace=self.name)
+            self._epoch.on_deposed(f"proposing in namespace {self.name} failed: {error!r}")
+            return
+        if answer.code is AnswerCode.STALE_EPOCH:
+            self._epoch.on_deposed(answer.detail)
+            return
+        if not answer.succeeded:
+            self._epoch.proposer.refused(command, answer)
+        self._dispatch(ProposalDone(proposal_id, answer))
+
+
+def _loads_of(
+    members: Mapping[str, NativeMember], known: Mapping[int, host_pb2.Load | None]
+) -> dict[int, host_pb2.Load | None]:
+    return {member.incarnation: known.get(member.incarnation) for member in members.values()}

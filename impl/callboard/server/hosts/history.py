@@ -1,0 +1,74 @@
+"""Shows operators which hosts joined and departed: in the leader's log and counters, and in answers of any replica."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from callboard.core.state.host_history import LOSSES, RECENT_S, of_last_day, vanished
+from callboard.core.state.slot_records import Cause, NativeNamespace
+from callboard.protos.convert import description_of
+from callboard.protos.generated import admin_pb2
+from callboard.server.logs import server_logger
+from callboard.server.metrics import Metrics
+
+log = server_logger(__name__)
+
+REASONS = {
+    Cause.LEFT: "it left in order",
+    Cause.REMOVED: "an operator removed it",
+    Cause.SILENT: "it stopped renewing its lease",
+    Cause.OVERDUE: "it renewed its lease, but did not install tables or release slots in time",
+    Cause.CRASHED: "its process ended before it had left, as by a crash or a kill",
+    Cause.REPLACED: "it sent no farewell, and a host of the same name joined",
+}
+
+
+def log_and_count(name: str, before: NativeNamespace, after: NativeNamespace, metrics: Metrics) -> None:
+    """Log and count each removal and each join between two states of a namespace. Only the leader calls this, so that
+    a replica that reads its log again at a restart counts nothing twice."""
+    if before.members is after.members:
+        return
+    earlier, present = ({each.incarnation: each for each in state.members.values()} for state in (before, after))
+    for number in sorted(earlier.keys() - present.keys()):
+        host = earlier[number].name
+        departures = after.history[host].departures if host in after.history else ()
+        cause = next((each.cause for each in departures if each.incarnation == number), Cause.REMOVED)
+        metrics.removals.labels(name, cause.value).inc()
+        say = log.warning if cause in LOSSES else log.info
+        say("a host is no member any more", namespace=name, host=host, incarnation=number, reason=REASONS[cause])
+    for number in sorted(present.keys() - earlier.keys()):
+        metrics.joins.labels(name).inc()
+        record = present[number].host
+        where = {"address": record.address, "process": description_of(record).process_id}
+        log.info("a host joined", namespace=name, host=record.name, incarnation=number, **where)
+
+
+def departures(name: str, namespace: NativeNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:
+    """The departures of the last day, for each host name that has any."""
+    for host, known in namespace.history.items():
+        found = [
+            admin_pb2.Departure(
+                ago_s=max(0, now_s - each.at_s),
+                incarnation=each.incarnation,
+                cause=each.cause.value,
+                reason=REASONS[each.cause],
+                is_loss=each.cause in LOSSES,
+            )
+            for each in of_last_day(known, now_s)
+        ]
+        if found:
+            yield admin_pb2.HostDepartures(
+                namespace=name,
+                name=host,
+                address=known.address,
+                departures=found,
+                is_member=host in namespace.members,
+                has_vanished=vanished(namespace, host, now_s) is not None,
+            )
+
+
+def recent_losses(host: admin_pb2.HostDepartures) -> list[admin_pb2.Departure]:
+    """The host's unplanned departures within RECENT_S, unless an operator has removed the host since."""
+    if host.departures[-1].cause == Cause.REMOVED:
+        return []
+    return [each for each in host.departures if each.is_loss and each.ago_s < RECENT_S]

@@ -1,0 +1,91 @@
+"""Metrics of native namespaces, read at each scrape: waiting slots, and how soon the leader removes silent hosts.
+
+Members come from the replicated state, on every replica; the rest only from the leading replica.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from callboard.server.hosts.history import departures, recent_losses
+from callboard.server.hosts.views import unserved_types
+
+if TYPE_CHECKING:
+    from callboard.server.replica import Replica
+
+HOSTS_MAX = 50
+"""Label values for lost hosts in one namespace: those that were lost last."""
+GIVERS_MAX = 50
+"""Label values for givers in one namespace; the slots of all others are counted under `other`."""
+
+
+class NativeCollector(Collector):
+    """Gauges of all native namespaces of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """See prometheus_client: called at each scrape."""
+        state = self._replica.state
+        members = _gauge("members", "Members in the replicated state")
+        for name, namespace in sorted(state.native.items()):
+            members.add_metric([name], len(namespace.members))
+        yield members
+        yield from self._of_leader()
+        yield from self._of_hosts()
+
+    def _of_hosts(self) -> Iterator[GaugeMetricFamily]:
+        """The leader alone reports the history of hosts: its clock dated the departures."""
+        vanished = _gauge("vanished_seconds", "Time since this host was lost, if it has not come back", "host")
+        losses = _gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
+        receiving = _gauge("receiving_members", "Members that are neither cordoned nor draining")
+        served = _gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
+        now_s = self._replica.system.clock.wall_ms() // 1000
+        for name in sorted(self._replica.native_runners()):
+            namespace = self._replica.state.native[name]
+            hosts = [each for each in departures(name, namespace, now_s) if each.has_vanished or recent_losses(each)]
+            for host in sorted(hosts, key=lambda each: each.departures[-1].ago_s)[:HOSTS_MAX]:
+                losses.add_metric([name, host.name], len(recent_losses(host)))
+                if host.has_vanished:
+                    vanished.add_metric([name, host.name], host.departures[-1].ago_s)
+            marks = [mark for mark in namespace.marks.values() if mark.name in namespace.members]
+            receiving.add_metric([name], len(namespace.members) - sum(each.cordoned or each.draining for each in marks))
+            unserved = set(unserved_types(namespace))
+            for actor_type in namespace.tables:
+                served.add_metric([name, actor_type], actor_type not in unserved)
+        yield from (vanished, losses, receiving, served)
+
+    def _of_leader(self) -> Iterator[GaugeMetricFamily]:
+        ungranted = _gauge("waiting_slots", "Slots that wait for this earlier owner, or the leader", "giver")
+        retained = _gauge("retained_actors", "Actors that have moved, but whose former hosts still run turns of theirs")
+        oldest = _gauge("oldest_wait_seconds", "Longest time that a slot has waited to be granted to its owner")
+        margin = _gauge("next_removal_seconds", "Shortest time until a silent member is removed")
+        streams = _gauge("host_streams", "Open streams of hosts")
+        for name, runner in sorted(self._replica.native_runners().items()):
+            handoffs, leases = runner.handoffs(), runner.leases()
+            waiting = [item for item in handoffs if not item.is_served]
+            retained.add_metric([name], sum(len(giver.retained) for item in handoffs for giver in item.givers))
+            slots: Counter[str] = Counter()
+            for item in waiting:
+                for giver in item.givers:
+                    slots[giver.name or f"incarnation {giver.incarnation}"] += item.count
+            ranked = slots.most_common()
+            for giver_name, count in ranked[:GIVERS_MAX]:
+                ungranted.add_metric([name, giver_name], count)
+            if ranked[GIVERS_MAX:]:
+                ungranted.add_metric([name, "other"], sum(count for _, count in ranked[GIVERS_MAX:]))
+            oldest.add_metric([name], max((item.waited_ms for item in waiting), default=0) / 1000)
+            if leases:
+                margin.add_metric([name], min(lease.margin_ms for lease in leases) / 1000)
+            streams.add_metric([name], runner.stream_count())
+        yield from (ungranted, retained, oldest, margin, streams)
+
+
+def _gauge(name: str, what: str, *labels: str) -> GaugeMetricFamily:
+    return GaugeMetricFamily(f"callboard_native_{name}", what, labels=["namespace", *labels])

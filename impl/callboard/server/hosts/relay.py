@@ -1,0 +1,321 @@
+"""Carries the host streams that one replica relays to the leader, all in one call.
+
+gRPC takes more processor time for a message than everything that a leader does with a renewal. So a relay gathers the
+messages of its hosts, and the leader gathers its answers. Most renewals and answers repeat the one before under a new
+number, and then go on as little more than this number.
+
+`Relay` is the relay's side, `serve_relay` the leader's. Neither waits until the other replica has read something: it
+may be frozen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from callboard.protos.generated import host_pb2, relays_pb2
+from callboard.server.hosts.driver import Link, NativeRunner
+from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, first_message
+
+RELAY = "/callboard.relays.v1.Relays/Relay"
+GATHER_S = 0.02
+"""How long a relay waits for messages of other hosts before it writes. Hosts renew leases every 100 ms at most."""
+PARTS_BYTES = 1 << 20
+"""About how many bytes are written at once."""
+PART_BYTES = 64
+"""An estimate of the bytes that a part adds to its message."""
+WAITING_BYTES = 1 << 28
+"""Bytes that may wait for a replica that does not read. Beyond them the call ends, with all host streams in it."""
+SILENT_S = 5.0
+"""A connection counts as lost if the leader has sent nothing for so long after a hello."""
+
+
+async def first_status(*steps: Coroutine[Any, Any, Status]) -> Status:
+    """Run all steps until the first returns how its stream ends, and cancel the others."""
+    tasks = [asyncio.ensure_future(step) for step in steps]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class _Writer:
+    """Gathers parts, and writes them together in the order in which they came."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[relays_pb2.Part] = deque()
+        self._waiting_bytes = 0
+        self._due = asyncio.Event()
+        self._full = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def post(self, part: relays_pb2.Part, *, within_s: float = 0.0) -> None:
+        """Write a part after this time at the latest."""
+        self._waiting.append(part)
+        self._waiting_bytes += len(part.message) + PART_BYTES
+        if self._waiting_bytes > WAITING_BYTES:
+            self._full.set()
+        loop = asyncio.get_running_loop()
+        at = loop.time() + within_s
+        if not within_s:
+            self._due.set()
+        elif self._timer is None or at < self._timer.when():
+            self._cancel_timer()
+            self._timer = loop.call_at(at, self._due.set)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    async def run(
+        self, write: Callable[[bytes], Awaitable[None]], is_over: Callable[[], bool] = lambda: False
+    ) -> Status:
+        """Write until all is written and `is_over()`. Raises StatusError when the call has ended."""
+        try:
+            while True:
+                await self._due.wait()
+                self._due.clear()
+                self._cancel_timer()
+                while self._waiting:
+                    parts, size = relays_pb2.Parts(), 0
+                    while self._waiting and size < PARTS_BYTES:
+                        part = self._waiting.popleft()
+                        parts.parts.append(part)
+                        size += len(part.message) + PART_BYTES
+                    self._waiting_bytes -= size
+                    await write(parts.SerializeToString())
+                if is_over():
+                    return OK
+        finally:
+            self._cancel_timer()
+
+    async def full(self) -> Status:
+        """Return once more than WAITING_BYTES wait."""
+        await self._full.wait()
+        return Status(Code.UNAVAILABLE, f"more than {WAITING_BYTES} bytes wait for the other replica")
+
+
+def _parts(payload: bytes) -> relays_pb2.Parts:
+    try:
+        return relays_pb2.Parts.FromString(payload)
+    except DecodeError:
+        raise StatusError(Code.INVALID_ARGUMENT, f"malformed message: {len(payload)} bytes are no Parts") from None
+
+
+# -- the relay -----------------------------------------------------------------------------------------------------
+
+
+class Relay:
+    """The host streams that this replica relays to one leader. The call begins with the first and ends with the last.
+
+    Each stream has a `Link`, which gets what the leader sends to the host, and a number from `open`.
+    """
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._links: dict[int, Link] = {}
+        self._newest = 0
+        self._writer = _Writer()
+        self._running: asyncio.Task[None] | None = None
+        self._asked_at_s: float | None = None
+        """When the first stream began since the leader was last heard of. It outlasts calls that hosts give up."""
+
+    def is_silent(self) -> bool:
+        """Whether the connection seems lost. gRPC would go on using it for as long as the kernel does."""
+        return self._asked_at_s is not None and asyncio.get_running_loop().time() - self._asked_at_s > SILENT_S
+
+    def open(self, link: Link) -> int:
+        """Begin a stream. Its first message has to follow at once, because the leader expects numbers to ascend."""
+        if self._running is None:
+            self._newest, self._writer = 0, _Writer()
+            self._running = asyncio.ensure_future(self._run(self._writer))
+        if self._asked_at_s is None:
+            self._asked_at_s = asyncio.get_running_loop().time()
+        self._newest += 1
+        self._links[self._newest] = link
+        return self._newest
+
+    def send(self, number: int, link: Link, message: relays_pb2.RelayedMessage) -> None:
+        """Pass a message of the host on. It is lost if the stream has ended; the link knows."""
+        if self._links.get(number) is link:
+            part = relays_pb2.Part(stream=number, message=message.SerializeToString())
+            self._writer.post(part, within_s=0 if message.message.HasField("hello") else GATHER_S)
+
+    def repeat_renewal(self, number: int, link: Link, renewal: int, load: host_pb2.Load, within_s: float) -> None:
+        """Pass on a renewal that differs from the host's last one only in load and in its number, `renewal`."""
+        if self._links.get(number) is link:
+            self._writer.post(relays_pb2.Part(stream=number, repeated=renewal, load=load), within_s=within_s)
+
+    def end(self, number: int, link: Link) -> None:
+        """Stop relaying a host's stream, which has ended or goes to another leader. Idempotent."""
+        if self._links.get(number) is link:
+            del self._links[number]
+            self._writer.post(relays_pb2.Part(stream=number, code=Code.CANCELLED), within_s=GATHER_S)
+            if not self._links and self._running is not None:
+                self._running.cancel()
+                self._running = None
+
+    async def close(self) -> None:
+        self._end_links(Status(Code.UNAVAILABLE, "the connection to the leader was closed"))
+        try:
+            if self._running is not None:
+                self._running.cancel()
+                await asyncio.gather(self._running, return_exceptions=True)
+        finally:
+            await self._channel.close()
+
+    async def _run(self, writer: _Writer) -> None:
+        try:
+            call = self._channel.stream(RELAY)
+            try:
+                status = await first_status(self._read(call.read), writer.run(call.write), writer.full())
+            finally:
+                call.close()
+        except StatusError as error:
+            status = error.status
+        self._running = None
+        self._end_links(status)
+
+    def _end_links(self, status: Status) -> None:
+        self._asked_at_s = None
+        links, self._links = self._links, {}
+        for link in links.values():
+            link.end(status)
+
+    async def _read(self, read: Callable[[], Awaitable[bytes | None]]) -> Status:
+        while (payload := await read()) is not None:
+            self._asked_at_s = None
+            for part in _parts(payload).parts:
+                link = self._links.get(part.stream)
+                if link is None:
+                    continue  # it was ended here meanwhile
+                if part.code:
+                    del self._links[part.stream]
+                    link.end(Status(part.code, part.text))
+                elif part.repeated:
+                    link.repeat_answer(part.repeated)
+                else:
+                    link.send(part.message)
+        return Status(Code.UNAVAILABLE, "the leader ended the call")
+
+
+# -- the leader ----------------------------------------------------------------------------------------------------
+
+
+async def serve_relay(
+    call: ServerCall, runner_of: Callable[[str], Awaitable[NativeRunner | Status]], streams_max: int
+) -> Status:
+    """Serve the host streams that one relay opens in `call`, until the last one has ended. A stream that the relay
+    opens just then fails as if the leader could not be reached.
+
+    `runner_of`: finds the runner of a namespace, or why the hosts of that namespace cannot be served here.
+    """
+    relayed = _RelayedHosts(runner_of, streams_max)
+    try:
+        writing = relayed.writer.run(call.write, is_over=lambda: not relayed.links)
+        return await first_status(relayed.read(call), writing, relayed.writer.full())
+    finally:
+        relayed.close()
+
+
+class _RelayedHosts:
+    """All hosts of one relay, at the leader."""
+
+    def __init__(self, runner_of: Callable[[str], Awaitable[NativeRunner | Status]], streams_max: int) -> None:
+        self.writer = _Writer()
+        self.links: dict[int, _RelayedLink] = {}
+        self._runner_of = runner_of
+        self._streams_max = streams_max
+        self._newest = 0
+
+    async def read(self, call: ServerCall) -> Status:
+        """Take in what the relay sends."""
+        payload = await first_message(call)
+        while payload is not None:
+            for part in _parts(payload).parts:
+                link = self.links.get(part.stream)
+                if link is not None:
+                    link.take(part)
+                elif part.stream > self._newest and not part.code:  # others have ended here meanwhile
+                    self._newest = part.stream
+                    await self._open(part)
+            payload = await call.read()
+        return OK
+
+    async def _open(self, part: relays_pb2.Part) -> None:
+        message = _relayed(part.message)
+        if message is None or not message.message.HasField("hello"):
+            refusal = Status(Code.INVALID_ARGUMENT, "the first relayed message is no hello")
+        elif len(self.links) >= self._streams_max:
+            text = f"the leader holds {len(self.links)} streams of this relay, the most allowed"
+            refusal = Status(Code.RESOURCE_EXHAUSTED, text)
+        else:
+            runner = await self._runner_of(message.message.hello.namespace)
+            if isinstance(runner, NativeRunner):
+                link = self.links[part.stream] = _RelayedLink(self, part.stream, runner)
+                link.take(part)
+                return
+            refusal = runner
+        self.writer.post(relays_pb2.Part(stream=part.stream, code=refusal.code, text=refusal.text))
+
+    def close(self) -> None:
+        """End the streams of all hosts of this relay, because the relay is gone."""
+        for link in list(self.links.values()):
+            link.runner.disconnected(link.stream_id)
+
+
+class _RelayedLink:
+    """The leader's `Link` to one host of a relay."""
+
+    def __init__(self, hosts: _RelayedHosts, number: int, runner: NativeRunner) -> None:
+        self._hosts = hosts
+        self._number = number
+        self.runner = runner
+        self.stream_id = runner.open(self)
+
+    def take(self, part: relays_pb2.Part) -> None:
+        """Pass a message of the host to the runner, or that its stream has ended."""
+        if part.code:
+            del self._hosts.links[self._number]
+            self.runner.disconnected(self.stream_id)
+        elif part.repeated:
+            load = host_pb2.Load()
+            load.CopyFrom(part.load)  # `part.load` itself would keep all parts in memory
+            self.runner.repeat_renewal(self.stream_id, part.repeated, load)
+        else:
+            message = _relayed(part.message)
+            if message is None:
+                text = f"malformed message: {len(part.message)} bytes are no RelayedMessage"
+                self.end(Status(Code.INVALID_ARGUMENT, text))
+                return
+            try:
+                self.runner.receive(self.stream_id, message.message, by_relay=message.repeated_by_relay)
+            except ValueError as error:
+                self.end(Status(Code.INVALID_ARGUMENT, str(error)))
+
+    def send(self, payload: bytes) -> None:
+        self._hosts.writer.post(relays_pb2.Part(stream=self._number, message=payload))
+
+    def repeat_answer(self, number: int) -> None:
+        self._hosts.writer.post(relays_pb2.Part(stream=self._number, repeated=number))
+
+    def end(self, status: Status) -> None:
+        if self._hosts.links.pop(self._number, None) is not None:
+            self._hosts.writer.post(relays_pb2.Part(stream=self._number, code=status.code, text=status.text))
+            # The runner may be in the middle of an event.
+            asyncio.get_running_loop().call_soon(self.runner.disconnected, self.stream_id)
+
+
+def _relayed(payload: bytes) -> relays_pb2.RelayedMessage | None:
+    try:
+        return relays_pb2.RelayedMessage.FromString(payload)
+    except DecodeError:
+        return None

@@ -1,0 +1,299 @@
+"""The gRPC services for native hosts (callboard.host.v1.Placement) and of relays (callboard.relays.v1.Relays)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import DecodeError
+
+from callboard.consensus.interface import ProposalError
+from callboard.core.hosts.leases import sign_of_life_ms, silence_ms
+from callboard.core.state.records import NAME_LENGTH_MAX
+from callboard.core.state.slot_records import NativeNamespace
+from callboard.protos import convert
+from callboard.protos.generated import host_pb2
+from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
+from callboard.server.hosts.stream import HostStream, LeaderRoute, LocalRoute, RelayedRoute, ToHost, malformed
+from callboard.server.hosts.watches import Watches
+from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
+from callboard.server.leader_address import UnknownLeaderAddressError
+from callboard.server.logs import server_logger
+from callboard.server.requests import only_request
+from callboard.server.settings import NativeSettings
+from callboard.transport import Code, ServerCall, Service, Status, StatusError, Wire
+from callboard.transport.identity import READERS, CertificateError, HostIdentity, ReplicaIdentity, check
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.futures import TimeLimit
+from callboard.util.log_throttle import Refusals
+
+if TYPE_CHECKING:
+    from callboard.server.replica import Replica
+
+log = server_logger(__name__)
+
+SERVICE = "callboard.host.v1.Placement"
+RELAY_SERVICE = "callboard.relays.v1.Relays"
+LOOK_FOR_LEADER_S = 0.05
+HOSTS_OF_LEADER = 10
+"""A leader sends further hosts on to other replicas, since gRPC takes more processor time for a host's messages than
+the leader takes for relayed ones."""
+SENT_ON_A_SECOND = 20
+GATHERED_PART_OF_TICK = 0.4
+"""For this part of a tick a relay gathers renewals without news. The leader answers only once a tick anyway."""
+REFUSALS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
+SHUTTING_DOWN = Status(Code.UNAVAILABLE, "this replica is shutting down")
+
+
+class NativeService:
+    """Handlers of both services."""
+
+    def __init__(
+        self, replica: Replica, settings: NativeSettings, wire: Wire, *, tls: RenewedCertificates | None
+    ) -> None:
+        self._replica = replica
+        self._settings = settings
+        self._wire = wire
+        self._tls = tls
+        self._host_streams: dict[HostStream, None] = {}
+        self._leaders: dict[tuple[str, str], Relay] = {}
+        """The way to each leader, by its id and address."""
+        self._contact = replica.contact
+        self._refusals = Refusals()
+        self._sent_on: dict[tuple[str, str], None] = {}
+        """Hosts, by namespace and name, that this leader sent on. Those that come back reach no other replica. Former
+        members stay here too: if no replica can relay, a host may lose its lease each time it is sent on."""
+        self._sending_on: asyncio.TimerHandle | None = None
+        self.watches = Watches()
+        self._watch_count = 0
+
+    def services(self) -> Sequence[Service]:
+        """The methods of both services, by who may call them, for `Wire.bind`."""
+        return (
+            Service(SERVICE, streams={"Session": self.host_stream}, callers=(HostIdentity,)),
+            Service(SERVICE, streams={"Watch": self.watch}, callers=READERS),
+            Service(RELAY_SERVICE, streams={"Relay": self.relay}, callers=(ReplicaIdentity,)),
+        )
+
+    def end_streams(self) -> None:
+        """End all host streams and watches, so that hosts and routers go to another replica. The replica is
+        `stopping`."""
+        for host_stream in self._host_streams:
+            host_stream.end(SHUTTING_DOWN)
+        self.watches.wake()
+
+    def leader_changed(self, leader: str) -> None:
+        """Find new routes for hosts whose streams this replica relayed to another leader than `leader`."""
+        self._sent_on.clear()
+        self._contact.address = ""
+        for host_stream in self._host_streams:
+            host_stream.leader_changed(leader)
+
+    async def close(self) -> None:
+        if self._sending_on is not None:
+            self._sending_on.cancel()
+        for leader in list(self._leaders.values()):
+            await leader.close()
+
+    # -- host streams ------------------------------------------------------------------------------------
+
+    async def host_stream(self, call: ServerCall) -> Status:
+        if self._replica.stopping():
+            raise SHUTTING_DOWN.error()
+        if len(self._host_streams) >= self._settings.streams_max:
+            text = f"this replica holds {len(self._host_streams)} host streams, the most allowed"
+            raise StatusError(Code.RESOURCE_EXHAUSTED, text)
+        host_stream = HostStream(call, self._settings.waiting_messages_max, self._contact)
+        self._host_streams[host_stream] = None
+        try:
+            hello = await self._first_hello(call)
+            end = self._refusal(hello, call)
+            end = end or await host_stream.serve(hello, lambda later: self._refusal(later, call), self._attach)
+        finally:
+            del self._host_streams[host_stream]
+        if end.code in REFUSALS:
+            caller = str(call.peer or f"host {hello.name[:NAME_LENGTH_MAX]!r}")
+            self._replica.refused.note(caller, end.text)
+            if self._refusals.is_due(caller, end.text, asyncio.get_running_loop().time()):
+                log.warning("refused a host", caller=caller, reason=end.text)
+        return end
+
+    async def _first_hello(self, call: ServerCall) -> host_pb2.Hello:
+        timeout_s = self._settings.hello_timeout_ms / 1000
+        try:
+            async with TimeLimit(timeout_s):
+                payload = await call.read()
+        except TimeoutError:
+            raise StatusError(Code.DEADLINE_EXCEEDED, f"no hello within {timeout_s:g} s") from None
+        if payload is None:
+            raise StatusError(Code.INVALID_ARGUMENT, "the stream ended before a hello")
+        try:
+            message = host_pb2.HostMessage.FromString(payload)
+        except DecodeError:
+            raise malformed(payload).error() from None
+        if not message.HasField("hello"):
+            kind = message.WhichOneof("message") or "unknown"
+            raise StatusError(Code.INVALID_ARGUMENT, f"the first message is no hello but {kind}")
+        return message.hello
+
+    def _refusal(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
+        """Return the refusal of a hello that every leader would refuse, or None."""
+        try:
+            convert.hello_record(hello)
+        except ValueError as error:
+            return Status(Code.INVALID_ARGUMENT, str(error))
+        if call.peer is None:
+            return None
+        try:
+            check(call.peer, HostIdentity(hello.namespace, hello.name))
+        except CertificateError as error:
+            return Status(Code.PERMISSION_DENIED, f"the certificate {error}")
+        return None
+
+    async def _attach(self, hello: host_pb2.Hello, to_host: ToHost) -> LeaderRoute | Status:
+        """Return a route to the leader; wait for a leader if there is none. A Status ends the host's stream."""
+        try:
+            async with TimeLimit(self._settings.leader_timeout_ms / 1000):
+                while True:
+                    route = await self._route_to_leader(hello, to_host)
+                    if not isinstance(route, str):
+                        return route
+                    self._contact.failed(route)
+                    await asyncio.sleep(LOOK_FOR_LEADER_S)
+        except TimeoutError:
+            return Status(Code.UNAVAILABLE, f"no leader within {self._settings.leader_timeout_ms} ms")
+
+    async def _route_to_leader(self, hello: host_pb2.Hello, to_host: ToHost) -> LeaderRoute | Status | str:
+        """Return the route to the leader; a Status, which ends the host's stream, if there will be none; or a text that
+        says why there is none yet."""
+        self._contact.address = ""
+        awaited = self._replica.restore_awaited()
+        if awaited is not None:
+            return Status(Code.UNAVAILABLE, awaited)
+        leader_epoch, leader = self._replica.leader_epoch, self._replica.engine.leadership().leader
+        if leader_epoch is not None and not leader_epoch.closed:
+            runner = await _runner_of(leader_epoch, hello.namespace)
+            if isinstance(runner, NativeRunner):
+                if self._sending_on is None and len(self._replica.replica_ids()) > 1:
+                    self._sending_on = asyncio.get_running_loop().call_later(1, self._send_hosts_on)
+                return LocalRoute(runner, to_host)
+            return runner or f"namespace {hello.namespace} could not be created yet"
+        if leader is None:
+            return "no leader is known"
+        if leader == self._replica.engine.replica_id:
+            return "this replica was elected, but its epoch has not begun"
+        try:
+            address = self._replica.leader_address(leader)
+        except UnknownLeaderAddressError as error:
+            self._contact.failed(str(error), passing=False)
+            return Status(Code.UNAVAILABLE, str(error))
+        if address is None:
+            return f"the leader {leader} has not announced where it serves (--advertise-address sets it there)"
+        self._contact.address = address
+        if (leader, address) not in self._leaders:
+            message_bytes = convert.MESSAGE_BYTES_MAX + 2 * PARTS_BYTES  # a table, and what is written with it
+            expects = ReplicaIdentity(frozenset({leader}))
+            channel = self._wire.dial(address, message_bytes=message_bytes, certificates=self._tls, expects=expects)
+            self._leaders[leader, address] = Relay(channel)
+        elif self._leaders[leader, address].is_silent():
+            await self._leaders.pop((leader, address)).close()
+            return f"the leader {leader} does not answer at {address}"
+        namespace = self._replica.state.native.get(hello.namespace)
+        tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
+        return RelayedRoute(self._leaders[leader, address], leader, to_host, tick_ms * GATHERED_PART_OF_TICK / 1000)
+
+    def _send_hosts_on(self) -> None:
+        """End the streams of some hosts, so that they dial other replicas, until few are connected to the leader."""
+        self._sending_on = None
+        own = [each for each in self._host_streams if each.is_of_leader]
+        others = [each for each in own if each.host not in self._sent_on][: max(0, len(own) - HOSTS_OF_LEADER)]
+        for host_stream in others[:SENT_ON_A_SECOND]:
+            self._sent_on[host_stream.host] = None
+            if len(self._sent_on) > self._settings.streams_max:
+                del self._sent_on[next(iter(self._sent_on))]
+            host_stream.end(Status(Code.UNAVAILABLE, "this replica leads, and other replicas relay its hosts"))
+        if len(others) > SENT_ON_A_SECOND:
+            self._sending_on = asyncio.get_running_loop().call_later(1, self._send_hosts_on)
+
+    # -- relayed streams ---------------------------------------------------------------------------------
+
+    async def relay(self, call: ServerCall) -> Status:
+        """Serve the host streams that another replica holds and relays."""
+        return await serve_relay(call, self._runner_of_relayed, self._settings.streams_max)
+
+    async def _runner_of_relayed(self, namespace: str) -> NativeRunner | Status:
+        leader_epoch = self._replica.leader_epoch
+        if leader_epoch is None or leader_epoch.closed:
+            return Status(Code.UNAVAILABLE, f"{self._replica.engine.replica_id} does not lead")
+        return await _runner_of(leader_epoch, namespace) or Status(Code.UNAVAILABLE, "the epoch ended")
+
+    # -- tables for others -------------------------------------------------------------------------------
+
+    async def watch(self, call: ServerCall) -> Status:
+        """Send a router the tables that this replica has applied, and then each change."""
+        request = await only_request(host_pb2.WatchRequest, call)
+        try:
+            convert.check_protocol_version(request.protocol_version)
+        except ValueError as error:
+            raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
+        namespace = self._namespace(request.namespace)
+        if self._watch_count >= self._settings.streams_max:
+            text = f"this replica holds {self._watch_count} watches, the most allowed"
+            raise StatusError(Code.RESOURCE_EXHAUSTED, text)
+        self._watch_count += 1
+        watch = self.watches.open(request.namespace, namespace)
+        watch.version, watch.digest = request.have_version, request.have_digest
+        sign_of_life_s = sign_of_life_ms(namespace.policy, namespace.settings) / 1000
+        try:
+            while request.namespace in self._replica.state.native and self._closed() is None:
+                for table in watch.changes() or [b""]:
+                    await call.write(table + self._staleness(namespace))
+                await watch.wait(sign_of_life_s)
+        finally:
+            self._watch_count -= 1
+            watch.close()
+        return self._closed() or Status(Code.NOT_FOUND, f"namespace {request.namespace} was deleted")
+
+    def _closed(self) -> Status | None:
+        """Return why this replica has no tables to show, or None."""
+        if self._replica.stopping():
+            return SHUTTING_DOWN
+        awaited = self._replica.restore_awaited()
+        return None if awaited is None else Status(Code.UNAVAILABLE, awaited)
+
+    def _staleness(self, namespace: NativeNamespace) -> bytes:
+        """The fields of a WatchUpdate beside its tables."""
+        update = host_pb2.WatchUpdate(
+            policy=namespace.policy.value,
+            applied_index=self._replica.state.applied_index,
+            leader_known=self._replica.engine.leadership().leader is not None,
+            leave_ms=namespace.settings.leave_ms,
+            silence_ms=silence_ms(namespace.policy, namespace.settings),
+        )
+        return update.SerializeToString()
+
+    def _namespace(self, name: str) -> NativeNamespace:
+        state, awaited = self._replica.state, self._replica.restore_awaited()
+        if awaited is not None:
+            raise StatusError(Code.UNAVAILABLE, awaited)
+        if name in state.namespaces:
+            raise StatusError(Code.FAILED_PRECONDITION, f"namespace {name} is for sidecars")
+        if name not in state.native:
+            if self._replica.engine.leadership().leader is None:  # this replica's log may lack the namespace
+                raise StatusError(Code.UNAVAILABLE, "no leader is known")
+            raise StatusError(Code.NOT_FOUND, f"no namespace {name}: the first host that joins it creates it")
+        return state.native[name]
+
+
+async def _runner_of(leader_epoch: LeaderEpoch, namespace: str) -> NativeRunner | Status | None:
+    """Return the namespace's runner, or the refusal of its hosts; None if the caller has to try again."""
+    try:
+        runner = await leader_epoch.native_runner(namespace)
+    except NamespaceRefusedError as error:
+        return Status(Code.FAILED_PRECONDITION, str(error))
+    except ProposalError as error:
+        log.info("a namespace could not be created yet", namespace=namespace, reason=str(error))
+        return None
+    return None if leader_epoch.closed else runner

@@ -1,0 +1,177 @@
+"""The admin service's answers about native namespaces, made from the replicated state alone: any replica can answer."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from callboard.core.hosts.views import LeaseState, Waiting
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import NOBODY, HostMark, NativeMember, NativeNamespace, slot_of
+from callboard.protos.convert import description_of, message_of
+from callboard.protos.generated import admin_pb2, host_pb2
+
+if TYPE_CHECKING:
+    from callboard.server.hosts.driver import NativeRunner
+
+NAMES_SHOWN_MAX = 20
+UNSERVED_TYPES_MAX = 100
+"""A status names at most so many actor types without hosts in one namespace."""
+
+
+def no_namespace(state: ReplicatedState, name: str) -> str:
+    """Return one line for an operator who named a namespace that does not exist."""
+    known = sorted(state.namespaces.keys() | state.native.keys())
+    shown = ", ".join(known[:NAMES_SHOWN_MAX]) + (" and others" if len(known) > NAMES_SHOWN_MAX else "")
+    return f"no namespace {name}" + (f"; there are {shown}" if known else "")
+
+
+def no_native_namespace(state: ReplicatedState, name: str) -> str:
+    """Return one line for an operator who did not name a namespace of native hosts."""
+    return f"namespace {name} is for sidecars" if name in state.namespaces else no_namespace(state, name)
+
+
+def waiting_slots(namespace: NativeNamespace, without_fence: Iterable[Waiting]) -> int:
+    """Count the slots that wait for earlier owners or for new fences."""
+    return sum(len(rights.pending) for rights in namespace.rights.values()) + sum(each.count for each in without_fence)
+
+
+def hosted_types(namespace: NativeNamespace) -> set[str]:
+    """Return the actor types of the members. The namespace also keeps the tables of types that nobody hosts now."""
+    return {each for member in namespace.members.values() for each in member.host.actor_types}
+
+
+def unserved_types(namespace: NativeNamespace) -> list[str]:
+    """Return the actor types that have slots without an owner, because all their hosts are gone or cordoned."""
+    tables = {id(table): table for table in namespace.tables.values()}  # many types share one table
+    unserved = {key for key, table in tables.items() if NOBODY in table.owners}
+    return [name for name, table in namespace.tables.items() if id(table) in unserved]
+
+
+def namespace_status(name: str, namespace: NativeNamespace, leader: NativeRunner | None) -> admin_pb2.NamespaceStatus:
+    """One line of `callboard namespace list`. `leader` is None on a replica that is not leading."""
+    return admin_pb2.NamespaceStatus(
+        name=name,
+        policy=namespace.policy.value,
+        version=namespace.version.wire,
+        members=len(namespace.members),
+        actor_types=len(hosted_types(namespace)),
+        slot_bits=namespace.slot_bits,
+        waiting_slots=waiting_slots(namespace, () if leader is None else leader.without_fence()),
+        unserved_types=unserved_types(namespace)[:UNSERVED_TYPES_MAX],
+        tombstones=len(namespace.tombstones),
+        settings=message_of(host_pb2.Settings, namespace.settings),
+        streams=0 if leader is None else leader.stream_count(),
+    )
+
+
+def members(
+    name: str, namespace: NativeNamespace, leases: Sequence[LeaseState] | None, after: str = "", now_s: int = 0
+) -> Iterator[admin_pb2.Member]:
+    """Members by name, from the first one after `after`. `leases`: what the leader knows of them, or None on a replica
+    that is not leading. `now_s`: the time since 1970, if the caller wants to know how long ago each one joined."""
+    owned, awaited = _counts(namespace)
+    known = {lease.incarnation: lease for lease in leases or ()}
+    for member in namespace.members.values():
+        if member.name <= after:
+            continue
+        mark = namespace.marks.get(member.name, HostMark(member.name))
+        lease, history = known.get(member.incarnation), namespace.history.get(member.name)
+        yield admin_pb2.Member(
+            namespace=name,
+            name=member.name,
+            incarnation=member.incarnation,
+            host=description_of(member.host),
+            state="" if lease is None else "connected" if lease.connected else "silent",
+            heard_ago_ms=None if lease is None else lease.heard_ms,
+            removed_in_ms=None if lease is None else lease.margin_ms,
+            joined_ago_s=max(0, now_s - history.joined_s) if history is not None and now_s else None,
+            weight=member.host.weight if mark.weight is None else mark.weight,
+            cordoned=mark.cordoned,
+            draining=mark.draining,
+            slots=owned[member.incarnation],
+            awaited_slots=awaited[member.incarnation],
+        )
+
+
+def marked(name: str, namespace: NativeNamespace) -> Iterator[admin_pb2.Member]:
+    """Marks of hosts that are no members: made before their start, after their end, or by a slip."""
+    for mark in namespace.marks.values():
+        if mark.name not in namespace.members:
+            yield admin_pb2.Member(
+                namespace=name, name=mark.name, cordoned=mark.cordoned, draining=mark.draining, weight=mark.weight or 0
+            )
+
+
+def silent(name: str, namespace: NativeNamespace, leases: Sequence[LeaseState]) -> Iterator[admin_pb2.Member]:
+    """Members that own slots and have no stream, or were not heard of for as long as a lease lasts."""
+    heard = {lease.incarnation for lease in leases if lease.connected and lease.heard_ms < namespace.settings.lease_ms}
+    for member in members(name, namespace, leases):
+        if member.slots and member.incarnation not in heard:
+            yield member
+
+
+def _counts(namespace: NativeNamespace) -> tuple[Counter[int], Counter[int]]:
+    """Slots by owner, and waiting slots by giver, over all actor types. A shared table is counted once."""
+    owned: Counter[int] = Counter()
+    awaited: Counter[int] = Counter()
+    counted: dict[int, Counter[int]] = {}
+    for table in namespace.tables.values():
+        if id(table) not in counted:
+            counted[id(table)] = Counter(table.owners)
+        owned.update(counted[id(table)])
+    for rights in namespace.rights.values():
+        for givers in rights.pending.values():
+            awaited.update(givers)
+    return owned, awaited
+
+
+def lookup(namespace: NativeNamespace, actor_type: str, actor_id: str) -> tuple[int, NativeMember | None, bool]:
+    """Slot, owner and whether the owner may serve it; no owner if no host ever had the actor type."""
+    table = namespace.tables.get(actor_type)
+    if table is None:
+        return 0, None, False
+    slot = slot_of(actor_type, actor_id, namespace.slot_bits)
+    owner = table.owners[slot]
+    rights = namespace.rights.get(actor_type)
+    granted = owner != NOBODY and (rights is None or slot not in rights.pending)
+    return slot, namespace.member_of(owner), granted
+
+
+def explained(
+    name: str,
+    namespace: NativeNamespace,
+    slots: Iterable[Waiting],
+    turns: Callable[[int], Iterable[host_pb2.MovedTurn]],
+) -> Iterator[admin_pb2.WaitingSlots]:
+    """Slots that are not granted yet, with what the leader knows: how long they have waited, why, and for how long.
+
+    `turns`: those that a host, by incarnation, finishes for actors that have moved.
+    """
+    names = {member.incarnation: member.name for member in namespace.members.values()}
+    for item in slots:
+        yield admin_pb2.WaitingSlots(
+            namespace=name,
+            actor_type=item.actor_type,
+            first=item.first,
+            count=item.count,
+            owner=names.get(item.owner, ""),
+            since_version=item.since,
+            waited_ms=item.waited_ms,
+            givers=[
+                admin_pb2.SlotGiver(
+                    host=giver.name,
+                    incarnation=giver.incarnation,
+                    cause=giver.why,
+                    remaining_ms=giver.remaining_ms,
+                    retained=giver.retained,
+                    turns=[
+                        turn
+                        for turn in (turns(giver.incarnation) if giver.retained else ())
+                        if turn.actor_type == item.actor_type and turn.actor_id in giver.retained
+                    ],
+                )
+                for giver in item.givers
+            ],
+        )

@@ -1,0 +1,107 @@
+"""Sends routers, which are no members, the tables that this replica has applied. Any replica can do so."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+
+from attrs import define, field
+
+from callboard.core.hosts.tables import TableFeed
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import NativeNamespace
+from callboard.core.state.table_view import view_of
+from callboard.protos import convert
+from callboard.protos.generated import host_pb2
+from callboard.util.futures import TimeLimit
+
+
+@define(eq=False)
+class _Watched:
+    """One namespace with watchers."""
+
+    feed: TableFeed
+    watchers: int = 0
+    changed: asyncio.Event = field(factory=asyncio.Event)
+    encoded: OrderedDict[tuple[int, int], bytes] = field(factory=OrderedDict)
+
+    def wake(self) -> None:
+        """End the present waits."""
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+
+class Watches:
+    """All watches of this replica. `on_state` must be called after each applied command."""
+
+    def __init__(self) -> None:
+        self._watched: dict[str, _Watched] = {}
+
+    def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
+        """Follow the replicated state."""
+        for name, watched in self._watched.items():
+            namespace = after.native.get(name)
+            if namespace is not before.native.get(name):
+                if namespace is not None and namespace.version.wire != watched.feed.view.version:
+                    watched.feed.follow(namespace)
+                watched.wake()
+
+    def wake(self) -> None:
+        """End every `Watch.wait`."""
+        for watched in self._watched.values():
+            watched.wake()
+
+    def open(self, name: str, namespace: NativeNamespace) -> Watch:
+        """Begin a watch, which the caller has to close."""
+        if name not in self._watched:
+            self._watched[name] = _Watched(TableFeed(steps_kept=64, view=view_of(namespace)))
+        watched = self._watched[name]
+        watched.watchers += 1
+        return Watch(self, name, watched)
+
+    def close(self, name: str) -> None:
+        """End a watch, and forget the tables of a namespace that nobody watches any more."""
+        watched = self._watched[name]
+        watched.watchers -= 1
+        if watched.watchers == 0:
+            del self._watched[name]
+
+
+@define(eq=False)
+class Watch:
+    """One watcher's place in the changes of a namespace."""
+
+    _watches: Watches
+    _name: str
+    _watched: _Watched
+    version: int = 0
+    digest: bytes = b""
+    _next: asyncio.Event = field(factory=asyncio.Event)
+    """Set by the first change after `changes` was called."""
+
+    def changes(self) -> list[bytes]:
+        """Return the deltas from the watcher's tables to the newest, as WatchUpdates with nothing but a table, encoded
+        once for all watchers. The caller may append further encoded fields: protobuf merges them into the message."""
+        self._next = self._watched.changed
+        feed, encoded = self._watched.feed, self._watched.encoded
+        messages = []
+        for delta in feed.path(self.version, self.digest):
+            pair = (delta.from_version, delta.to_version)
+            if pair not in encoded:
+                encoded[pair] = host_pb2.WatchUpdate(table=convert.delta_message(delta)).SerializeToString()
+                while len(encoded) > 64:
+                    encoded.popitem(last=False)
+            messages.append(encoded[pair])
+        self.version, self.digest = feed.view.version, feed.view.digest
+        return messages
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until something may have changed since the last call of `changes`, or the time is over."""
+        try:
+            async with TimeLimit(timeout_s):
+                await self._next.wait()
+        except TimeoutError:
+            pass
+
+    def close(self) -> None:
+        self._watches.close(self._name)

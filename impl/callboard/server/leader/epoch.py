@@ -1,0 +1,256 @@
+"""Does a leader's work: each time that this replica leads, one `LeaderEpoch`, with a runner for each namespace.
+
+A `LeaderEpoch` has all that a leader knows beside the replicated state (streams, acknowledgements). The replica
+drops it at the end of the epoch, and begins with a new one if it is elected again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+from attrs import define, field
+
+from callboard.consensus.interface import Engine, NotApplied, ProposalError
+from callboard.core.hosts.leader_events import LeaderLimits
+from callboard.core.state.commands import (
+    AnnounceService,
+    AwaitState,
+    CreateNamespace,
+    CreateNativeNamespace,
+    RaiseGeneration,
+    StartEpoch,
+)
+from callboard.core.state.records import LeaderService, ReplicatedState
+from callboard.core.state.sidecar_records import SidecarNamespace
+from callboard.core.state.slot_records import Cause, NativeNamespace
+from callboard.core.state.tracing import TraceSink
+from callboard.server.dapr.runner import SidecarRunner
+from callboard.server.failing_work import FailingWork
+from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.history import log_and_count
+from callboard.server.leader.proposer import Proposer
+from callboard.server.leader.quorum_checks import LeadershipChecks
+from callboard.server.logs import server_logger
+from callboard.server.metrics import Metrics
+from callboard.server.settings import ServerSettings
+from callboard.server.state_machine import ReplicatedStateMachine
+from callboard.system import Clock, System
+from callboard.util.addresses import moved_text
+
+log = server_logger(__name__)
+
+
+WAITS_FOR_RESTORE = "waits for a restore"
+RESTORE_COMMAND = "`callboard resize` if a cluster moves here, else `callboard restore`"
+
+
+def restore_awaited(state: ReplicatedState, settings: ServerSettings) -> str | None:
+    """Why nobody may join this group of replicas or change anything in it, as one line; None if that is allowed.
+
+    The group has ended, or waits for a restore, also if only an earlier leader was started with --await-restore.
+    """
+    if state.successor is not None:
+        return moved_text(state.successor.addresses)
+    if state.restoring:
+        return f"a restore is not complete; if it was interrupted, repeat {RESTORE_COMMAND}"
+    if state.is_new and (settings.await_restore or state.awaiting):
+        if not state.epoch:  # perhaps only this replica has lost its disk, and the group serves
+            return "this replica has no data, and waits for a leader; if this lasts, `callboard doctor` says why"
+        return f"{WAITS_FOR_RESTORE}: run or repeat {RESTORE_COMMAND}"
+    return None
+
+
+class NamespaceRefusedError(Exception):
+    """A namespace cannot be used by these hosts; the message says why."""
+
+
+Runner = TypeVar("Runner", SidecarRunner, NativeRunner)
+
+
+@define(eq=False)
+class LeaderEpoch:
+    """The time in which one replica leads under one epoch `number`. Made by `start`; `close` ends it for good."""
+
+    engine: Engine
+    proposer: Proposer
+    number: int
+    on_deposed: Callable[[str], None]
+    _state_machine: ReplicatedStateMachine
+    _metrics: Metrics
+    _settings: ServerSettings
+    clock: Clock
+    closed: bool = field(init=False, default=False)
+    runners: dict[str, SidecarRunner] = field(init=False, factory=dict)
+    native_runners: dict[str, NativeRunner] = field(init=False, factory=dict)
+    leadership_checks: LeadershipChecks = field(init=False)
+    began_new: bool = field(init=False)
+    """Whether nobody had used the group when this epoch began."""
+
+    def __attrs_post_init__(self) -> None:
+        self.leadership_checks = LeadershipChecks(self.proposer, self.number, self.on_deposed)
+        self.began_new = self._state_machine.state.is_new
+
+    @property
+    def trace(self) -> TraceSink | None:
+        """Where the protocols of this epoch trace their steps."""
+        return self._state_machine.trace
+
+    @classmethod
+    async def start(
+        cls,
+        engine: Engine,
+        state_machine: ReplicatedStateMachine,
+        metrics: Metrics,
+        settings: ServerSettings,
+        on_deposed: Callable[[str], None],
+        *,
+        system: System,
+        address: str,
+        failing: FailingWork,
+    ) -> LeaderEpoch:
+        """Commit a new epoch number and serve the namespaces of the replicated state. Raises ProposalError.
+
+        `address`: where other replicas reach this one's gRPC services; empty if it does not know.
+        """
+        proposer = Proposer(
+            engine, observe_latency_s=metrics.commit_seconds.observe, failing=failing, trace=state_machine.trace
+        )
+        start = StartEpoch(engine.replica_id, system.token())
+        answer = await proposer.unprotected(start)
+        if not answer.succeeded:
+            proposer.refused(start, answer)
+            raise NotApplied(f"starting an epoch was refused: {answer.detail}")
+        await proposer.open()
+        if not engine.status().durable and state_machine.state.generation == 0:
+            # The engine has forgotten its earlier runs, whose versions must be lower than ours: so the generation is
+            # the time in seconds. Wait until this second is over, so that no later run can take the same one.
+            now_ms = system.clock.wall_ms()
+            generation = now_ms // 1000
+            await asyncio.sleep(1 - now_ms % 1000 / 1000)
+            await proposer.propose(RaiseGeneration(generation))
+            log.info("this engine forgets each run; new namespaces wait once for leases of an earlier one")
+        state = state_machine.state
+        if settings.await_restore and state.is_new and not state.awaiting:
+            await proposer.propose(AwaitState(system.token()))
+        service = LeaderService(engine.replica_id, address)
+        if address and service != state_machine.state.leader_service:
+            await proposer.propose(AnnounceService(answer.number, engine.replica_id, address))
+        leader_epoch = cls(engine, proposer, answer.number, on_deposed, state_machine, metrics, settings, system.clock)
+        awaited = restore_awaited(state_machine.state, settings)
+        if awaited is not None:
+            log.warning("started an epoch, and admits nobody", epoch=leader_epoch.number, because=awaited)
+            return leader_epoch
+        for name, namespace in state_machine.state.namespaces.items():
+            leader_epoch._add_runner(name, namespace)
+        for name, native in state_machine.state.native.items():
+            leader_epoch._add_native_runner(name, native)
+        log.info(
+            "started an epoch",
+            epoch=leader_epoch.number,
+            namespaces=len(leader_epoch.runners) + len(leader_epoch.native_runners),
+        )
+        return leader_epoch
+
+    @property
+    def for_development(self) -> bool:
+        """Whether this replica is the server of `callboard dev`."""
+        return self._settings.native.for_development
+
+    async def runner(self, name: str) -> SidecarRunner:
+        """The runner of a namespace for sidecars. Creates the namespace if needed, and raises errors, as `_created`."""
+        if name in self.native_runners:
+            raise NamespaceRefusedError(f"namespace {name} is for hosts in Python: give this sidecar another namespace")
+        return await self._created(self.runners, CreateNamespace(name))
+
+    async def native_runner(self, name: str) -> NativeRunner:
+        """The runner of a namespace for native hosts. Creates the namespace if needed, with the policy and the times of
+        the settings, and raises errors, as `_created`."""
+        if name in self.runners:
+            raise NamespaceRefusedError(f"namespace {name} is for Dapr sidecars: give this host another `namespace=`")
+        native = self._settings.native
+        create = CreateNativeNamespace(name, native.policy, native.slot_bits, native.handoff)
+        return await self._created(self.native_runners, create)
+
+    async def _created(self, runners: dict[str, Runner], create: CreateNamespace | CreateNativeNamespace) -> Runner:
+        """The runner of a namespace, which is created if it does not exist yet.
+
+        Raises:
+            NamespaceRefusedError: another kind of namespace has this name, a limit, or an invalid name.
+            ProposalError: creating it was not acknowledged in this epoch, or nobody is admitted before a restore.
+        """
+        awaited = restore_awaited(self._state_machine.state, self._settings)
+        if awaited is not None:
+            raise NotApplied(awaited)
+        if create.namespace not in runners:
+            answer = await self.proposer.propose(create)
+            if not answer.succeeded:
+                raise NamespaceRefusedError(answer.detail)
+        created = runners.get(create.namespace)  # `notice` has added it
+        if created is None and self.closed:  # `notice` follows the state no more, and a refusal would be final
+            raise ProposalError(f"epoch {self.number} ended while namespace {create.namespace} was created")
+        if created is None:
+            raise NamespaceRefusedError(f"namespace {create.namespace} was deleted")
+        return created
+
+    def notice(self, before: ReplicatedState, after: ReplicatedState) -> None:
+        """Follow a change of the replicated state; if another epoch has begun, report that this one is over."""
+        if self.closed:
+            return
+        if after.epoch != self.number:
+            self.on_deposed(f"epoch {after.epoch} of {after.epoch_holder or 'a restore'} has begun")
+            return
+        if restore_awaited(after, self._settings) is not None:
+            return  # the epoch after the restore begins with all that was restored
+        for name in [each for each in self.runners if each not in after.namespaces]:
+            self.runners.pop(name).close("ABORTED", f"namespace {name} was deleted")
+        for name in [each for each in self.native_runners if each not in after.native]:
+            self.native_runners.pop(name).close("NOT_FOUND", f"namespace {name} was deleted")
+        for name, namespace in after.namespaces.items():
+            if name not in self.runners:
+                self._add_runner(name, namespace)
+            elif namespace is not before.namespaces.get(name):
+                self.runners[name].state_changed(namespace)
+        for name, native in after.native.items():
+            if name not in self.native_runners:
+                self._add_native_runner(name, native)
+            elif native is not before.native.get(name):
+                log_and_count(name, before.native[name], native, self._metrics)
+                self.native_runners[name].state_changed(native, after.epoch)
+
+    def _add_runner(self, name: str, namespace: SidecarNamespace) -> None:
+        self.runners[name] = SidecarRunner(
+            name=name,
+            namespace=namespace,
+            epoch=self.number,
+            proposer=self.proposer,
+            current=lambda: self._state_machine.state.namespaces[name],
+            command_bytes=self.engine.limits.command_bytes,
+            metrics=self._metrics,
+            settings=self._settings.sidecars,
+            on_deposed=self.on_deposed,
+            trace=self.trace,
+        )
+
+    def _add_native_runner(self, name: str, namespace: NativeNamespace) -> None:
+        limits = LeaderLimits(
+            streams_max=self._settings.native.streams_max,
+            command_bytes_max=self.engine.limits.command_bytes,
+            stores_may_change=self._settings.native.for_development,
+        )
+        self._metrics.joins.labels(name)  # from 0, or Prometheus would miss the first increase
+        for cause in Cause:
+            self._metrics.removals.labels(name, cause.value)
+        self.native_runners[name] = NativeRunner(name, namespace, self, limits)
+
+    def close(self, code: str, text: str) -> None:
+        """End all streams with this gRPC status and stop all timers. Idempotent."""
+        if self.closed:
+            return
+        self.closed = True
+        for runner in self.runners.values():
+            runner.close(code, text)
+        self.leadership_checks.close()
+        for native_runner in self.native_runners.values():
+            native_runner.close("UNAVAILABLE", text)

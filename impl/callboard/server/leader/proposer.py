@@ -1,0 +1,139 @@
+"""Puts commands into the log so that each has effect at most once: it repeats a command under the same id."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from attrs import frozen
+
+from callboard.consensus.interface import Engine, NotApplied, NotLeader, OutcomeUnknown, ProposalError
+from callboard.core.state.commands import (
+    UNPROTECTED,
+    Command,
+    OpenSession,
+    OperatorRequest,
+    Request,
+    RequestId,
+    encode_request,
+)
+from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.tracing import TraceSink
+from callboard.server.failing_work import FailingWork
+
+
+@frozen
+class ProposalLimits:
+    """How long one attempt may take, how many attempts are made, and the pause between them."""
+
+    attempt_timeout_ms: int = 3000
+    attempts_max: int = 5
+    pause_ms: int = 50
+
+
+class Proposer:
+    """Proposes the commands of one leader epoch, in one session with ascending sequence numbers."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        *,
+        observe_latency_s: Callable[[float], None],
+        limits: ProposalLimits | None = None,
+        failing: FailingWork | None = None,
+        trace: TraceSink | None = None,
+    ) -> None:
+        self._engine = engine
+        self._observe_latency_s = observe_latency_s
+        self._limits = limits or ProposalLimits()
+        self.failing = failing or FailingWork()
+        self._trace = trace
+        self._session = 0
+        self._next_sequence = 1
+        self._unanswered: set[int] = set()
+
+    async def open(self) -> None:
+        """Open the session that protects later proposals. Raises ProposalError."""
+        answer = await self.unprotected(OpenSession())
+        self._session = answer.number
+
+    async def unprotected(self, command: Command) -> Answer:
+        """Propose a command that may take effect twice without harm. Raises ProposalError."""
+        return (await self._attempts(Request(command, UNPROTECTED)))[0]
+
+    async def propose(self, command: Command) -> Answer:
+        """Put a command into the log, as `propose_at` does, and return its answer alone."""
+        return (await self.propose_at(command))[0]
+
+    async def propose_at(self, command: Command, operator: OperatorRequest | None = None) -> tuple[Answer, int]:
+        """Propose under the next sequence number: whatever is retried, the command has effect at most once. Returns the
+        log position at which it was applied too; 0 if that is not known, because an earlier attempt may have been.
+
+        Raises:
+            NotApplied: surely without effect.
+            OutcomeUnknown: no attempt was answered; the command may still take effect. A later command prevents that
+                once it is applied, if it was proposed after this command and all earlier ones had ended.
+        """
+        sequence = self._next_sequence
+        self._next_sequence += 1
+        self._unanswered.add(sequence)
+        identity = RequestId(self._session, sequence, min(self._unanswered))
+        if self._trace is not None:
+            asked = {"session": self._session, "sequence": sequence, "command": type(command).__name__}
+            self._trace("Call", asked)
+        try:
+            answer, index = await self._attempts(Request(command, identity, operator))
+        finally:
+            # Nobody asks again for the answer to a request that was given up, so the log need not keep it. A later
+            # command overtakes such a request, unless an earlier one is still open (SessionOrder in tla/).
+            self._unanswered.discard(sequence)
+        if answer.code is AnswerCode.EXPIRED_SESSION:
+            raise NotApplied(f"session {self._session} expired before its request {sequence}")
+        if self._trace is not None and answer.succeeded:
+            self._trace("Answer", {"session": self._session, "sequence": sequence})
+        return answer, index
+
+    def refused(self, command: Command, answer: Answer) -> None:
+        """Note that `apply` refused a command of the leader's own, which the leader may propose again."""
+        self.failing.failed(_work(command), answer.detail, passing=False)
+
+    async def _attempts(self, request: Request) -> tuple[Answer, int]:
+        """Return the answer and its log position; 0 if an earlier attempt may have been applied at another position."""
+        entry, work = encode_request(request), _work(request.command)
+        limits, entry_bytes = self._limits, self._engine.limits.command_bytes
+        if len(entry) > entry_bytes:
+            too_large = NotApplied(f"the command has {len(entry)} bytes, the limit is {entry_bytes}")
+            self.failing.failed(work, str(too_large), passing=False)
+            raise too_large
+        unknown: OutcomeUnknown | None = None
+        for attempt in range(1, limits.attempts_max + 1):
+            started = asyncio.get_running_loop().time()
+            try:
+                applied = await self._engine.propose(entry, timeout_ms=limits.attempt_timeout_ms)
+            except OutcomeUnknown as error:
+                unknown = error
+                self.failing.failed(work, f"the outcome is unknown: {error}", passing=True)
+            except NotLeader:
+                break
+            except NotApplied as error:
+                self.failing.failed(work, str(error), passing=True)
+                if attempt == limits.attempts_max and unknown is None:
+                    raise
+            else:
+                self._observe_latency_s(asyncio.get_running_loop().time() - started)
+                if not isinstance(applied.result, Answer):
+                    raise ProposalError(f"apply at position {applied.index} returned {applied.result!r}")
+                if applied.result.succeeded:
+                    self.failing.succeeded(work)
+                return applied.result, applied.index if unknown is None else 0
+            if attempt < limits.attempts_max:
+                await asyncio.sleep(limits.pause_ms / 1000)
+        if unknown is not None:
+            raise unknown
+        raise NotLeader(self._engine.leadership().leader)
+
+
+def _work(command: Command) -> str:
+    """Name what the leader does by this command, for operators."""
+    namespace: str = getattr(command, "namespace", "")
+    return type(command).__name__ + (f" in namespace {namespace}" if namespace else "")

@@ -1,0 +1,109 @@
+"""Lets the leader raise the feature level of its group once all replicas know the new level.
+
+A follower that knows a higher level than the group's reports that to the leader, again and again. A replica that is
+older, stopped or cut off reports nothing, so the leader waits for it. Replicas that know no higher level send nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from callboard.consensus.interface import ProposalError
+from callboard.core.state import feature_levels
+from callboard.core.state.commands import RaiseFeatureLevel
+from callboard.protos.generated import relays_pb2
+from callboard.server.leader_address import UnknownLeaderAddressError
+from callboard.server.logs import server_logger
+from callboard.server.requests import unary
+from callboard.transport import ServerCall, Service, StatusError
+from callboard.transport.identity import ReplicaIdentity
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.log_throttle import LastingTrouble
+
+if TYPE_CHECKING:
+    from callboard.server.leader.epoch import LeaderEpoch
+    from callboard.server.replica import Replica
+
+log = server_logger(__name__)
+
+SERVICE = "callboard.relays.v1.Upgrade"
+REPORT_S = 1.0
+"""The time between two reports of a follower."""
+REPORT_COUNTS_MS = 2500
+"""How long a report counts: its replica may have gone back to an older version since."""
+
+
+class Upgrade:
+    """One replica's part, as leader and as follower. `known`: the newest feature level that this replica implements."""
+
+    def __init__(self, replica: Replica, certificates: RenewedCertificates | None) -> None:
+        self.known = feature_levels.KNOWN_FEATURE_LEVEL
+        self._replica = replica
+        self._certificates = certificates
+        self._reports: dict[str, tuple[int, int]] = {}
+        """By replica id: the level that it knows, and the time in milliseconds until which that counts."""
+        self._waiting = LastingTrouble(after_s=REPORT_COUNTS_MS / 1000)
+
+    def service(self) -> Service:
+        """Return the service to which followers report."""
+        return Service(SERVICE, {"Report": unary(relays_pb2.KnownLevel, self._reported)}, callers=(ReplicaIdentity,))
+
+    def awaited(self) -> tuple[int, list[str]]:
+        """Return the level to which this leader is to raise its group, and the replicas for which it waits; 0 and none
+        if this replica does not lead, or has nothing to raise."""
+        replica, leader_epoch = self._replica, self._replica.leader_epoch
+        if leader_epoch is None:
+            return 0, []
+        level = replica.settings.feature_level or (self.known if leader_epoch.began_new else 0)
+        if level <= replica.state.feature_level:
+            return 0, []
+        now_ms = replica.system.clock.now_ms()
+        knowing = {name for name, (known, until_ms) in self._reports.items() if known >= level and now_ms < until_ms}
+        return level, sorted(replica.replica_ids() - knowing - {replica.settings.replica_id})
+
+    async def run(self) -> None:
+        """Report to the leader, or raise the level as leader, until the group has the newest level that this replica
+        knows. A group's level never falls."""
+        while self._replica.state.feature_level < self.known:
+            if self._replica.leader_epoch is not None:
+                await self._raise(self._replica.leader_epoch)
+            else:
+                await self._report()
+            await asyncio.sleep(REPORT_S)
+
+    async def _raise(self, leader_epoch: LeaderEpoch) -> None:
+        level, missing = self.awaited()
+        if missing:
+            if self._waiting.failed(asyncio.get_running_loop().time()):
+                text = "the leader raises the feature level when all replicas run a version that knows it"
+                log.warning(text, feature_level=level, waits_for=", ".join(missing))
+        elif level:
+            with suppress(ProposalError):  # the proposer logs it, and `run` tries again
+                if (await leader_epoch.proposer.propose(RaiseFeatureLevel(leader_epoch.number, level))).succeeded:
+                    log.info("raised the feature level", feature_level=level)
+
+    async def _report(self) -> None:
+        replica, leader = self._replica, self._replica.leader_id()
+        report = relays_pb2.KnownLevel(replica_id=replica.settings.replica_id, level=self.known)
+        if leader is None or leader == report.replica_id:
+            return
+        # An older leader has no such service. A leader that misses a report says so itself.
+        with suppress(StatusError, UnknownLeaderAddressError):
+            address = replica.leader_address(leader)
+            if address is None:
+                return
+            expects = ReplicaIdentity(frozenset({leader}))
+            channel = replica.system.wire.dial(
+                address, message_bytes=1024, certificates=self._certificates, expects=expects
+            )
+            try:
+                await channel.unary(f"/{SERVICE}/Report", report.SerializeToString(), timeout_ms=5000)
+            finally:
+                await channel.close()
+
+    async def _reported(self, report: relays_pb2.KnownLevel, _call: ServerCall) -> relays_pb2.Noted:
+        if report.replica_id in self._replica.replica_ids():
+            self._reports[report.replica_id] = report.level, self._replica.system.clock.now_ms() + REPORT_COUNTS_MS
+        return relays_pb2.Noted()

@@ -1,0 +1,757 @@
+"""`Wire` in memory: connects processes of one event loop by a simulated network, whose faults a test chooses.
+
+Callers observe what `callboard.transport.over_grpc` would show them. Time passes by the running event loop alone, and chance
+comes from one generator: on a loop with virtual time, one seed gives one run.
+
+Each connection has a client's and a server's end, and each call a client's and a server's side. Everything of an end or
+side runs in the context (`contextvars`) in which its process dialled or bound its server, never in the other's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Sequence
+from contextvars import copy_context
+from random import Random
+
+from callboard.testing.links import Line, Links
+from callboard.transport import (
+    OK,
+    Channel,
+    Code,
+    Refused,
+    Server,
+    ServerLimits,
+    Service,
+    Status,
+    StatusError,
+    StreamCall,
+    Wire,
+)
+from callboard.transport.identity import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check
+from callboard.transport.listener import AddressNotYetError
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.futures import TimeLimit
+
+logger = logging.getLogger(__name__)
+
+WINDOW_BYTES = 64 * 1024
+"""The unread bytes of a call in one direction before its writer waits. gRPC begins with the same window."""
+CALLS_MAX = 20_000
+"""The calls that one channel runs at once."""
+CONNECT_MS = 1_000
+"""The longest wait of a unary call for a connection to its server."""
+
+CONNECTION_RESET = "Connection reset by peer"
+OUT_OF_TIME = Status(Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
+GIVEN_UP = Status(Code.CANCELLED, "the call was given up")
+CLIENT_GONE = Status(Code.CANCELLED, "the client is gone")
+
+
+class Network(Links):
+    """Connects processes, as far as the links between their nodes allow. Addresses are "host:port", as processes give
+    them; each belongs to the node that bound it last."""
+
+    def __init__(self, random: Random, *, latency_ms: tuple[float, float] = (0.1, 1.0)) -> None:
+        super().__init__(random, latency_ms=latency_ms)
+        self._servers: dict[str, _Server] = {}
+        """The servers by their address."""
+        self._nodes: dict[str, str] = {}
+        """The node of each server, by the server's address."""
+        self._connections: dict[ClientEnd, None] = {}
+        """The connections that no side has closed."""
+
+    def wire(self, node: str, *, identity: Identity | None = None) -> Wire:
+        """The network as the process on `node` sees it.
+
+        `identity`: whom its certificate speaks for. A process with an identity has secure connections, and its TLS
+        files are not read.
+        """
+        return _Wire(self, node, identity)
+
+    def reset(self, one: str, other: str) -> int:
+        """Break all connections between both nodes, and return how many there were. New ones can be made at once."""
+        broken = [each for each in self._connections if each.nodes in ((one, other), (other, one))]
+        for connection in broken:
+            self.closed(connection)
+            connection.line.close(connection.server_end.close)
+            connection.server_end.line.close(connection.lost, CONNECTION_RESET)
+        return len(broken)
+
+    def fail(self, node: str) -> None:
+        """Close the ports and reset the connections of a process that ended, as its kernel does.
+
+        The tasks of the process are not touched.
+        """
+        for server in list(self._servers.values()):
+            if server.node == node:
+                self.unlisten(server)
+        for connection in [each for each in self._connections if node in each.nodes]:
+            self.closed(connection)
+            client, _ = connection.nodes
+            if client == node:
+                connection.line.close(connection.server_end.close)
+                connection.server_end.line.drop()
+            else:
+                connection.server_end.line.close(connection.lost, CONNECTION_RESET)
+                connection.line.drop()
+
+    # -- for its wires -----------------------------------------------------------------------------------
+
+    def listen(self, host: str, port: int, server: _Server) -> int:
+        """Give an address to a server; returns the port. Raises OSError."""
+        if port == 0:
+            port = next(free for free in range(49152, 65536) if f"{host}:{free}" not in self._servers)
+        address = f"{host}:{port}"
+        if address in self._servers:
+            raise OSError("Address already in use")
+        self._servers[address], self._nodes[address] = server, server.node
+        return port
+
+    def unlisten(self, server: _Server) -> None:
+        """Free the address of a server. Idempotent."""
+        for address in [each for each, listening in self._servers.items() if listening is server]:
+            del self._servers[address]
+
+    def find(self, address: str) -> tuple[str, _Server | None]:
+        """The node that has an address, and the server that listens there."""
+        return self._nodes.get(address, ""), self._servers.get(address)
+
+    def opened(self, connection: ClientEnd) -> None:
+        """Let faults hit a connection."""
+        self._connections[connection] = None
+
+    def closed(self, connection: ClientEnd) -> None:
+        """One side closed a connection. Idempotent."""
+        self._connections.pop(connection, None)
+
+    def failed(self, client: str, address: str, status: Status) -> None:
+        """Do nothing, when a call or stream from a node to an address has failed. Subclasses may count it."""
+
+
+class _Wire:
+    """See `Wire`."""
+
+    def __init__(self, network: Network, node: str, identity: Identity | None) -> None:
+        self.network = network
+        self.node = node
+        self.identity = identity
+
+    def bind(
+        self,
+        host: str,
+        port: int,
+        services: Sequence[Service],
+        limits: ServerLimits,
+        *,
+        flag: str,
+        certificates: RenewedCertificates | None = None,  # noqa: ARG002  # `identity` stands for it
+        refused: Refused | None = None,  # noqa: ARG002
+    ) -> Server:
+        server = _Server(self, services, limits)
+        try:
+            server.port = self.network.listen(host, port, server)
+        except OSError as error:
+            raise AddressNotYetError(f"{flag}: cannot listen on {host or '*'}:{port}: {error}") from None
+        return server
+
+    def dial(
+        self,
+        address: str,
+        *,
+        message_bytes: int,
+        certificates: RenewedCertificates | None = None,  # noqa: ARG002
+        expects: ServingIdentity = ANY_REPLICA,
+    ) -> Channel:
+        return _Channel(self, address, message_bytes, expects)
+
+
+class _Server:
+    """See `Server`."""
+
+    def __init__(self, wire: _Wire, services: Sequence[Service], limits: ServerLimits) -> None:
+        self.node = wire.node
+        self.identity = wire.identity
+        self.port = 0
+        self.limits = limits
+        self.context = copy_context()
+        self.unary = {f"/{each.name}/{name}": (each, call) for each in services for name, call in each.unary.items()}
+        self.streams = {
+            f"/{each.name}/{name}": (each, call) for each in services for name, call in each.streams.items()
+        }
+        self.connections: dict[_ServerEnd, None] = {}
+        self.tasks: set[asyncio.Task[None]] = set()
+        """The tasks that serve calls. A task may still clean up after its call has ended."""
+        self.stopping = False
+        self._started = False
+        self._network = wire.network
+
+    async def start(self) -> None:
+        self._started = True
+        for connection in self.connections:
+            connection.accept(self)
+
+    def reached(self, connection: _ServerEnd, expects: ServingIdentity) -> None:
+        """A client dials. Before `start`, it gets no answer."""
+        if self.stopping:
+            connection.close("Connection refused")
+        elif (connection.peer is None) != (self.identity is None) or len(self.connections) == self.limits.connections:
+            connection.close("Socket closed")
+        elif self.identity is not None and (refusal := _refusal(self.identity, expects)):
+            connection.close(refusal)
+        else:
+            self.connections[connection] = None
+            if self._started:
+                connection.accept(self)
+
+    def failure(self) -> str | None:
+        return None
+
+    async def stop(self, grace_ms: int) -> None:
+        self.stopping = True
+        self._network.unlisten(self)
+        for connection in self.connections:
+            connection.retire()
+        running = [call.task for connection in self.connections for call in connection.calls]
+        if running:
+            await asyncio.wait(running, timeout=grace_ms / 1000)
+        for call in [call for connection in self.connections for call in connection.calls]:
+            call.abort(Status(Code.UNAVAILABLE, "Cancelling all calls"))
+        for connection in list(self.connections):
+            connection.close("Socket closed")
+        if self.tasks:
+            await asyncio.wait(self.tasks, timeout=0.01)
+
+
+def _refusal(identity: Identity, expected: Identity) -> str:
+    """Why a client refuses a server's certificate; empty if it does not."""
+    try:
+        check(identity, expected)
+    except CertificateError as error:
+        return f"its certificate is refused: it {error}"
+    return ""
+
+
+class _Channel:
+    """See `Channel`. All its calls share one connection."""
+
+    def __init__(self, wire: _Wire, address: str, message_bytes: int, expects: ServingIdentity) -> None:
+        self.wire = wire
+        self.address = address
+        self.message_bytes = message_bytes
+        self.expects = expects
+        self._calls: dict[_ClientCall, None] = {}
+        """Calls that are not closed yet."""
+        self._connection: ClientEnd | None = None
+        """The connection for new calls."""
+        self._failure = ""
+        """Why the last attempt to connect failed. Calls fail at once until another one succeeds."""
+        self._redial_ms: float = 100
+        self._redialling: asyncio.TimerHandle | None = None
+        self._closed = False
+
+    async def unary(self, method: str, message: bytes, *, timeout_ms: int) -> bytes:
+        call = _ClientCall(self, method, message, timeout_ms)
+        try:
+            answer = await call.read()
+        finally:
+            call.close()
+        assert answer is not None
+        return answer
+
+    def stream(self, method: str) -> StreamCall:
+        return _ClientCall(self, method)
+
+    async def close(self, grace_ms: int = 0) -> None:
+        self._closed = True
+        if self._redialling is not None:
+            self._redialling.cancel()
+        if self._connection is not None:
+            self._connection.retire()
+        try:
+            async with TimeLimit(grace_ms / 1000):
+                for call in list(self._calls):
+                    await call.ended()
+        except TimeoutError:
+            pass
+        for call in list(self._calls):
+            call.close()
+
+    # -- for its calls and connections -------------------------------------------------------------------
+
+    def take(self, call: _ClientCall) -> ClientEnd | None:
+        """A connection for a call, which has to be released; None if the call failed at once. Raises StatusError."""
+        if self._closed:
+            raise StatusError(Code.CANCELLED, "the channel is closed", sent=False)
+        if len(self._calls) >= CALLS_MAX:
+            text = f"{len(self._calls)} calls or streams are open already"
+            raise StatusError(Code.RESOURCE_EXHAUSTED, text, sent=False)
+        self._calls[call] = None
+        if self._failure:
+            call.end(Status(Code.UNAVAILABLE, self._failure))
+            return None
+        connection = self._connection or self._dial()
+        connection.calls[call] = None
+        return connection
+
+    def release(self, call: _ClientCall) -> None:
+        """A call was closed. Idempotent."""
+        self._calls.pop(call, None)
+
+    def _dial(self) -> ClientEnd:
+        self._connection = ClientEnd(self)
+        return self._connection
+
+    def connected(self) -> None:
+        """The server answered."""
+        self._failure = ""
+        self._redial_ms = 100
+
+    def not_connected(self, reason: str) -> None:
+        """An attempt to connect failed: make another one after a pause."""
+        self._connection = None
+        self._failure = reason
+        if not self._closed:
+            self._redialling = asyncio.get_running_loop().call_later(self._redial_ms / 1000, self._dial)
+            self._redial_ms = min(1.6 * self._redial_ms, 1_000)
+
+    def leave(self, connection: ClientEnd) -> None:
+        """Use another connection for new calls. Idempotent."""
+        if self._connection is connection:
+            self._connection = None
+
+
+# -- connections ---------------------------------------------------------------------------------------------------
+
+
+class ClientEnd:
+    """The client's end of a connection."""
+
+    def __init__(self, channel: _Channel) -> None:
+        network, client, context = channel.wire.network, channel.wire.node, copy_context()
+        node, server = network.find(channel.address)
+        self.nodes = client, node
+        """The network nodes of the client and of the server."""
+        self.processes = channel.wire, server
+        """The client's, and the server's if it listens."""
+        self.line = Line(network, client, node, context if server is None else server.context)
+        """To the server."""
+        self.server_end = _ServerEnd(self, server, channel.wire.identity, Line(network, node, client, context))
+        self.server: _Server | None = None
+        """Once it answered."""
+        self.calls: dict[_ClientCall, None] = {}
+        """Calls that are not over."""
+        self._channel = channel
+        self._retired = False
+        self._closed = False
+        self._patience = asyncio.get_running_loop().call_later(
+            20, self.lost, "connection attempt timed out before receiving SETTINGS frame"
+        )
+        network.opened(self)
+        self.line.send(self.server_end.reached, channel.expects)
+
+    def accepted(self, server: _Server) -> None:
+        """The server answers: begin the calls that wait for it."""
+        if self._closed:
+            return
+        self._patience.cancel()
+        self.server = server
+        self._channel.connected()
+        for call in self.calls:
+            call.begin(self, server)
+
+    def lost(self, reason: str) -> None:
+        """The connection broke, or could not be made. Idempotent."""
+        if self._closed:
+            return
+        self._close()
+        if self.server is None:
+            self._channel.not_connected(reason)
+        else:
+            self._channel.leave(self)
+        for call in list(self.calls):
+            call.abort(Status(Code.UNAVAILABLE, reason))
+
+    def retire(self) -> None:
+        """Take no more calls, and close after the last one."""
+        self._retired = True
+        self._channel.leave(self)
+        self._close_if_unused()
+
+    def ended(self, call: _ClientCall) -> None:
+        del self.calls[call]
+        self._close_if_unused()
+
+    def _close_if_unused(self) -> None:
+        if self._retired and not self.calls and not self._closed:
+            self._close()
+
+    def _close(self) -> None:
+        self._closed = True
+        self._patience.cancel()
+        self.line.close(self.server_end.close)
+        self._channel.wire.network.closed(self)
+
+    def pinged(self) -> None:
+        """The server asks for a sign of life."""
+        self.line.send(self.server_end.ping_answered)
+
+
+class _ServerEnd:
+    """The server's end of a connection. `server`: None if nobody listens."""
+
+    def __init__(self, client_end: ClientEnd, server: _Server | None, peer: Identity | None, line: Line) -> None:
+        self.line = line
+        """To the client."""
+        self.peer = peer
+        """Whom the client's certificate speaks for."""
+        self.calls: dict[_ServerCall, None] = {}
+        """Calls that are not over."""
+        self.closed = False
+        self._client_end = client_end
+        self._server = server
+
+    def reached(self, expects: ServingIdentity) -> None:
+        """The client dials."""
+        if self._server is None:
+            self.close("Connection refused")
+        else:
+            self._server.reached(self, expects)
+
+    def accept(self, server: _Server) -> None:
+        self.line.send(self._client_end.accepted, server)
+        if server.limits.keepalive_ms is not None:
+            self._keep_alive(server.limits.keepalive_ms, server.limits.keepalive_timeout_ms)
+
+    def retire(self) -> None:
+        """Ask the client to make new calls elsewhere, and to close the connection after the last one."""
+        self.line.send(self._client_end.retire)
+
+    def close(self, reason: str = CONNECTION_RESET) -> None:
+        """End the connection, unless the client did or it broke: then note that. Idempotent."""
+        self.closed = True
+        self.line.close(self._client_end.lost, reason)
+        if self._server is not None:
+            self._server.connections.pop(self, None)
+        for call in list(self.calls):
+            call.abort(CLIENT_GONE)
+
+    def _keep_alive(self, keepalive_ms: int, timeout_ms: int) -> None:
+        """After `keepalive_ms` of silence, ask the client for a sign of life. Close if none comes in time."""
+        if self.closed:
+            return
+        loop, heard_s = asyncio.get_running_loop(), self._client_end.line.heard_s
+        left_ms = keepalive_ms - round(1000 * (loop.time() - heard_s))
+        if left_ms > 0:
+            loop.call_later(left_ms / 1000, self._keep_alive, keepalive_ms, timeout_ms)
+            return
+
+        def look() -> None:
+            if self._client_end.line.heard_s == heard_s:
+                self.close("ping timeout")
+            self._keep_alive(keepalive_ms, timeout_ms)
+
+        self.line.send(self._client_end.pinged)
+        loop.call_later(timeout_ms / 1000, look)
+
+    def ping_answered(self) -> None:
+        """The client gave a sign of life. Its line has noted when."""
+
+
+# -- calls ---------------------------------------------------------------------------------------------------------
+
+
+class _Call:
+    """One side of a call: it keeps what arrives until it is read, and writes no further ahead of the other side
+    than WINDOW_BYTES."""
+
+    line: Line
+    """To the other side."""
+    other: _Call
+
+    def __init__(self, message_bytes: int) -> None:
+        self.status: Status | None = None
+        """Set once the call is over for this side."""
+        self._sent = False
+        """Whether the call reached the server, or may have."""
+        self._message_bytes = message_bytes
+        self._unread: deque[bytes] = deque()
+        self._complete = False
+        """Whether the other side writes no more."""
+        self._ahead_bytes = 0
+        """Written, and not read by the other side as far as this side knows."""
+        self._read_bytes = 0
+        """Read, and not reported to the other side."""
+        self._waiting: list[asyncio.Future[None]] = []
+
+    def abort(self, status: Status) -> None:
+        """End the call from this side, and lose what was not read. Idempotent."""
+        raise NotImplementedError
+
+    # -- called by the other side ------------------------------------------------------------------------
+
+    def receive(self, message: bytes) -> None:
+        """The other side wrote a message."""
+        if self.status is not None:
+            return
+        refusal = self._refusal(message)
+        if refusal is None:
+            self._unread.append(message)
+            self._wake()
+        else:
+            self.abort(refusal)
+
+    def receive_end(self) -> None:
+        """The other side writes no more."""
+        self._complete = True
+        self._wake()
+
+    def make_room(self, read_bytes: int) -> None:
+        """The other side read so much."""
+        self._ahead_bytes -= read_bytes
+        self._wake()
+
+    # -- for both sides ----------------------------------------------------------------------------------
+
+    def _refusal(self, message: bytes) -> Status | None:
+        """How the call ends if the message is too large."""
+        if len(message) <= self._message_bytes:
+            return None
+        text = f"Received message larger than max ({len(message)} vs. {self._message_bytes})"
+        return Status(Code.RESOURCE_EXHAUSTED, text)
+
+    def _take(self) -> bytes:
+        """The oldest unread message."""
+        message = self._unread.popleft()
+        self._read_bytes += len(message)
+        if self._read_bytes >= WINDOW_BYTES // 2 and self.status is None:
+            self.line.send(self.other.make_room, self._read_bytes)
+            self._read_bytes = 0
+        return message
+
+    async def _write(self, message: bytes) -> None:
+        """Send a message. Return when there is room for another one. Raises StatusError."""
+        if self.status is None:
+            self._ahead_bytes += len(message)
+            self.line.send(self.other.receive, message)
+            while self._ahead_bytes > WINDOW_BYTES and self.status is None:
+                await self._change()
+            if self._ahead_bytes <= WINDOW_BYTES:
+                return
+        raise self._error()
+
+    def _error(self) -> StatusError:
+        assert self.status is not None
+        return StatusError(self.status.code, self.status.text, sent=self._sent)
+
+    async def _change(self) -> None:
+        """Wait until something arrives."""
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting.append(waiter)
+        await waiter
+
+    def _wake(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for waiter in waiting:
+            if not waiter.done():
+                waiter.set_result(None)
+
+
+class _ClientCall(_Call):
+    """See `StreamCall`. A unary call is one with a request and a timeout."""
+
+    other: _ServerCall
+
+    def __init__(
+        self, channel: _Channel, method: str, request: bytes | None = None, timeout_ms: int | None = None
+    ) -> None:
+        super().__init__(channel.message_bytes)
+        loop = asyncio.get_running_loop()
+        self._channel = channel
+        self._method = method
+        self._request = request
+        self._until_s = None if timeout_ms is None else loop.time() + timeout_ms / 1000
+        self._timer: asyncio.TimerHandle | None = None
+        self._connection: ClientEnd | None = None
+        self._connection = channel.take(self)
+        if self._connection is None:
+            return
+        if self._connection.server is not None:
+            self.begin(self._connection, self._connection.server)
+        elif timeout_ms is not None:
+            not_connected = Status(Code.UNAVAILABLE, "the server accepts no connection")
+            self._timer = loop.call_later(min(CONNECT_MS, timeout_ms) / 1000, self.abort, not_connected)
+
+    def begin(self, connection: ClientEnd, server: _Server) -> None:
+        """The server answers: send the call."""
+        self._sent = True
+        self.line = connection.line
+        self.other = _ServerCall(self, connection.server_end, server)
+        left_s = None
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._until_s is not None:
+            loop = asyncio.get_running_loop()
+            left_s = self._until_s - loop.time()
+            self._timer = loop.call_at(self._until_s, self.abort, OUT_OF_TIME)
+        self.line.send(self.other.begin, self._method, self._request, left_s)
+        self._wake()
+
+    def end(self, status: Status, answer: bytes | None = None) -> None:
+        """The call ended. If both sides end it, the first status that this side learns of counts."""
+        if answer is not None:
+            self.receive(answer)
+        if self.status is None:
+            self.status = status
+            if self._timer is not None:
+                self._timer.cancel()
+            if self._connection is not None:
+                self._connection.ended(self)
+            if status not in {OK, GIVEN_UP}:
+                self._channel.wire.network.failed(self._channel.wire.node, self._channel.address, status)
+            self._wake()
+
+    def abort(self, status: Status) -> None:
+        if self.status is None:
+            self._unread.clear()
+            if self._sent:
+                self.line.send(self.other.abort, CLIENT_GONE)
+            self.end(status)
+
+    async def ended(self) -> None:
+        """Return once the call is over. Cancel-safe."""
+        while self.status is None:
+            await super()._change()
+
+    # -- for the caller ----------------------------------------------------------------------------------
+
+    async def read(self) -> bytes | None:
+        while not self._unread and self.status is None:
+            await self._change()
+        if self._unread:
+            return self._take()
+        if self.status != OK:
+            raise self._error()
+        return None
+
+    async def write(self, message: bytes) -> None:
+        await self._begun()
+        await self._write(message)
+
+    async def end_writing(self) -> None:
+        await self._begun()
+        if self.status is None:
+            self.line.send(self.other.receive_end)
+
+    def close(self) -> None:
+        self.abort(GIVEN_UP)
+        self._channel.release(self)
+
+    async def _begun(self) -> None:
+        while not self._sent and self.status is None:
+            await self._change()
+
+    async def _change(self) -> None:
+        """See `_Call`. A task that is cancelled while it reads or writes ends the call, as over gRPC."""
+        try:
+            await super()._change()
+        except asyncio.CancelledError:
+            self.close()
+            raise
+
+
+class _ServerCall(_Call):
+    """See `ServerCall`."""
+
+    other: _ClientCall
+    task: asyncio.Task[None]
+    """Runs the method."""
+
+    def __init__(self, client_call: _ClientCall, connection: _ServerEnd, server: _Server) -> None:
+        super().__init__(server.limits.message_bytes)
+        self.line = connection.line
+        self.other = client_call
+        self._connection = connection
+        self._server = server
+        self._sent = True
+        self._timer: asyncio.TimerHandle | None = None
+        self._reading = False
+
+    def begin(self, method: str, request: bytes | None, timeout_s: float | None) -> None:
+        """The client calls a method."""
+        if self._connection.closed:
+            self.status = CLIENT_GONE
+            return
+        self._connection.calls[self] = None
+        loop = asyncio.get_running_loop()
+        if self._server.stopping:
+            self._end(
+                Status(Code.CANCELLED, "CANCELLED")
+            )  # over gRPC, its client cannot know either that it did not run
+        elif method not in (self._server.streams if request is None else self._server.unary):
+            self._end(Status(Code.UNIMPLEMENTED, "Method not found!"))
+        elif request is not None and (refusal := self._refusal(request)) is not None:
+            self._end(refusal)
+        else:
+            if timeout_s is not None:
+                self._timer = loop.call_later(timeout_s, self.abort, OUT_OF_TIME)
+            self.task = loop.create_task(self._run(method, request), context=self._server.context.copy())
+            self._server.tasks.add(self.task)
+            self.task.add_done_callback(self._server.tasks.discard)
+
+    async def _run(self, method: str, request: bytes | None) -> None:
+        status, answer = OK, None
+        try:
+            if request is None:
+                service, serve = self._server.streams[method]
+                service.admit(self.peer)
+                status = await serve(self)
+            else:
+                service, reply = self._server.unary[method]
+                service.admit(self.peer)
+                answer = await reply(request, self)
+        except StatusError as error:
+            status = error.status
+        except asyncio.CancelledError:
+            if self.status is not None:
+                raise
+            status = Status(Code.CANCELLED, "the method was cancelled")
+        except Exception as error:
+            logger.exception("unexpected exception of method %s", method)
+            status = Status(Code.UNKNOWN, f"Unexpected {type(error)}: {error}")
+        self._end(status, answer)
+
+    def _end(self, status: Status, answer: bytes | None = None) -> None:
+        if self.status is None:
+            self.status = status
+            if self._timer is not None:
+                self._timer.cancel()
+            del self._connection.calls[self]
+            self.line.send(self.other.end, status, answer)
+            self._wake()
+
+    def abort(self, status: Status) -> None:
+        """See `_Call`. As over gRPC, a method that reads learns first that no more messages come, then is cancelled."""
+        if self.status is None:
+            self._unread.clear()
+            self._end(status)
+            asyncio.get_running_loop().call_soon(self.task.cancel)
+
+    # -- for the method ----------------------------------------------------------------------------------
+
+    @property
+    def peer(self) -> Identity | None:
+        return self._connection.peer
+
+    async def read(self) -> bytes | None:
+        assert not self._reading, "a read was cancelled: over gRPC, the message that it waited for would be lost"
+        self._reading = True
+        while not self._unread and not self._complete and self.status is None:
+            await self._change()
+        self._reading = False
+        return self._take() if self._unread else None
+
+    async def write(self, message: bytes) -> None:
+        await self._write(message)

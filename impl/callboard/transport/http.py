@@ -1,0 +1,159 @@
+"""Serves HTTP for replicas and hosts, so that a stranger costs a bounded number of files, seconds and lines of log."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any
+from urllib.parse import SplitResult, urlsplit
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from callboard.transport.identity import CertificateError, reading_identity
+from callboard.transport.listener import Listener, computer_of
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.addresses import is_loopback
+from callboard.util.log_throttle import Refusals
+
+logger = logging.getLogger(__name__)
+
+CONNECTION_S = 30.0
+"""The longest time for a connection, which serves one request."""
+REQUEST_BYTES_MAX = 16 * 1024
+PROBES = frozenset({"/healthz", "/readyz"})
+"""The paths that orchestrators ask. Their probes have no certificate."""
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class HttpPort:
+    """One HTTP port. Add routes to `router`, then `start` it.
+
+    `certificates`: with them, clients have to show one too. `connections_max`: one more connection ends the oldest.
+    `own_names`: see `check_name`. `probes`: whether the port answers PROBES to everybody.
+    """
+
+    def __init__(
+        self,
+        certificates: RenewedCertificates | None,
+        *,
+        connections_max: int,
+        own_names: Collection[str] = (),
+        probes: bool = False,
+    ) -> None:
+        self._certificates = certificates
+        self._connections_max = connections_max
+        self._own_names = own_names
+        self._open_paths = PROBES if probes else frozenset()
+        self._on_loopback = False
+        self._application = web.Application(client_max_size=REQUEST_BYTES_MAX, middlewares=[self._answer])
+        self.router = self._application.router
+        self._runner: web.AppRunner | None = None
+        self._listener: Listener | None = None
+
+    @property
+    def port(self) -> int:
+        """The port that is listened on; 0 before `start` and after `stop`."""
+        return 0 if self._listener is None else self._listener.port
+
+    async def start(self, flag: str, host: str, port: int) -> int:
+        """Listen; returns the port. Raises AddressError, which names `flag`."""
+        self._on_loopback = is_loopback(host)
+        failures = _FailedRequests(self)
+        self._runner = web.AppRunner(self._application, access_log=None, shutdown_timeout=1.0, logger=failures)
+        await self._runner.setup()
+        assert self._runner.server is not None
+        certificates = self._certificates
+        self._listener = Listener(
+            self._runner.server,
+            callers_max=self._connections_max,
+            caller_s=CONNECTION_S,
+            tls=None if certificates is None else lambda: certificates.current().asks,
+        )
+        self._listener.listen(flag, host, port)
+        return self.port
+
+    async def stop(self) -> None:
+        """Idempotent."""
+        if self._listener is not None:
+            self._listener.close()
+        runner, self._runner = self._runner, None
+        if runner is not None:
+            await runner.cleanup()
+
+    @web.middleware
+    async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            if request.path not in self._open_paths:
+                self._admit(request)
+            response = await handler(request)
+        except web.HTTPException as refusal:
+            refusal.force_close()
+            raise
+        response.force_close()
+        return response
+
+    def _admit(self, request: web.Request) -> None:
+        """Raises HTTPForbidden.
+
+        A port that other computers reach answers under any name: Prometheus dials it by names that only DNS knows.
+        """
+        if self._certificates is not None:
+            try:
+                reading_identity(request.transport)
+            except CertificateError as error:
+                raise web.HTTPForbidden(text=f"the certificate {error}\n") from None
+        elif self._on_loopback:
+            check_name(request, {socket.gethostname().lower(), *self._own_names})
+
+
+def check_name(request: web.Request, own_names: Collection[str]) -> None:
+    """Raise HTTPForbidden unless the client dialled an address, localhost, or one of `own_names`.
+
+    Another site can let its own name point to this port's address, and browsers would then let its pages read the
+    answers. Without TLS nothing but the name tells such a request apart.
+    """
+    name = url_parts(f"//{request.host}").hostname or ""
+    if name in own_names or name == "localhost":
+        return
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        known = ", ".join(sorted(own_names)) or "no other name"
+        text = f"this port does not know the name {name!r}; it answers to its address, localhost and {known}\n"
+        raise web.HTTPForbidden(text=text) from None
+
+
+def url_parts(url: str) -> SplitResult:
+    """The parts of an address that a browser sent; none of one that is no address."""
+    try:
+        return urlsplit(url)
+    except ValueError:
+        return urlsplit("")
+
+
+class _FailedRequests(logging.LoggerAdapter[logging.Logger]):
+    """Logs what aiohttp reports of failed requests, as seldom as `Refusals` says. aiohttp itself writes a traceback for
+    each malformed request."""
+
+    def __init__(self, port: HttpPort) -> None:
+        super().__init__(logger)
+        self._port = port
+        self._refusals = Refusals()
+
+    def exception(self, *said: Any, **named: Any) -> None:
+        """Log that a request failed. `said`: aiohttp's text, and the client's address if aiohttp knows it."""
+        error, client = named.get("exc_info"), computer_of(said[1] if said[1:] else None)
+        if isinstance(error, ConnectionError):  # the client has left, and there is nothing to mend
+            return
+        if not self._refusals.is_due(client, type(error).__name__, asyncio.get_running_loop().time()):
+            return
+        if isinstance(error, HttpProcessingError | web.RequestPayloadError):
+            reason = " ".join(str(error).split())[:200]
+            logger.warning("port %d: refused a malformed HTTP request from %s: %r", self._port.port, client, reason)
+        else:
+            logger.error("port %d: failed to answer an HTTP request from %s", self._port.port, client, exc_info=error)

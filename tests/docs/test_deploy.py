@@ -1,0 +1,207 @@
+"""The files in impl/deploy: their own tools accept them, and the commands of their containers work as processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import kubernetes_validate
+import pytest
+import yaml
+
+from callboard.core.state.snapshot import decode_state
+from harness.cluster.certificates import Authority
+from harness.cluster.postgres import PostgresServer
+from harness.cluster.processes import REPOSITORY, PortLease, Process, kill_all, wait_until
+from harness.cluster.programs import program
+
+DEPLOY = REPOSITORY / "impl" / "deploy"
+KUBERNETES = DEPLOY / "kubernetes"
+RULES = DEPLOY / "prometheus-rules.yml"
+
+
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
+    analyze = program("systemd-analyze", "sudo apt-get install systemd")
+    for unit in (DEPLOY / "systemd").glob("*.service"):
+        text = re.sub(r"(?<=ExecStart=)\S+", sys.executable, unit.read_text())
+        (tmp_path / unit.name.replace("@", "@shop")).write_text(text)
+    shutil.copy(DEPLOY / "systemd" / "callboard-backup.timer", tmp_path)
+    units = [str(path) for path in tmp_path.iterdir()]
+    result = subprocess.run([analyze, "verify", *units], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_units_that_keep_running_keep_their_sockets_where_systemd_deletes_no_old_files() -> None:
+    units = [text for unit in (DEPLOY / "systemd").glob("*.service") if "oneshot" not in (text := unit.read_text())]
+    assert units
+    for text in units:
+        assert re.search(r"^RuntimeDirectory=%N$.*^Environment=TMPDIR=%t/%N$", text, re.MULTILINE | re.DOTALL), text
+
+
+def test_the_driver_of_postgresql_may_look_into_the_home_of_a_host() -> None:
+    assert "\nProtectHome=tmpfs\n" in (DEPLOY / "systemd" / "callboard-host@.service").read_text()
+
+
+def manifests() -> dict[tuple[str, str], Any]:
+    """By kind and name."""
+    found = (each for path in KUBERNETES.glob("*.yaml") for each in yaml.safe_load_all(path.read_text()))
+    return {(each["kind"], each["metadata"]["name"]): each for each in found if "metadata" in each}
+
+
+def test_kubernetes_schemas_accept_the_manifests() -> None:
+    for manifest in manifests().values():
+        if not manifest["apiVersion"].startswith(("cert-manager.io", "monitoring.coreos.com")):
+            kubernetes_validate.validate(manifest, "1.37", strict=True)
+
+
+def test_the_prometheus_operator_gets_the_same_alerts() -> None:
+    rule = yaml.safe_load(subprocess.run(KUBERNETES / "prometheus-rule.sh", capture_output=True, check=True).stdout)
+    assert (rule["kind"], rule["spec"]) == ("PrometheusRule", yaml.safe_load(RULES.read_text()))
+
+
+def placed(text: str, places: Mapping[str, str]) -> str:
+    """The text of a manifest with the paths and addresses of this computer."""
+    return re.sub("|".join(map(re.escape, places)), lambda found: places[found[0]], text)
+
+
+def container(
+    name: str, command: Sequence[str], variables: Mapping[str, str], places: Mapping[str, str], folder: Path
+) -> Process:
+    """A process with the command and variables of a container, at other places."""
+    environment = {key: placed(value, places) for key, value in variables.items()}
+    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.defpath}"
+    return Process(
+        name, ["/usr/bin/env", *(placed(each, places) for each in command)], folder / f"{name}.txt", environment
+    )
+
+
+def pod(spec: Any, name: str, authority: Authority, folder: Path) -> dict[str, str]:
+    """Make the volumes of a pod, with the certificate that cert-manager would give it. Returns their places."""
+    (asked,) = (each["csi"]["volumeAttributes"] for each in spec["volumes"] if "csi" in each)
+    names = asked["csi.cert-manager.io/dns-names"].replace("${POD_NAME}", name).split(",")
+    files = authority.write(folder / name, *names)
+    for path, new in ((files.ca, "ca.crt"), (files.certificate, "tls.crt"), (files.key, "tls.key")):
+        path.rename(path.with_name(new))
+    return {"/tls/": f"{folder / name}/", "/data/": f"{folder / name}/", "/backups/": f"{folder}/", "$(POD_NAME)": name}
+
+
+async def probed(port: int, path: str, tls: ssl.SSLContext | None, name: str | None = None) -> int:
+    """The status that a probe gets; 0 while nobody answers."""
+    scheme = "http" if tls is None else "https"
+    try:
+        url = f"{scheme}://127.0.0.1:{port}{path}"
+        async with (
+            aiohttp.ClientSession() as session,
+            session.get(url, ssl=tls or True, server_hostname=name) as answer,
+        ):
+            return answer.status
+    except aiohttp.ClientError:
+        return 0
+
+
+async def answers(port: int, path: str, tls: ssl.SSLContext | None) -> None:
+    async def succeeds() -> bool:
+        return await probed(port, path, tls) == 200
+
+    await wait_until(succeeds, what=f"{path} at port {port} succeeds")
+
+
+@pytest.fixture
+def started() -> Iterator[tuple[list[int], list[Process]]]:
+    """Ports, and the processes that a test has started."""
+    lease, processes = PortLease(14), list[Process]()
+    yield lease.ports, processes
+    kill_all(processes)
+    lease.release()
+
+
+async def start_replicas(
+    containers: Mapping[str, tuple[Sequence[str], Mapping[str, str], Mapping[str, str]]],
+    started: tuple[list[int], list[Process]],
+    folder: Path,
+    tls: ssl.SSLContext | None = None,
+) -> None:
+    """Check that replicas are healthy alone and ready together. `containers`: arguments, variables and places, by the
+    names under which replicas dial each other. They take the first twelve ports: consensus, gRPC, health, metrics."""
+    ports, processes = started
+    dialled = {f"{name}:8201": f"127.0.0.1:{ports[at]}" for at, name in enumerate(containers)}
+    for at, (name, (arguments, variables, places)) in enumerate(containers.items()):
+        here = {"0.0.0.0:8201": dialled[f"{name}:8201"], "0.0.0.0": "127.0.0.1", **dialled, **places}
+        flags = [f"--data-dir={folder}/data{at}", f"--advertise-address=127.0.0.1:{ports[3 + at]}"]
+        flags += ["--listen-address=127.0.0.1", f"--port={ports[3 + at]}"]
+        flags += [f"--healthz-port={ports[6 + at]}", f"--metrics-port={ports[9 + at]}"]
+        processes.append(container(name, ["callboard", *arguments, *flags], variables, here, folder))
+        processes[-1].start()
+        await answers(ports[6 + at], "/healthz", tls)
+        if at == 0:
+            assert await probed(ports[6], "/readyz", tls) == 503
+    for port in ports[6:9]:
+        await answers(port, "/readyz", tls)
+
+
+@pytest.mark.process
+async def test_the_replicas_of_compose_become_ready(started: tuple[list[int], list[Process]], tmp_path: Path) -> None:
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    await start_replicas(
+        {name: (it["command"], it["environment"], {}) for name, it in services.items()}, started, tmp_path
+    )
+
+
+@pytest.mark.process
+async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up(
+    started: tuple[list[int], list[Process]], tmp_path: Path, database_server: PostgresServer
+) -> None:
+    found, authority, (ports, processes) = manifests(), Authority(), started
+    kubelet = ssl.create_default_context()
+    kubelet.check_hostname, kubelet.verify_mode = False, ssl.CERT_NONE
+    spec = found["StatefulSet", "callboard-a"]["spec"]["template"]["spec"]
+    replicas: dict[str, Any] = {
+        f"{name}.callboard-a": (spec["containers"][0]["args"], {}, pod(spec, name, authority, tmp_path))
+        for name in ("callboard-a-0", "callboard-a-1", "callboard-a-2")
+    }
+    (generated,) = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["configMapGenerator"]
+    variables = dict(each.split("=") for each in generated["literals"])
+    addresses = {f"{name}:50005": f"127.0.0.1:{ports[3 + at]}" for at, name in enumerate(replicas)}
+
+    spec, program = found["Deployment", "shop"]["spec"]["template"]["spec"], tmp_path / "host.py"
+    places = pod(spec, "shop-x7", authority, tmp_path) | addresses | {"/app/host.py": str(program)}
+    places |= {":7301": f":{ports[12]}", ":9464": f":{ports[13]}"}
+    program.write_text(placed((KUBERNETES / "host.py").read_text(), places))
+    own = {"POD_NAME": "shop-x7", "POD_IP": "127.0.0.1", "DATABASE_URL": database_server.new_database()}
+    processes.append(container("host", spec["containers"][0]["command"], variables | own, places, tmp_path))
+    processes[-1].start()
+    await answers(ports[13], "/healthz", kubelet)
+    assert await probed(ports[13], "/readyz", kubelet) == 503, "the host has not joined"
+    await start_replicas(replicas, started, tmp_path, kubelet)
+    await answers(ports[13], "/readyz", kubelet)
+
+    files = authority.write(tmp_path / "prometheus", *found["Certificate", "callboard-prometheus"]["spec"]["dnsNames"])
+    prometheus = ssl.create_default_context(cafile=files.ca)
+    prometheus.load_cert_chain(files.certificate, files.key)
+    for port, (endpoint,) in (
+        (ports[9], found["ServiceMonitor", "callboard"]["spec"]["endpoints"]),
+        (ports[13], found["PodMonitor", "callboard-hosts"]["spec"]["podMetricsEndpoints"]),
+    ):
+        assert await probed(port, "/metrics", prometheus, endpoint["tlsConfig"]["serverName"]) == 200
+        assert await probed(port, "/metrics", kubelet) == 403
+
+    spec, old = (
+        found["CronJob", "callboard-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"],
+        tmp_path / "old.backup",
+    )
+    old.touch()
+    os.utime(old, (0, 0))
+    places = pod(spec, "backup", authority, tmp_path) | addresses
+    processes.append(job := container("job", spec["containers"][0]["command"], variables, places, tmp_path))
+    job.start()
+    assert await job.wait_exit() == 0, job.log_tail()
+    (backup,) = tmp_path.glob("*.backup")  # noqa: ASYNC240
+    assert list(decode_state(backup.read_bytes()).native["shop"].members) == ["shop-x7"]

@@ -1,0 +1,176 @@
+"""The script tla/check checks what its caller names, or nothing."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+CHECK = Path(__file__).parents[3] / "tla" / "check"
+
+
+def check(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([CHECK, *arguments], cwd=folder, capture_output=True, text=True, check=False)
+
+
+def explain(model: Path) -> str:
+    """Run `--explain` on a model, and return its standard error."""
+    command = [sys.executable, "-m", "harness.modelcheck", "--explain", str(model)]
+    return subprocess.run(command, cwd=CHECK.parents[1], capture_output=True, text=True, check=False).stderr
+
+
+def write_model(path: Path, definitions: str, config: str) -> None:
+    path.with_suffix(".tla").write_text(f"---- MODULE {path.name} ----\nVARIABLE x\n{definitions}\n====\n")
+    path.with_suffix(".cfg").write_text(f"{config}\n")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "complaint"),
+    [
+        ("copy/Placement", "there is no file"),
+        ("Placement.cfg", "/Placement.tla"),
+        ("Placement -coverage 1", "no options, but got: Placement -coverage 1"),
+        ("-workers 2 Placement", "no options"),
+        ("-deadlock", "no options"),
+        ("Placement_small", "Placement_Small"),
+    ],
+)
+def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, complaint: str) -> None:
+    done = check(tmp_path, *arguments.split())
+    assert (done.returncode, done.stdout) == (2, "")
+    assert complaint in done.stderr
+
+
+def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
+    copy = shutil.copytree(CHECK.parent, tmp_path / "copy")
+    cases = {"Placement_Small": "", "MCLeases": "", "MCLeases_Renewed": "leases", "Leases": "leases"}
+    runs = [check(copy / folder, name) for name, folder in cases.items()]
+    runs.append(subprocess.run([copy / "check"], cwd=tmp_path, capture_output=True, text=True, check=False))
+    copy = copy.rename(tmp_path / "tla")
+    runs.append(subprocess.run([copy / "check"], cwd=tmp_path, capture_output=True, text=True, check=False))
+    runs.append(check(tmp_path, "MCLeases"))
+    assert [(done.returncode, "--spec COPY" in done.stderr) for done in runs] == [(2, True)] * len(runs)
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("CHECK_DEADLOCK FALSE INVARIANT Zero", "Invariant Zero is violated"),
+        ("CHECK_DEADLOCK TRUE \\* not CHECK_DEADLOCK FALSE\n(* nor\nCHECK_DEADLOCK FALSE\n*)", "Deadlock reached"),
+    ],
+)
+@pytest.mark.sampled
+def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str, said: str) -> None:
+    write_model(
+        tmp_path / "Own", "Init == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0", f"INIT Init NEXT Next\n{line}"
+    )
+    output = check(tmp_path, "Own.tla").stdout
+    assert said in output
+    assert output.endswith(f"--explain {tmp_path}/Own.tla\n")
+
+
+@pytest.mark.sampled
+def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
+    write_model(tmp_path / "SIMOwn", "Init == x = TRUE\nNext == x' = ~x", "INIT Init NEXT Next")
+    assert "at most 100 steps, not in all states" in check(tmp_path, "SIMOwn.tla").stdout
+    write_model(tmp_path / "SIMNone", "Init == x = FALSE\nNext == x' = ~x\nC == x", "INIT Init NEXT Next CONSTRAINT C")
+    assert "Nothing was checked" in check(tmp_path, "SIMNone.tla").stderr
+    assert "on purpose" in check(tmp_path, "MCExclusiveTurns_ReachTurnOutlivesRight").stdout
+
+
+@pytest.mark.sampled
+def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
+    model = "Spec == x = TRUE /\\ [][x' = ~x]_x /\\ WF_x(x' = ~x)\nC == x\nP == <>[]~x"
+    write_model(tmp_path / "SIMPLE", model, "SPECIFICATION Spec CONSTRAINT C PROPERTY P CHECK_DEADLOCK FALSE")
+    said = check(tmp_path, "SIMPLE.tla").stdout
+    assert ("bound the model by guards" in said, "random behaviours" in said) == (True, False)
+    assert "CHECK_DEADLOCK FALSE" in said
+    model = "INSTANCE TLC\nInit == x = TRUE\nNext == Assert(x, 0) /\\ x' = ~x"
+    write_model(tmp_path / "Own", model, "INIT Init NEXT Next")
+    assert "make its condition an INVARIANT" in check(tmp_path, "Own.tla").stdout
+    assert "make its condition an INVARIANT" in explain(tmp_path / "Own.tla")
+
+
+@pytest.mark.sampled
+def test_an_error_in_a_configuration_has_the_line_of_the_users_file(tmp_path: Path) -> None:
+    config = "(* one\ntwo *) CHECK_DEADLOCK\nFALSE INIT Init NEXT Next \\* three\nINVARIANTT Init"
+    write_model(tmp_path / "Own", "Init == x = 0\nNext == x' = x", config)
+    assert "configuration file at line 4" in check(tmp_path, "Own.tla").stdout
+
+
+@pytest.mark.sampled
+def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: Path) -> None:
+    algorithm = "(* --algorithm Own\nvariables x = 0;\nbegin A: x := 1;\nend algorithm; *)"
+    begin, end = f"\\* BEGIN TRANSLATION PCal-{'0' * 32}", f"\\* END TRANSLATION TLA-{'0' * 32}"
+    write_model(tmp_path / "Own", f"{algorithm}\n{begin}\nInit == x = 0\nNext == x' = x\n{end}", "INIT Init NEXT Next")
+    done = check(tmp_path, "Own.tla")
+    assert (done.returncode, "differs from its translation" in done.stderr) == (1, True)
+    assert done.stderr.endswith(f"pcal.trans -nocfg {tmp_path}/Own.tla\n")
+    assert "differs from its translation" in explain(tmp_path / "Own.tla")
+
+
+@pytest.mark.sampled
+def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violation(tmp_path: Path) -> None:
+    write_model(
+        tmp_path / "Own", "Init == x = TRUE\nNext == x' = ~x\nEnds == <>[]x", "INIT Init NEXT Next PROPERTY Ends"
+    )
+    assert "with 1 worker" in check(tmp_path, "Own.tla").stdout
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("config", ["INIT Empty", "INIT Init CONSTRAINT Empty"])
+def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> None:
+    write_model(tmp_path / "Own", "Init == x = 0\nEmpty == x \\in {}\nNext == x' = x", f"{config} NEXT Next")
+    done = check(tmp_path, "Own.tla")
+    assert (done.returncode, "has no initial state" in done.stderr) == (1, True)
+
+
+@pytest.mark.sampled
+def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path) -> None:
+    write_model(
+        tmp_path / "Own", "Wait == 1\nInit == x = Wait\nNext == x' = x", "INIT Init NEXT Next CONSTANT wait = 0"
+    )
+    done = check(tmp_path, "Own.tla")
+    assert (done.returncode, "TLC ignores wait" in done.stderr) == (1, True)
+
+
+@pytest.mark.sampled
+def test_a_model_of_the_checkout_passes_without_a_complaint() -> None:
+    done = check(CHECK.parents[1], "Connection")
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.sampled
+def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_path: Path) -> None:
+    write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
+    assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")
+
+
+@pytest.mark.sampled
+def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Path) -> None:
+    root = CHECK.parents[1]
+    for folder in ("tla", "harness"):
+        shutil.copytree(root / folder, tmp_path / folder)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "harness" / "setup.sh").write_text("#!/bin/sh\n")  # it would install into the .venv of these tests
+    leases = tmp_path / "tla" / "leases" / "Leases.tla"
+    added = "\n\\* @actor: environment\nIdle == UNCHANGED vars\n\nNext ==\n    \\/ Idle"
+    leases.write_text(leases.read_text().replace("\nNext ==", added))
+    python = ".venv/bin/python -m harness"
+    for command in ("tla/check MCLeases_Renewed", f"{python}.proofs", f"{python}.checking.modelcheck"):
+        done = subprocess.run(command.split(), cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode
+        assert "action Idle is not in" in done.stderr
+
+
+@pytest.mark.sampled
+def test_the_readmes_model_of_three_hosts_passes(tmp_path: Path) -> None:
+    readme = CHECK.with_name("README.md").read_text()
+    for name, text in re.findall(r"`(Three\.\w+)`:\n\n```\n(.*?)```", readme, re.DOTALL):
+        (tmp_path / name).write_text(text)
+    done = check(tmp_path, "Three.tla")
+    assert (done.returncode, done.stderr) == (0, "")

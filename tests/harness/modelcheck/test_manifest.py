@@ -1,0 +1,119 @@
+"""Bad manifests get one line that names file, entry and field."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from harness.modelcheck.counts import update_counts
+from harness.modelcheck.manifest import load_suite
+from harness.modelcheck.plan import plan
+from harness.modelcheck.tools import TlaError
+
+SPECS = Path(__file__).parent / "specs"
+
+
+def load_changed(tmp_path: Path, file: str, old: str, new: str) -> None:
+    folder = Path(shutil.copytree(SPECS, tmp_path / "specs"))
+    text = (folder / file).read_text(encoding="utf-8")
+    assert old in text
+    (folder / file).write_text(text.replace(old, new, 1), encoding="utf-8")
+    load_suite(folder)
+
+
+def test_the_tests_own_manifest_is_good() -> None:
+    suite = load_suite(SPECS)
+    assert [config.name for config in suite.configs] == [
+        "MCCounter",
+        "MCCounter_ReachFull",
+        "MCCounter_Live",
+        "MCCounter_Random",
+    ]
+    assert {mutant.module for mutant in suite.mutants} == {"Counter"}
+    assert update_counts(suite, []) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ('tier = "quick"', 'tier = "fast"', "tier is 'fast', but must be one of quick, full, simulation"),
+        ('kind = "safety"', 'kind = "safe"', "kind is 'safe'"),
+        ('why = "every count is reached"', 'why = ""', "bounds and why"),
+        ('tier = "quick"\n', "", "field 'tier' is missing"),
+        ("depth = 8", "deepness = 8", "unknown field 'deepness'"),
+        ('name = "MCCounter"', 'name = "MCConter"', "MCConter.tla"),
+        ('kind = "safety"', 'kind = "reachability"', "violates must be given exactly when"),
+        ('"Agree", "Steps"', '"Agrees"', "'Agrees' is none of the invariants and properties that it checks"),
+        ('name = "MCCounter_ReachFull"', 'name = "MCCounter"', "config 'MCCounter' is also in"),
+        ('Overflow = "the limit is never passed"', 'Overflow = ""', "coverage_exempt.Overflow needs a reason"),
+        ("simulate = { num = 20, depth = 30, seed = 1 }", "", "simulate must be given exactly when"),
+        ('kind = "safety"', 'kind = "safety"\ncfg = "VIEW"', "cfg is for variants"),
+        ('cfg = "INVARIANT Bounded"', 'cfg = "Bounded"', "begins with 'Bounded' instead of a keyword"),
+        ('cfg = "INVARIANT Bounded"', 'cfg = "CONSTANT Limit 3"', "'Limit 3' has no value"),
+        ("[[config]]", "[[configs]]", "unknown table 'configs'"),
+        ("[[config]]", "[[config]", "line 1"),
+    ],
+)
+def test_bad_entries_are_named(tmp_path: Path, old: str, new: str, message: str) -> None:
+    with pytest.raises(TlaError, match=r"Counter\.toml") as caught:
+        load_changed(tmp_path, "counter/Counter.toml", old, new)
+    assert message in str(caught.value)
+
+
+@pytest.mark.parametrize("line", ["SYMMETRY Symmetry", "VIEW View", "CONSTRAINT Small", "ACTION_CONSTRAINT Small"])
+def test_liveness_with_a_reduced_state_space_is_refused(tmp_path: Path, line: str) -> None:
+    with pytest.raises(TlaError, match="makes liveness checking wrong"):
+        load_changed(tmp_path, "counter/Counter.toml", "PROPERTY Returns", f"{line}\nPROPERTY Returns")
+
+
+def test_a_config_that_checks_nothing_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(TlaError, match="checks nothing"):
+        load_changed(tmp_path, "counter/Counter.toml", "INVARIANT Bounded", "INVARIANT")
+
+
+def test_a_violated_property_that_tlc_would_not_name_must_stand_alone(tmp_path: Path) -> None:
+    violates, changed = 'violates = "NeverFull"', 'violates = "Returns"\ncfg = "PROPERTIES Steps Returns"'
+    with pytest.raises(TlaError, match="must check no other property"):
+        load_changed(tmp_path, "counter/Counter.toml", violates, changed)
+
+
+def test_a_cfg_in_no_manifest_is_refused(tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(SPECS, tmp_path / "specs"))
+    (folder / "counter" / "MCForgotten.cfg").write_text("SPECIFICATION Spec\n", encoding="utf-8")
+    with pytest.raises(TlaError, match=r"MCForgotten\.cfg is in no manifest"):
+        load_suite(folder)
+
+
+def test_a_property_counts_only_where_something_can_break_it() -> None:
+    """A mutant breaks it, or a run without fairness, which every liveness config has beside it."""
+    suite = load_suite(Path(__file__).parents[3] / "tla")
+    broken = {(mutant.source.parent, mutant.killed_by) for mutant in suite.mutants}
+    for config in suite.configs:
+        idle = {each for each in config.properties if (config.source.parent, each) not in broken}
+        assert config.violates or config.kind == "liveness" or not idle, (
+            f"{config.name}: nothing can break {sorted(idle)}"
+        )
+
+
+def test_the_projects_own_manifests_and_mutants_apply() -> None:
+    suite = load_suite(Path(__file__).parents[3] / "tla")
+    tasks = plan(suite, tiers=frozenset({"quick", "full", "simulation"}))
+    assert len(tasks) >= len(suite.configs) + len(suite.mutants)
+
+
+def test_what_a_model_checks_under_a_view_it_also_checks_without_one() -> None:
+    checked: dict[bool, set[tuple[str, str]]] = {True: set(), False: set()}
+    for config in load_suite(Path(__file__).parents[3] / "tla").configs:
+        if not config.violates and config.simulate is None:
+            checked[bool(config.read().names("VIEW"))] |= {(config.module, name) for name in config.properties}
+    assert checked[True] - checked[False] == set()
+
+
+@pytest.mark.sampled
+def test_each_module_can_be_checked_alone() -> None:
+    tla = Path(__file__).parents[3] / "tla"
+    for manifest in tla.rglob("*.toml"):
+        suite = load_suite(tla, [manifest.stem])
+        assert all(suite.config(mutant.config) for mutant in suite.mutants)

@@ -1,0 +1,87 @@
+"""Placement.smt2 proves the page Placement: its actions are those of the page, and a dropped rule is noticed."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pytest
+
+from harness.modelcheck.graph import state_graph
+from harness.modelcheck.manifest import load_suite
+from harness.modelcheck.plan import config_task
+from harness.modelcheck.values import State
+from harness.proof.theorems import PAGE, TLA
+
+HOSTS = ("a", "b")
+TABLES_MAX = 3
+OF_HOSTS = ("Install", "Serve", "Stop", "LeaseEnds")
+
+
+def answers(text: str) -> list[str]:
+    """What z3 says to each question."""
+    command = [str(Path(sys.executable).with_name("z3")), "-in"]
+    return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
+
+
+def test_a_dropped_rule_is_noticed() -> None:
+    text = PAGE.read_text()
+    assert answers(text) == ["unsat"] * 9
+    has_stopped = "(= (serves s h) 0)) (not (lease s h))"  # an earlier owner, when Grant comes
+    assert text.count(has_stopped) == 1
+    assert "sat" in answers(text.replace(has_stopped, "true) (not (lease s h))"))
+
+
+@pytest.mark.sampled
+def test_the_proof_has_the_steps_of_the_page() -> None:
+    """In every sixtieth state of a small model, z3 finds each step that TLC takes, and no other one."""
+    graph = state_graph(config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)
+    questions = [
+        PAGE.read_text().split("; The questions")[0],
+        "(declare-const s State) (declare-const t State) (declare-const a Host) (declare-const b Host)",
+        "(assert (distinct a b Nobody)) (assert (forall ((h Host)) (or (= h a) (= h b) (= h Nobody))))",
+    ]
+    expected: list[str] = []
+    for place, state in list(enumerate(graph.states))[::60]:
+        steps = graph.leaving[place]
+        targets = [facts("t", graph.states[each.target]) for each in steps]
+        questions += ["(push)", asserted(facts("s", state))]
+        for step, target in zip(steps, targets, strict=True):
+            questions += ["(push)", asserted([step_of(step.action), *target]), "(check-sat)", "(pop)"]
+        others = (f"(not (and {' '.join(target)}))" for target in targets)
+        any_step = f"(or {' '.join(map(step_of, ('Change', 'Grant', *OF_HOSTS)))})"
+        questions += [asserted([any_step, f"(<= (newest t) {TABLES_MAX})", *others]), "(check-sat)", "(pop)"]
+        expected += ["sat"] * len(steps) + ["unsat"]
+    assert answers("\n".join(questions)) == expected
+
+
+def step_of(action: str) -> str:
+    return f"(or ({action} s t a) ({action} s t b))" if action in OF_HOSTS else f"({action} s t)"
+
+
+def asserted(formulas: Iterable[str]) -> str:
+    return " ".join(f"(assert {each})" for each in formulas)
+
+
+def facts(name: str, state: State) -> list[str]:
+    """All that the proof's functions say of a state of TLC."""
+
+    def found() -> Iterator[tuple[str, bool]]:
+        for number, table in enumerate(state["tables"], 1):
+            yield f"(= (owner {name} {number}) {table['owner'] or 'Nobody'})", True
+            yield f"(= (move {name} {number}) {table['move']})", True
+            yield from ((f"(member {name} {number} {host})", host in table["members"]) for host in HOSTS)
+        for host in HOSTS:
+            yield f"(pending {name} {host})", host in state["pending"]
+            yield f"(lease {name} {host})", host in state["lease"]
+            yield f"(= (installed {name} {host}) {state['installed'][host]})", True
+            yield f"(= (serves {name} {host}) {state['serves'][host]})", True
+
+    granted = " ".join(f"(= m {number})" for number in state["granted"])
+    return [
+        f"(= (newest {name}) {len(state['tables'])})",
+        f"(forall ((m Int)) (= (granted {name} m) (or {granted})))",
+        *(fact if holds else f"(not {fact})" for fact, holds in found()),
+    ]

@@ -1,0 +1,344 @@
+"""Actor classes and addresses that no call could reach are refused in one line, before a host starts."""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import attrs
+import pydantic
+import pytest
+
+from callboard.host import (
+    ActivationFailedError,
+    Actor,
+    BadCallError,
+    CallSettings,
+    Host,
+    HostSettings,
+    ReminderSettings,
+    RuntimeLimits,
+    method,
+    persistent,
+    run,
+)
+from callboard.host.actor.definition import ActorType
+from callboard.testing import ActorTestCluster
+
+
+class Account(Actor):
+    @method
+    async def owner(self) -> str:
+        return "billing"
+
+
+def accounts_of_crm(named: str = "") -> type[Actor]:
+    class Account(Actor):
+        type_name = named
+
+        @method
+        async def owner(self) -> str:
+            return "crm"
+
+    return Account
+
+
+class Forgot(Account):
+    async def owner(self) -> str:
+        return "nobody"
+
+
+class Many(Actor):
+    @method
+    async def add(self, *skus: str) -> None: ...
+
+
+class Nameless(Actor):
+    @method
+    async def add(self, sku: str, /) -> None: ...
+
+
+class Unclear(Actor):
+    @method
+    async def add(self, sku) -> None: ...  # type: ignore[no-untyped-def]
+
+
+class Shelf:
+    """Nothing says how it could travel."""
+
+
+class Keeps(Actor):
+    @method
+    async def put(self, shelves: dict[str, list[Shelf]]) -> None: ...
+
+
+class Lends(Actor):
+    @method
+    async def take(self) -> AsyncIterator[Shelf]:
+        yield Shelf()
+
+
+class Static(Actor):
+    @staticmethod
+    @method
+    async def add(sku: str) -> None: ...
+
+
+class Selfless(Actor):
+    @method
+    async def add() -> None: ...  # type: ignore[misc]
+
+
+class Abstract(Actor, ABC):
+    @method
+    @abstractmethod
+    async def add(self) -> None: ...
+
+
+def local_types() -> type[Actor]:
+    class Hidden: ...
+
+    class Local(Actor):
+        @method
+        async def put(self, hidden: Hidden) -> None: ...
+
+    return Local
+
+
+@pytest.mark.parametrize(
+    ("actors", "text"),
+    [
+        ([Account, accounts_of_crm()], r"two actor classes are named Account: .*\.Account and .*crm.*Account; give"),
+        ([Forgot], r"^Forgot\.owner overrides a method and needs @method too$"),
+        ([Many], r"^Many\.add: `\*skus: 'str'` has no name by which a call could pass it$"),
+        ([Nameless], r"^Nameless\.add: `sku: 'str'` has no name by which a call could pass it$"),
+        ([Static], r"^Static\.add is a static or class method: calls run in one actor$"),
+        ([Selfless], r"^Selfless\.add has no parameter `self`$"),
+        ([Abstract], r"^Abstract is abstract, so that no host can run it: it lacks add$"),
+        ([Unclear], r"^Unclear\.add needs annotations for sku$"),
+        (
+            [Keeps],
+            r"^Keeps\.put: shelves cannot travel: Shelf is no dataclass, no attrs or msgspec class, and no pydantic",
+        ),
+        ([Lends], r"^Lends\.take: its result cannot travel: Shelf is no dataclass"),
+        ([local_types()], r"Local\.put: name 'Hidden' is not defined; annotations need names of their module$"),
+    ],
+)
+def test_classes_that_cannot_be_called_are_refused(actors: Sequence[type[Actor]], text: str) -> None:
+    with pytest.raises(TypeError, match=text):
+        Host(listen="127.0.0.1:7301", cluster="127.0.0.1:50005", actors=actors)
+    with pytest.raises(TypeError, match=text):
+        ActorTestCluster(actors)
+
+
+def test_a_method_that_is_not_async_is_refused() -> None:
+    """Also by type checkers: mypy fails if its error below is gone."""
+    with pytest.raises(TypeError, match="add is not async: methods of actors are"):
+
+        @method  # type: ignore[type-var]
+        def add(actor: Account) -> int:
+            return 1
+
+    for hook in ("on_activate", "on_deactivate", "on_reminder"):
+        with pytest.raises(TypeError, match=f"^Cart.{hook} is not async: methods of actors are"):
+            type("Cart", (Account,), {hook: lambda *_: None})
+
+
+class Address(pydantic.BaseModel):
+    city: str = pydantic.Field(alias="town")
+    since: datetime
+
+
+class Customer(Actor):
+    @method
+    async def move(self, address: Address, others: list[Address | None]) -> dict[str, Address]:
+        return {address.city: address}
+
+
+async def test_pydantic_models_travel_with_their_aliases() -> None:
+    address = Address(town="Ulm", since=datetime(2026, 1, 2, tzinfo=UTC))
+    async with ActorTestCluster(actors=[Customer], hosts=2) as cluster:
+        customer = cluster.client.actor(Customer, "a")
+        assert await customer.move(address, [None, address]) == {"Ulm": address}
+        with pytest.raises(AttributeError, match="has no @method: only the actor itself can use it"):
+            await customer.on_activate()
+        assert dir(customer) == ["move"], "Python completes names, and corrects a wrong one, by this list"
+        with pytest.warns(RuntimeWarning, match=r"^coroutine 'Customer\.move' was never awaited$"):
+            customer.move(address, [])  # type: ignore[unused-coroutine]
+
+
+async def test_first_mistakes_name_the_value_and_what_is_needed() -> None:
+    class Credit(Account):
+        cents = persistent(int)
+
+        def __init__(self) -> None:
+            self.cents = 500
+
+    wrong: Any
+    async with ActorTestCluster(actors=[Credit]) as cluster:
+        with pytest.raises(ActivationFailedError, match=r"__init__ sets Credit\.cents, which the stored state would"):
+            await cluster.client.actor(Credit, "a").owner()
+        for function, wrong, text in (
+            (cluster.client.actor, (Credit, 17), "^actor id 17 is of type int: it has to be a str"),
+            (cluster.client.owner, (Credit, "a"), "^actor_type: <class .* is no str"),
+            (cluster.owner, (Credit, 17), "^actor_id: 17 is no str"),
+            (cluster.owner, ("Credit", "a"), "^'Credit' is no class that extends Actor"),
+        ):
+            with pytest.raises((BadCallError, TypeError), match=text):
+                function(*wrong)
+        wrong = timedelta(minutes=1)
+        with pytest.raises(TypeError, match=r"^duration_ms: .* is no number of milliseconds"):
+            await cluster.advance(wrong)
+        with pytest.raises(ValueError, match=r"^duration_ms: -1 is negative"):
+            await cluster.advance(-1)
+
+
+async def test_a_dataclass_may_have_its_persistent_attribute_as_a_field() -> None:
+    @dataclass
+    class Credit(Account):
+        cents: int = persistent(int)
+
+    async with ActorTestCluster(actors=[Credit]) as cluster:
+        assert await cluster.client.actor(Credit, "a").owner() == "billing"
+
+
+@pytest.mark.parametrize("decorate", [attrs.define, attrs.define(slots=False), dataclass(slots=True)])
+async def test_a_field_that_hides_the_persistent_attribute_is_refused(decorate: Any) -> None:
+    class Annotated(Account):
+        cents: int = persistent(int)
+
+    class Plain(Account):
+        cents = persistent(int)
+
+        @method
+        async def add(self) -> int:
+            self.cents += 1
+            return self.cents
+
+    with pytest.raises(TypeError, match=r"write `cents = persistent\(...\)` without an annotation"):
+        ActorTestCluster(actors=[decorate(Annotated)])
+    plain = decorate(Plain)
+    async with ActorTestCluster(actors=[plain]) as cluster:
+        assert await cluster.client.actor(plain, "a").add() == 1
+        with pytest.raises(AttributeError, match=r"Plain\.cents is no method: callers need a @method"):
+            _ = cluster.client.actor(plain, "a").cents
+        with pytest.raises(AttributeError, match=r"a reference cannot set Plain\.cents: callers need a @method"):
+            cluster.client.actor(plain, "a").cents = 3
+
+
+async def test_classes_of_one_name_can_live_side_by_side() -> None:
+    other = accounts_of_crm("CrmAccount")
+    async with ActorTestCluster(actors=[Account, other]) as cluster:
+        assert await cluster.client.actor(Account, "a").owner() == "billing"
+        assert await cluster.client.actor(other, "a").owner() == "crm"  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(
+    ("listen", "advertise", "text"),
+    [
+        ("0.0.0.0:7301", None, "listen: nobody can dial 0.0.0.0:7301; `advertise` names an address of this host"),
+        ("[::]:7301", None, "listen: nobody can dial"),
+        ("10.0.0.1:7301", "0.0.0.0:7301", "advertise: nobody can dial 0.0.0.0:7301"),
+        ("0.0.0.0:7301", "10.0.0.1:0", "advertise: '10.0.0.1:0' is not host:port with a port from 1"),
+        ("0.0.0.0:7301", "10.0.0.1", "advertise: '10.0.0.1' is not host:port"),
+        ("0.0.0.0:7301", "a..b:1", "advertise: 'a..b:1': no host can have this name"),
+    ],
+)
+def test_addresses_that_nobody_can_dial_are_refused(listen: str, advertise: str | None, text: str) -> None:
+    with pytest.raises(ValueError, match=text.replace("[", r"\[")):
+        Host(listen=listen, advertise=advertise, cluster="127.0.0.1:50005", actors=[Account])
+
+
+NO_NAME = "is not a name of 1 to 255 bytes without control characters"
+
+
+@pytest.mark.parametrize(
+    ("given", "text"),
+    [
+        ({"name": "h\n1"}, rf"^name: 'h\\n1' {NO_NAME}"),
+        ({"namespace": "caf\udce9"}, rf"^namespace: 'caf\\udce9' {NO_NAME}"),  # no message can have it
+        ({"namespace": ""}, rf"^namespace: '' {NO_NAME}"),
+        ({"namespace": "my shop"}, "^namespace: 'my shop' has spaces or slashes"),
+        ({"policy": "exclusiv"}, "^policy 'exclusiv' is neither eventual nor exclusive"),
+        ({"listen": "127.0.0.1"}, "^listen: .* is not host:port"),
+        ({"cluster": "127.0.0.1:50005,"}, "^cluster: .* is not host:port"),
+        ({"cluster": ["10.0.0.1:50005"]}, "^cluster: .* is not host:port"),
+        ({"cluster": None}, "^CALLBOARD_ADDRESS: 'here' is not host:port"),
+        ({"actors": Account}, "^actors: Account is one class, where a list of them is needed"),
+        ({"actors": [Account()]}, "Account object .* is no class that extends Actor"),
+        (
+            {"actors": [type("Cart", (Account,), {"idle_timeout_ms": "5m"})]},
+            "^Cart.idle_timeout_ms: '5m' is not a whole",
+        ),
+        ({"actors": [type("Cart", (Account,), {"type_name": "\0"})]}, rf"^Cart.type_name: '\\x00' {NO_NAME}"),
+        (
+            {"actors": [type("Cart", (Account,), {"__init__": lambda _, sku: sku})]},
+            "^Cart: .* without arguments: .*'sku'",
+        ),
+    ],
+)
+def test_a_host_names_what_it_cannot_use(given: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CALLBOARD_ADDRESS", "here")
+    with pytest.raises((TypeError, ValueError), match=text):
+        Host(**{"listen": "127.0.0.1:7301", "cluster": "127.0.0.1:50005", "actors": [Account]} | given)
+
+
+@pytest.mark.parametrize(
+    ("settings", "given", "text"),
+    [
+        (HostSettings, {"metrics": "9464"}, "^metrics: '9464' is not host:port"),
+        (HostSettings, {"weight": -1}, "^weight: -1 is not a whole number from 1 on"),
+        (HostSettings, {"weight": 20_000}, "^weight: 20000 is above 10000"),
+        (HostSettings, {"leave_timeout_ms": "20s"}, "^leave_timeout_ms: '20s' is not a whole number from 0 on"),
+        (HostSettings, {"labels": {"zone": 1}}, "^labels: {'zone': 1} is no mapping of texts to texts"),
+        (CallSettings, {"timeout_ms": 0.5}, "^timeout_ms: 0.5 is not a whole number from 1 on: give an int"),
+        (CallSettings, {"payload_bytes_max": 2**31}, "^payload_bytes_max: 2147483648 is above 1073741824"),
+        (RuntimeLimits, {"retain_ms": None}, "^retain_ms: None is not a whole number from 0 on"),
+        (ReminderSettings, {"page": 0}, "^page: 0 is not a whole number from 1 on"),
+    ],
+)
+def test_settings_name_the_field_that_is_wrong(settings: Any, given: dict[str, Any], text: str) -> None:
+    with pytest.raises(ValueError, match=text):
+        settings(**given)
+
+
+def test_a_host_may_listen_on_all_addresses_if_it_names_one() -> None:
+    host = Host(listen="0.0.0.0:7301", advertise="10.0.0.1:7301", cluster="127.0.0.1:50005", actors=[Account])
+    assert host.address == "10.0.0.1:7301"
+
+
+def test_a_program_whose_host_cannot_start_ends_with_one_line() -> None:
+    async def main() -> None:
+        async with Host(listen="0.0.0.0:7301", cluster="127.0.0.1:1", actors=[Account]):
+            raise NotImplementedError
+
+    with pytest.raises(SystemExit) as ended:
+        run(main())
+    assert ended.value.code == "listen: nobody can dial 0.0.0.0:7301; `advertise` names an address of this host"
+
+
+def test_annotations_that_no_call_needs_may_have_names_that_only_type_checkers_know() -> None:
+    """Python 3.14 evaluates annotations late without the import from `__future__`."""
+    source = """
+class Job(Actor):
+    pool: Pool
+    def __init__(self, pool: Pool | None = None) -> None: ...
+    async def on_deactivate(self, reason: Reason) -> None: ...
+"""
+    names: dict[str, Any] = {"Actor": Actor}
+    exec(compile(source, "job.py", "exec", dont_inherit=sys.version_info >= (3, 14)), names)  # noqa: S102
+    assert ActorType.of(names["Job"]).name == "Job"
+
+
+async def test_state_that_is_declared_in_init_is_refused() -> None:
+    class Late(Account):
+        def __init__(self) -> None:
+            self.cents = persistent(int)
+
+    async with ActorTestCluster(actors=[Late]) as cluster:
+        with pytest.raises(ActivationFailedError, match="declare cents in the body of the class"):
+            await cluster.client.actor(Late, "a").owner()

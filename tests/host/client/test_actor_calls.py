@@ -1,0 +1,353 @@
+"""Calls as applications make them: between actors, cancelled, streamed, beside a running turn, and too large."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import ClassVar
+
+import pytest
+
+from callboard.host import (
+    ActivationFailedError,
+    Actor,
+    ActorFailedError,
+    BadCallError,
+    CallSettings,
+    Client,
+    NotServedError,
+    OutcomeUnknownError,
+    ReentrancyError,
+    method,
+    persistent,
+)
+from callboard.host.client.results import AHEAD_MAX
+from callboard.testing import ActorTestCluster
+
+
+class Session(Actor):
+    """A conversation. `ended`: how its turns came to an end."""
+
+    mailbox_max = 2
+    ended: ClassVar[list[str]] = []
+
+    async def on_activate(self) -> None:
+        self.stopped = asyncio.Event()
+        self.parts = 0
+
+    @method
+    async def pass_on(self, others: list[str]) -> list[str]:
+        if not others:
+            return [self.context.actor_id]
+        return [self.context.actor_id, *await self.context.actor(Session, others[0]).pass_on(others[1:])]
+
+    @method
+    async def think(self) -> None:
+        try:
+            await self.stopped.wait()
+            Session.ended.append("thought")
+        except asyncio.CancelledError:
+            Session.ended.append("cancelled")
+            raise
+
+    @method
+    async def answer(self, parts: int, pause_ms: int = 0) -> AsyncIterator[str]:
+        try:
+            for part in range(parts):
+                if self.stopped.is_set():
+                    raise EOFError("stopped")
+                self.parts += 1
+                yield str(part)
+                await asyncio.sleep(pause_ms / 1000)
+        finally:
+            Session.ended.append(f"answered {self.parts}")
+
+    @method(interleave=True)
+    async def stop(self) -> int:
+        self.stopped.set()
+        return self.parts
+
+    @method(interleave=True)
+    async def follow(self) -> AsyncIterator[int]:
+        while True:
+            yield self.parts
+            await asyncio.sleep(1)
+
+    @method
+    async def size(self, text: str, times: int) -> str:
+        Session.ended.append("ran")
+        return text * times
+
+
+@pytest.fixture(params=["near", "far"])
+async def session(request: pytest.FixtureRequest) -> AsyncIterator[Session]:
+    """A session in the caller's own host, or in another one."""
+    Session.ended = []
+    async with ActorTestCluster(actors=[Session], hosts=2, calls=CallSettings(payload_bytes_max=2_000)) as cluster:
+        home = "host-1" if request.param == "near" else "host-2"
+        actor_id = next(each for each in map(str, range(99)) if cluster.owner(Session, each) == home)
+        yield cluster.hosts["host-1"].client.actor(Session, actor_id)
+
+
+class Export(Actor):
+    cursor = persistent(int)
+
+    @method
+    async def rows(self, rows: int, every: int) -> AsyncIterator[int]:
+        for row in range(rows):
+            if row % every == every - 1:
+                self.cursor = row
+            yield row
+        self.cursor = rows
+
+
+@pytest.mark.parametrize("reader", ["host-1", "host-2"])
+async def test_a_stream_lasts_while_its_reader_takes_results_wherever_its_changes_fall(reader: str) -> None:
+    async with ActorTestCluster(actors=[Export], hosts=2) as cluster:
+        export = cluster.hosts[reader].client.actor(Export, "a")
+        for every in (1, 10, AHEAD_MAX, AHEAD_MAX + 1, 70):
+            taken = 0
+            async for _ in export.rows(70, every):
+                taken += 1
+                await asyncio.sleep(1)
+            assert taken == 70
+
+
+async def test_an_actor_calls_others_through_its_context() -> None:
+    async with ActorTestCluster(actors=[Session], hosts=3) as cluster:
+        first = cluster.client.actor(Session, "a")
+        assert await first.pass_on(["b", "c", "d"]) == ["a", "b", "c", "d"]
+        with pytest.raises(ActorFailedError) as failed:
+            await first.pass_on(["b", "a"])
+        assert isinstance(failed.value.__cause__, ActorFailedError)
+        assert failed.value.__cause__.error_type == ReentrancyError.__name__
+
+
+async def test_a_call_that_is_given_up_cancels_its_turn(session: Session) -> None:
+    call = asyncio.ensure_future(session.think())
+    await asyncio.sleep(0.1)
+    call.cancel()
+    await asyncio.sleep(0.1)
+    assert Session.ended == ["cancelled"]
+    with pytest.raises(OutcomeUnknownError):
+        await asyncio.wait_for(session.think(), 60)  # the deadline of calls is 10 s
+    await asyncio.sleep(0.1)
+    assert Session.ended == ["cancelled"] * 2
+    assert await session.pass_on([]), "the actor serves others"
+
+
+@pytest.mark.parametrize(("patience_s", "error"), [(None, OutcomeUnknownError), (1.5, TimeoutError)])
+async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
+    patience_s: float | None, error: type[Exception]
+) -> None:
+    """A silent connection is not used again, also if its callers never wait until their deadlines."""
+    async with ActorTestCluster(actors=[Session], calls=CallSettings(timeout_ms=2_000)) as cluster:
+        session = cluster.client.actor(Session, "a")
+        assert await session.pass_on([]) == ["a"]
+        cluster.network.cut("client", "host-1")
+        with pytest.raises(error):
+            await asyncio.wait_for(session.pass_on([]), patience_s)
+        with pytest.raises(NotServedError, match="accepts no connection"):
+            await session.pass_on([])
+        cluster.network.heal("client", "host-1")
+        assert await session.pass_on([]) == ["a"]
+
+
+async def test_results_are_streamed_no_further_than_the_reader_takes_them(session: Session) -> None:
+    assert [part async for part in session.answer(100)] == [str(part) for part in range(100)]
+    parts = session.answer(1_000)
+    assert [await anext(parts) for _ in range(3)] == ["0", "1", "2"]
+    await asyncio.sleep(1)
+    ahead = await session.stop() - 100 - 3
+    assert 0 < ahead <= AHEAD_MAX + 1
+    with pytest.raises(ActorFailedError, match="EOFError: stopped"):
+        [part async for part in parts]
+    assert Session.ended == ["answered 100", f"answered {100 + 3 + ahead}"]
+
+
+async def test_a_stream_lasts_as_long_as_both_sides_go_on(session: Session) -> None:
+    parts = session.answer(1_000, pause_ms=9_000)
+    taken = [await anext(parts) for _ in range(5)]
+    assert taken[-1] == "4", "each part has the time of a call"
+    await parts.aclose()  # type: ignore[attr-defined]
+    await asyncio.sleep(0.1)
+    assert Session.ended == ["answered 5"]
+    with pytest.raises(OutcomeUnknownError, match="still ran at the call's deadline"):
+        [part async for part in session.answer(2, pause_ms=60_000)]
+    parts = session.answer(60)  # more than the actor may be ahead
+    for part in range(60):
+        assert await anext(parts) == str(part), "a slow reader gets everything"
+        await asyncio.sleep(9)
+    parts = session.answer(1_000)
+    await anext(parts)
+    await asyncio.sleep(60)  # a reader that takes nothing does not block the actor
+    assert await session.pass_on([])
+    with pytest.raises(OutcomeUnknownError, match="or its reader took none"):
+        [part async for part in parts]
+
+
+async def test_a_reader_that_leaves_while_results_come_is_no_failure_of_the_actor(
+    session: Session, caplog: pytest.LogCaptureFixture
+) -> None:
+    parts = session.answer(1_000)
+    await anext(parts)
+    await parts.aclose()  # type: ignore[attr-defined]
+    await asyncio.sleep(0.1)
+    assert "an actor raised an exception" not in caplog.text
+
+
+async def test_readers_of_what_happens_do_not_hold_up_a_move() -> None:
+    async with ActorTestCluster(actors=[Session], hosts=2) as cluster:
+        followed = asyncio.ensure_future(_count(cluster.client))
+        await asyncio.sleep(700)  # longer than an idle activation lives
+        began_ms = cluster.clock.now_ms()
+        await cluster.move(Session, "a")
+        assert cluster.clock.now_ms() - began_ms < 1_000, "the drain time was not needed"
+        assert await followed >= 700
+        assert await cluster.client.actor(Session, "a").pass_on([])
+
+
+async def _count(client: Client) -> int:
+    """Count the values that a reader gets until the activation ends."""
+    count = 0
+    try:
+        async for _ in client.actor(Session, "a").follow():
+            count += 1
+    except OutcomeUnknownError:
+        return count
+    raise AssertionError("the stream ended by itself")
+
+
+async def test_a_host_names_its_own_limit_before_the_method_runs() -> None:
+    Session.ended = []
+    async with ActorTestCluster(actors=[Session], calls=CallSettings(payload_bytes_max=2_000)) as cluster:
+        cluster.client.settings = CallSettings(payload_bytes_max=10_000)
+        with pytest.raises(BadCallError, match="the host accepts arguments of 2000"):
+            await cluster.client.actor(Session, "a").size("x" * 5_000, 0)
+        assert Session.ended == []
+        assert len(await cluster.client.actor(Session, "a").size("x", 5_000)) == 5_000
+
+
+class Lobby(Actor):
+    left: ClassVar[list[int]] = []
+
+    @method(interleave=True)
+    async def follow(self, number: int) -> AsyncIterator[None]:
+        try:
+            yield
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(number / 100)
+            self.left.append(number)
+
+
+async def test_each_follower_cleans_up_when_its_actor_moves() -> None:
+    Lobby.left.clear()
+    async with ActorTestCluster(actors=[Lobby], hosts=2) as cluster:
+        streams = [cluster.client.actor(Lobby, "a").follow(number) for number in range(3)]
+        for stream in streams:
+            await anext(stream)
+        await cluster.stop(cluster.owner(Lobby, "a"))
+        assert Lobby.left == [0, 1, 2]
+
+
+class Batch(Actor):
+    reports = 0
+
+    @method(interleave=True)
+    async def fan_out(self) -> int:
+        await asyncio.gather(*(self.context.actor(Batch, worker).work() for worker in "xyz"))
+        return self.reports
+
+    @method
+    async def work(self) -> None:
+        await self.context.actor(Batch, "all").report()
+
+    @method
+    async def report(self) -> None:
+        before = self.reports
+        await asyncio.sleep(1)
+        self.reports = before + 1
+
+
+@pytest.mark.parametrize(("reentrant", "reports"), [(False, 3), (True, 1)])
+async def test_branches_of_one_chain_take_turns_unless_the_actor_is_reentrant(
+    reentrant: bool, reports: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Batch, "reentrant", reentrant)
+    async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
+        assert await cluster.client.actor(Batch, "all").fan_out() == reports
+
+
+async def test_a_host_that_the_program_lets_leave_has_not_stopped_by_itself() -> None:
+    async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
+        host = cluster.hosts["host-1"]
+        await cluster.stop("host-1")
+        await host.__aexit__(None)
+
+
+class Survey(Actor):
+    steps = persistent(int)
+
+    @method
+    async def begin(self) -> AsyncIterator[None]:
+        self.steps += 1
+        yield
+        self.steps += 1
+        self.task = asyncio.create_task(self.context.actor(Survey, "a").step())
+
+    @method
+    async def step(self) -> int:
+        self.steps += 1
+        return self.steps
+
+
+async def test_a_task_does_not_belong_to_a_stream_whose_method_has_returned() -> None:
+    async with ActorTestCluster(actors=[Survey]) as cluster:
+        survey = cluster.client.actor(Survey, "a")
+        async for _ in survey.begin():
+            await asyncio.sleep(1)
+        assert await survey.step() == 4
+
+
+class Hall(Actor):
+    mailbox_max = 5
+
+    async def on_activate(self) -> None:
+        await asyncio.sleep(0.1)
+
+    @method(interleave=True)
+    async def stay(self) -> int:
+        self.guests = guests = getattr(self, "guests", 0) + 1
+        await asyncio.sleep(1)
+        self.guests -= 1
+        return int(guests)
+
+
+async def test_interleaving_calls_that_waited_for_the_activation_are_bounded_too() -> None:
+    async with ActorTestCluster(actors=[Hall]) as cluster:
+        calls = [cluster.client.actor(Hall, "a").stay() for _ in range(20)]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        assert max(each for each in results if isinstance(each, int)) == Hall.mailbox_max
+
+
+async def test_a_frozen_exception_of_on_activate_reaches_the_caller() -> None:
+    @dataclass(frozen=True)
+    class ClosedError(Exception):
+        pass
+
+    class ClosedHall(Hall):
+        async def on_activate(self) -> None:
+            raise ClosedError
+
+    async with ActorTestCluster(actors=[ClosedHall]) as cluster:
+        with pytest.raises(ActivationFailedError, match="ClosedError") as failed:
+            await cluster.client.actor(ClosedHall, "a").stay()
+        assert failed.value.error_type.endswith("ClosedError")
+
+
+async def test_a_new_host_does_not_get_a_name_that_the_test_has_used() -> None:
+    async with ActorTestCluster(actors=[Hall], hosts=1) as cluster:
+        await cluster.add_host("host-2")
+        assert await cluster.add_host() == "host-3"

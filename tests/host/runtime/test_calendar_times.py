@@ -1,0 +1,52 @@
+"""Times by the calendar, also where clocks are put forward and back."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+
+import pytest
+
+from callboard.host.runtime.cron import next_time_ms
+
+
+def ms(text: str) -> int:
+    return round(datetime.fromisoformat(text).timestamp() * 1000)
+
+
+def times(schedule: str, after: str, count: int) -> list[str]:
+    """In UTC, each looked up from the one before, as hosts do."""
+    found, now_ms = [], ms(after)
+    for _ in range(count):
+        now_ms = next_time_ms(schedule, now_ms)
+        found.append(f"{datetime.fromtimestamp(now_ms / 1000, UTC):%d %H:%M}")
+    return found
+
+
+@pytest.mark.parametrize(
+    ("schedule", "after", "expected"),
+    [
+        ("0 9 * * MON-FRI Europe/Berlin", "2026-03-27T12:00Z", ["30 07:00", "31 07:00"]),
+        ("30 2 * * * Europe/Berlin", "2026-03-28T12:00Z", ["29 01:00", "30 00:30"]),  # half past two is left out
+        ("30 2 * * * Europe/Berlin", "2026-10-24T12:00Z", ["25 00:30", "26 01:30"]),  # half past two comes twice
+        ("30 2 * * * Europe/Berlin", "2026-10-25T01:10Z", ["26 01:30"]),  # asked between both
+        ("0 * * * * Europe/Berlin", "2026-10-24T23:30Z", ["25 00:00", "25 01:00", "25 02:00"]),
+        ("0 0 29 2 * UTC", "2026-01-01T00:00Z", ["29 00:00"]),
+    ],
+)
+def test_times_follow_the_clock_on_the_wall(schedule: str, after: str, expected: list[str]) -> None:
+    assert times(schedule, after, len(expected)) == expected
+
+
+@pytest.mark.parametrize(
+    ("schedule", "text"),
+    [
+        ("0 9 * * MON-FRI", "'MON-FRI' is no time zone; write five fields and a zone"),
+        ("0 9 * * * Europe", "'Europe' is no time zone"),
+        ("0 0 9 * * * UTC", "6 fields stand before the time zone, not 5"),
+        ("61 9 * * * UTC", "Bad minute"),
+    ],
+)
+def test_what_is_no_schedule_is_named(schedule: str, text: str) -> None:
+    with pytest.raises(ValueError, match=f"^schedule '{re.escape(schedule)}': {text}"):
+        next_time_ms(schedule, 0)

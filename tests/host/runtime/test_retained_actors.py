@@ -1,0 +1,338 @@
+"""Turns and last turns of actors that move: nobody cancels them, and nobody else waits for them.
+
+Calls that belong within or beside such a turn reach the actor at its former host; all others wait at its new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from itertools import cycle
+
+import pytest
+
+from callboard.host import Actor, DeactivationReason, OutcomeUnknownError, method
+from callboard.protos.generated import admin_pb2
+from callboard.server.hosts.driver import NativeRunner
+from callboard.testing import ActorTestCluster
+from callboard.transport import StatusError
+
+MINUTE_MS = 60_000
+TURN_MS = 12 * MINUTE_MS
+BUSY, IDLE = 30, 4
+DRAIN_MS, LEASE_MS = 1_500, 6_000
+
+
+class Export(Actor):
+    """Some exports take twelve minutes. Each notes where it runs, so that two of one actor at once are seen."""
+
+    begun: Counter[str]
+    running: Counter[str]
+    most: int
+
+    @method
+    async def write(self) -> str:
+        actor_id = self.context.actor_id
+        Export.begun[actor_id] += 1
+        Export.running[actor_id] += 1
+        Export.most = max(Export.most, Export.running[actor_id])
+        try:
+            await asyncio.sleep(TURN_MS / 1000)
+            await self.context.save(b"written")
+        finally:
+            Export.running[actor_id] -= 1
+        return actor_id
+
+    @method(interleave=True)
+    async def write_beside(self) -> str:
+        return await self.write()
+
+    @method
+    async def ask(self) -> int:
+        Export.most = max(Export.most, Export.running[self.context.actor_id] + 1)
+        return 1
+
+
+@pytest.fixture(autouse=True)
+def nothing_has_run() -> None:
+    Export.begun, Export.running, Export.most = Counter(), Counter(), 0
+    Talk.turns = Talk.most = 0
+
+
+both_kinds_of_methods = pytest.mark.parametrize("name", ["write", "write_beside"])
+
+
+async def writing(cluster: ActorTestCluster, actor_id: str, name: str) -> asyncio.Task[str]:
+    """An export that runs in the method of this name."""
+    export = cluster.client.actor(Export, actor_id, timeout_ms=2 * TURN_MS)
+    turn: asyncio.Task[str] = asyncio.ensure_future(getattr(export, name)())
+    await cluster.advance(1000)
+    return turn
+
+
+async def replace_everything(cluster: ActorTestCluster) -> list[asyncio.Task[bool]]:
+    """Two hosts join, each of the first three is replaced, and another replica leads. Returns the stops of the first
+    three, which wait for turns."""
+    await cluster.add_host()
+    stops = []
+    for name in ("host-1", "host-2", "host-3"):
+        host, process = cluster.hosts[name], cluster.processes[name]
+        stops.append(process.start(host.leave()))
+        await cluster.advance(MINUTE_MS)
+        await cluster.add_host()
+        if name == "host-2":
+            await cluster.stop("replica-1")
+            await cluster.advance(MINUTE_MS)
+    await cluster.add_host()
+    return stops
+
+
+async def test_long_turns_survive_a_rolling_deploy_and_nobody_waits_for_them() -> None:
+    """Only the limit of an orderly stop is set: the default would cut off turns of twelve minutes."""
+    async with ActorTestCluster(actors=[Export], hosts=3, replicas=3, leave_timeout_ms=2 * TURN_MS) as cluster:
+        client, waits = cluster.client, list[int]()
+        turns = [
+            asyncio.ensure_future(client.actor(Export, f"busy-{n}", timeout_ms=2 * TURN_MS).write())
+            for n in range(BUSY)
+        ]
+
+        async def ask_again(actor_id: str) -> None:
+            while changing:
+                began_ms = cluster.clock.now_ms()
+                await client.actor(Export, actor_id).ask()
+                waits.append(cluster.clock.now_ms() - began_ms)
+                await asyncio.sleep(1)
+
+        changing = True
+        others = [asyncio.ensure_future(ask_again(f"idle-{n}")) for n in range(IDLE)]
+        await cluster.advance(1000)
+        stops = await replace_everything(cluster)
+        changing = False
+        await asyncio.gather(*others)
+        assert max(waits) <= DRAIN_MS
+        assert not any(stop.done() for stop in stops)
+        assert [await turn for turn in turns] == [f"busy-{n}" for n in range(BUSY)]
+        assert [await stop for stop in stops] == [True] * 3
+        assert set(Export.begun.values()) == {1}
+        assert Export.most == 1
+
+
+async def move_to(cluster: ActorTestCluster, actor: type[Actor], name: str) -> None:
+    """Drain all hosts but one."""
+    for draining in (False, True):
+        for host in cluster.hosts:
+            if (host != name) is draining:
+                mark = admin_pb2.MarkHostRequest(namespace="test", host=host, draining=draining)
+                await cluster.operate("MarkHost", mark)
+    await cluster.until(lambda: cluster.owner(actor, "a") == name and cluster.settled(), f"{name} serves all")
+
+
+class Game(Actor):
+    """Writes its state only at its end, which takes two seconds."""
+
+    async def on_activate(self) -> None:
+        self.score = int(await self.context.load() or b"0")
+
+    @method
+    async def hit(self) -> int:
+        self.score += 1
+        return self.score
+
+    async def on_deactivate(self, reason: DeactivationReason) -> None:
+        await asyncio.sleep(2)
+        await self.context.save(str(self.score).encode())
+
+
+@pytest.mark.parametrize("change", ["stop", "move", "add_host"])
+async def test_a_slow_last_turn_loses_no_state(change: str) -> None:
+    async with ActorTestCluster(actors=[Game], hosts=2) as cluster:
+        games = [cluster.client.actor(Game, str(number)) for number in range(20)]
+        for game in games:
+            await game.hit()
+        changes: dict[str, Callable[[], object]] = {
+            "stop": lambda: cluster.stop("host-1"),
+            "move": lambda: cluster.move(Game, "0"),
+            "add_host": cluster.add_host,
+        }
+        await changes[change]()  # type: ignore[misc]
+        assert [await game.hit() for game in games] == [2] * 20
+
+
+@both_kinds_of_methods
+async def test_a_turn_beyond_the_limit_of_a_stop_is_cut_off_and_the_actor_does_not_wait_for_the_lease(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with ActorTestCluster(actors=[Export], hosts=2, leave_timeout_ms=MINUTE_MS) as cluster:
+        turn = await writing(cluster, "a", name)
+        began_ms = cluster.clock.now_ms()
+        await cluster.stop(cluster.owner(Export, "a"))
+        assert await cluster.client.actor(Export, "a").ask() == 1
+        assert cluster.clock.now_ms() - began_ms < MINUTE_MS + LEASE_MS
+        with pytest.raises(OutcomeUnknownError):
+            await turn
+    assert any("turns are cancelled" in each.message and f"Export/a.{name}" in each.message for each in caplog.records)
+
+
+@both_kinds_of_methods
+async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Only that one."""
+    async with ActorTestCluster(actors=[Export], hosts=2, replicas=3) as cluster:
+        await move_to(cluster, Export, "host-1")
+        turns = [await writing(cluster, each, name) for each in "ab"]
+        await move_to(cluster, Export, "host-2")
+        await cluster.advance(MINUTE_MS)
+        loads = [runner.moved_turns(each) for runner, each in told(cluster)]
+        assert [[(turn.actor_id, turn.method) for turn in named] for named in loads if named] == [
+            [("a", name), ("b", name)]
+        ]
+        assert all(MINUTE_MS <= turn.runs_ms <= 2 * MINUTE_MS for named in loads for turn in named)
+        request = admin_pb2.CancelTurnRequest(namespace="test", actor_type="Export", actor_id="a")
+        await cluster.operate("CancelTurn", request)
+        assert await cluster.client.actor(Export, "a").ask() == 1
+        with pytest.raises(OutcomeUnknownError, match="an operator cancelled the turn"):
+            await turns[0]
+        assert not turns[1].done()
+        with pytest.raises(StatusError, match="no host finishes a turn of this actor"):
+            await cluster.operate("CancelTurn", request)
+        turns[1].cancel()
+    assert sum("an operator cancels the turn" in each.message for each in caplog.records) == 1
+
+
+def told(cluster: ActorTestCluster) -> list[tuple[NativeRunner, int]]:
+    """The leader's view of the namespace, for each host."""
+    runners = [runner for each in cluster.replicas.values() for runner in each.native_runners().values()]
+    incarnations = [host.runner.protocol.incarnation for host in cluster.hosts.values()]
+    return [(runner, each) for runner in runners for each in incarnations]
+
+
+# -- calls within and beside a moved turn ------------------------------------------------------------------------------
+
+
+class Talk(Actor):
+    """A long conversation: its turn goes on until `stop`, and asks a Friend whenever it is told to."""
+
+    reentrant = True
+    turns = 0
+    most = 0
+    """Turns of all instances that ran at once."""
+
+    async def on_activate(self) -> None:
+        self.heard: list[str] = []
+        self.ask, self.stopped = asyncio.Event(), False
+        self.news = asyncio.Event()
+
+    @method
+    async def talk(self) -> list[str]:
+        Talk.turns += 1
+        Talk.most = max(Talk.most, Talk.turns)
+        try:
+            while not self.stopped:
+                await self.ask.wait()
+                self.ask.clear()
+                if not self.stopped:
+                    await self.context.actor(Friend, "f").answer(self.context.actor_id)
+            return self.heard
+        finally:
+            Talk.turns -= 1
+
+    @method(interleave=True)
+    async def poll(self, seconds: float) -> bool:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.ask.wait(), seconds)
+        return self.stopped
+
+    @method(interleave=True)
+    async def poll_too(self, seconds: float) -> bool:
+        return await self.poll(seconds)
+
+    @method
+    async def hear(self, word: str) -> int:
+        self.heard.append(word)
+        self.news.set()
+        return len(self.heard)
+
+    @method(interleave=True)
+    async def go_on(self, *, stop: bool) -> int:
+        self.stopped = stop
+        self.ask.set()
+        return Talk.turns
+
+    @method(interleave=True)
+    async def listen(self) -> AsyncIterator[str]:
+        await self.news.wait()
+        for word in self.heard:
+            yield word
+
+
+class Friend(Actor):
+    @method
+    async def answer(self, actor_id: str) -> int:
+        return await self.context.actor(Talk, actor_id).hear("hello")
+
+
+async def talking(cluster: ActorTestCluster) -> asyncio.Task[list[str]]:
+    """A conversation that runs at host-1."""
+    await move_to(cluster, Talk, "host-1")
+    turn = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=2 * TURN_MS).talk())
+    await cluster.advance(1000)
+    return turn
+
+
+@pytest.mark.parametrize("moves", [["host-2"], ["host-2", "host-1"], ["host-2", "host-3"]], ids=["once", "back", "on"])
+async def test_a_moved_turn_is_called_back_and_stopped(moves: list[str]) -> None:
+    async with ActorTestCluster(actors=[Talk, Friend], hosts=3) as cluster:
+        turn, talk = await talking(cluster), cluster.client.actor(Talk, "a")
+        for name in moves:
+            await move_to(cluster, Talk, name)
+        other = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=2 * TURN_MS).hear("new here"))
+        words = [word async for word in listening(cluster)]
+        assert words == ["hello"]
+        assert not other.done()
+        began_ms = cluster.clock.now_ms()
+        assert await talk.go_on(stop=True) == 1
+        assert await turn == ["hello"]
+        assert await other == 1
+        assert cluster.clock.now_ms() - began_ms <= DRAIN_MS
+        assert Talk.most == 1
+
+
+async def listening(cluster: ActorTestCluster) -> AsyncIterator[str]:
+    """Listen to the conversation, and have it call a friend, who calls back."""
+    talk = cluster.client.actor(Talk, "a")
+    heard = talk.listen()
+    first = asyncio.ensure_future(anext(heard))
+    await talk.go_on(stop=False)
+    yield await first
+    async for word in heard:
+        yield word
+
+
+async def test_a_stop_reaches_an_interleaving_call_that_holds_up_a_move() -> None:
+    async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
+        await move_to(cluster, Talk, "host-1")
+        poll = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=TURN_MS).poll(600))
+        await cluster.advance(1000)
+        await move_to(cluster, Talk, "host-2")
+        await cluster.client.actor(Talk, "a").go_on(stop=True)
+        assert await poll
+        assert await cluster.client.actor(Talk, "a").hear("new here") == 1
+
+
+@pytest.mark.parametrize(("names", "seconds"), [(["poll"], 15), (["poll", "poll_too"], 1.5)])
+async def test_interleaving_calls_that_overlap_do_not_outlast_a_stop(names: list[str], seconds: float) -> None:
+    """A host that stops waits for 20 s. With two methods, each call begins while only the other method runs."""
+    async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
+        talk, polls = cluster.client.actor(Talk, "a", timeout_ms=MINUTE_MS), list[asyncio.Task[bool]]()
+
+        async def poll_each_second() -> None:
+            for name in cycle(names):
+                polls.append(asyncio.ensure_future(getattr(talk, name)(seconds)))
+                await asyncio.sleep(1)
+
+        polling = asyncio.ensure_future(poll_each_second())
+        await cluster.advance(15_700)
+        await cluster.stop(cluster.owner(Talk, "a"))
+        polling.cancel()
+        assert not any(await asyncio.gather(*polls))

@@ -1,0 +1,488 @@
+"""Two releases of an application run beside each other. Values with newer fields pass through hosts of the older one.
+
+Each path of a value is tried: into the state, out of it, and from one actor to another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from collections.abc import AsyncIterator, Callable
+from dataclasses import astuple, dataclass, field, make_dataclass, replace
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from http import HTTPStatus
+from types import SimpleNamespace
+from typing import Annotated, Any, Literal, TypedDict, cast
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
+from callboard.host.actor.definition import Turn
+from callboard.host.actor.state import Persistent
+from callboard.host.serialization.encoding import decode_plain, encode
+from callboard.host.serialization.unknown_fields import TRIALS_MAX, unknown_fields, with_unknown
+from callboard.testing import ActorTestCluster
+
+
+@dataclass
+class Person:
+    """As the older release has it."""
+
+    name: str = ""
+
+
+@dataclass
+class NewerPerson(Person):
+    """As the newer release has it."""
+
+    email: str = ""
+
+
+ANN = NewerPerson("Ann", "ann@example.com")
+
+
+class Archive(Actor):
+    """An actor that only the newer release has."""
+
+    person = persistent(NewerPerson)
+
+    @method
+    async def keep(self, person: NewerPerson) -> None:
+        self.person = person
+
+    @method
+    async def get(self) -> NewerPerson:
+        return self.person
+
+
+class ArchiveOfOlderRelease(Actor):
+    """By which hosts of the older release call it."""
+
+    type_name = "Archive"
+
+    @method
+    async def keep(self, person: Person) -> None: ...
+
+    @method
+    async def get(self) -> Person:
+        return Person()
+
+
+@dataclass
+class People:
+    found: list[Person] = field(default_factory=list)
+
+
+class Desk(Actor):
+    """An actor at a host of the older release."""
+
+    people = persistent(People)
+
+    @method
+    async def add(self, person: Person) -> None:
+        self.people.found.append(person)
+
+    @method
+    async def replace_first(self, person: Person) -> None:
+        self.people.found[0] = person
+
+    @method
+    async def fetch(self) -> None:
+        self.people.found.append(await self.context.actor(ArchiveOfOlderRelease, "a").get())
+
+    @method
+    async def everybody(self) -> list[Person]:
+        return self.people.found
+
+    @method
+    async def each(self) -> AsyncIterator[Person]:
+        for person in self.people.found:
+            yield person
+
+    @method
+    async def archive(self) -> None:
+        await self.context.actor(ArchiveOfOlderRelease, "a").keep(self.people.found[0])
+
+    @method
+    async def archive_later(self) -> None:
+        """In a task that goes on when the turn is over."""
+        self.task = asyncio.get_running_loop().create_task(self.archive())
+
+    @method
+    async def pass_on(self, person: Person) -> Person:
+        archive = self.context.actor(ArchiveOfOlderRelease, "a")
+        await archive.keep(person)
+        return await archive.get()
+
+
+class DeskOfNewerRelease(Actor):
+    """By which callers of the newer release call it."""
+
+    type_name = "Desk"
+
+    @method
+    async def add(self, person: NewerPerson) -> None: ...
+
+    @method
+    async def replace_first(self, person: NewerPerson) -> None: ...
+
+    @method
+    async def fetch(self) -> None: ...
+
+    @method
+    async def everybody(self) -> list[NewerPerson]:
+        return []
+
+    @method
+    async def each(self) -> AsyncIterator[NewerPerson]:
+        yield ANN
+
+    @method
+    async def archive(self) -> None: ...
+
+    @method
+    async def archive_later(self) -> None: ...
+
+    @method
+    async def pass_on(self, person: NewerPerson) -> NewerPerson:
+        return person
+
+
+async def test_newer_fields_pass_through_an_older_host() -> None:
+    async with ActorTestCluster(actors=[Desk, Archive], hosts=2) as cluster:
+        desk, archive = cluster.client.actor(DeskOfNewerRelease, "a"), cluster.client.actor(Archive, "a")
+        assert await desk.pass_on(ANN) == ANN, "from call to call"
+        await desk.fetch()
+        assert await desk.everybody() == [ANN], "from a result into the state, and out of it"
+        for archived in (desk.archive, desk.archive_later):
+            await archive.keep(NewerPerson())
+            await archived()
+            await cluster.advance(1000)
+            assert await archive.get() == ANN, "from the state into a call"
+        await cluster.kill(cluster.owner(Desk, "a"))
+        assert [person async for person in desk.each()] == [ANN], "from the store into a stream"
+        await desk.replace_first(NewerPerson("Ann", "new@example.com"))
+        assert await desk.everybody() == [NewerPerson("Ann", "new@example.com")], "not those of the replaced object"
+
+
+def test_a_turn_remembers_the_unknown_fields_of_its_last_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("callboard.host.actor.definition.RECEIVED_MAX", 2)
+    turn = cast("Turn", SimpleNamespace(received=[]))
+    for _ in range(3):
+        Turn.receive(turn, Person(ANN.name), msgspec.msgpack.encode(ANN), decode_plain)
+    assert len(turn.received) == 2
+
+
+class Shop(Actor):
+    @method
+    async def greet(self, person: Person) -> str:
+        return person.name
+
+    @method
+    async def owner(self) -> Person:
+        return ANN
+
+
+async def test_an_object_of_a_subclass_is_refused_if_it_would_lose_fields() -> None:
+    async with ActorTestCluster(actors=[Shop]) as cluster:
+        shop = cluster.client.actor(Shop, "a")
+        with pytest.raises(BadCallError, match=r"argument person of Shop\.greet: `person\.email` would be lost"):
+            await shop.greet(ANN)
+        with pytest.raises(ActorFailedError, match=r"result of Shop\.owner: `result\.email` would be lost"):
+            await shop.owner()
+        assert await shop.greet(Person("Bob")) == "Bob"
+
+
+@dataclass
+class Task:
+    """Has only values that other objects have too, so that nothing shows which object a copy was made of."""
+
+    number: int = 0
+    tries: int = 0
+
+
+@dataclass
+class NewerTask(Task):
+    note: str = ""
+
+
+def tried(task: Task) -> Task:
+    return replace(task, tries=task.tries + 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "notes"),
+    [
+        (lambda tasks: [tasks[0], tried(tasks[1]), tasks[2]], "abc"),
+        (lambda tasks: list(map(tried, tasks)), "abc"),
+        (lambda tasks: [replace(task, number=task.number + 3) for task in tasks], "abc"),
+        (lambda tasks: list(map(tried, reversed(tasks))), "cba"),
+        (lambda tasks: list(map(tried, tasks[1:])), "bc"),
+        (lambda tasks: [*tasks[1:], Task(3)], "bc-"),
+        (lambda tasks: [*tasks[:2], Task(3, 1)], "ab-"),
+        (lambda tasks: [Task(3), *tasks], "-abc"),
+    ],
+)
+def test_changed_copies_in_a_list_keep_newer_fields(change: Callable[[list[Task]], list[Task]], notes: str) -> None:
+    old, new = Persistent(list[Task], 1, None), Persistent(list[NewerTask], 1, None)
+    stored = new.encode([NewerTask(number, note=note) for number, note in enumerate("abc")])
+    tasks = old.decode(stored)
+    unknown = old.unknown_fields(tasks, stored)
+    assert unknown is not None
+    tasks = change(tasks)
+    stored, _ = old.with_fields([unknown], tasks, old.encode(tasks))
+    assert "".join(task.note or "-" for task in new.decode(stored)) == notes
+
+
+@pytest.mark.parametrize("key", [5000, "tea", 0.5, Decimal(1), UUID(int=1), datetime(2000, 1, 1, tzinfo=UTC)])
+def test_a_copy_that_has_moved_keeps_newer_fields(key: Any) -> None:
+    item = make_dataclass("Item", [("key", type(key)), ("pieces", int, 1)])
+    newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
+    old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
+    stored = new.encode([newer_item(key, note="a"), newer_item(key, note="b")])
+    items = old.decode(stored)
+    unknown = old.unknown_fields(items, stored)
+    assert unknown is not None
+    items = [replace(items[1], pieces=2), item(key)]
+    assert [each.note for each in new.decode(old.with_fields([unknown], items, old.encode(items))[0])] == ["b", ""]
+
+
+def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> None:
+    item = make_dataclass("Item", [("id", str), ("reply_to", str, "")])
+    newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
+    old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
+    stored = new.encode([newer_item("first", note="a")])
+    items = old.decode(stored)
+    unknown = old.unknown_fields(items, stored)
+    assert unknown is not None
+    items.append(item("second", reply_to=items[0].id))
+    assert [each.note for each in new.decode(old.with_fields([unknown], items, old.encode(items))[0])] == ["a", ""]
+
+
+@pytest.mark.parametrize("title", ["", "a title that only one item has"])
+@pytest.mark.parametrize(("before", "after", "note"), [("p", "q", ""), ("p", "p", "a"), ("", "p", "a")])
+def test_an_object_with_another_id_gets_no_fields_of_the_one_it_replaces(
+    title: str, before: str, after: str, note: str
+) -> None:
+    item = make_dataclass("Item", [("id", str), ("title", str)])
+    newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
+    old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
+    items = old.decode(stored := new.encode([newer_item(before, title, "a")]))
+    unknown = old.unknown_fields(items, stored)
+    assert unknown is not None
+    items.append(item(after, items.pop().title))
+    assert new.decode(old.with_fields([unknown], items, old.encode(items))[0])[0].note == note
+
+
+class Keyed(TypedDict):
+    id: str
+
+
+@dataclass
+class Logged:
+    items: list[Keyed] = field(default_factory=list)
+    log: list[dict[str, Any]] = field(default_factory=list)
+
+
+def test_a_copy_in_a_plain_dict_takes_no_unknown_field_from_the_originals() -> None:
+    declared, items = Persistent(Logged, 1, None), [{"id": "t1", "due": 1}, {"id": "t2", "due": 2}]
+    stored = declared.encode({"items": items})
+    value = declared.decode(stored)
+    unknown = declared.unknown_fields(value, stored)
+    assert unknown is not None
+    value.log.append(dict(value.items[0]))
+    assert encode(items) in declared.with_fields([unknown], value, declared.encode(value))[0]
+
+
+def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value() -> None:
+    def decode(payload: bytes) -> dict[str, Any]:
+        plain = decode_plain(payload)
+        collected = {key: plain[key] for key in plain.keys() & {"tag"}}
+        return {"id": uuid4(), "name": plain.get("former", plain["name"]), "collected": collected}
+
+    person = Person("new")
+    unknown = unknown_fields(
+        person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), decode, is_state=False
+    )
+    assert unknown is not None
+    assert with_unknown(person, encode(person), [unknown], decode, is_state=False) == {"name": "new", "email": "a"}
+
+
+def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: pytest.LogCaptureFixture) -> None:
+    def decode(payload: bytes) -> Person:
+        plain = decode_plain(payload)
+        return Person(plain.get("former", plain["name"]))
+
+    def sent_on(plain: dict[str, Any]) -> Any:
+        unknown = unknown_fields(person := Person("new"), encode(plain), decode, is_state=False)
+        assert unknown is not None
+        return with_unknown(person, encode(person), [unknown], decode, is_state=False)
+
+    kept = {"name": "new", **{f"field_{number}": number for number in range(TRIALS_MAX - 1)}}
+    many = {**kept, "one_more": 1, "two_more": 2}
+    assert sent_on(many) == many
+    assert sent_on({"former": "old", **kept}) == kept
+    assert not caplog.records
+    assert sent_on({"former": "old", **many}) == sent_on({"former": "old", **many}) == kept
+    (line,) = caplog.messages
+    assert "drops unknown fields" in line
+    assert "Person" in line
+
+
+def after_turn(kind: Any, plain: Any, change: Callable[[Any], Any] = lambda value: value) -> Any:
+    """Return what a host stores when it has loaded `plain`, and `change` has returned the next state."""
+    declared = Persistent(dict.__class_getitem__((str, kind)), 1, None)
+    state = declared.decode(stored := declared.encode({"state": plain}))
+    unknown = declared.unknown_fields(state, stored)
+    assert unknown is not None
+    state["state"] = change(state["state"])
+    stored, _ = declared.with_fields([unknown], state, declared.encode(state))
+    return Persistent(dict[str, Any], 1, None).decode(stored)["state"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "shared"),
+    [
+        (Literal["active"], "active"),
+        (Literal[5000], 5000),
+        (ZoneInfo, ZoneInfo("UTC")),
+        (re.Pattern, re.compile("a+")),
+        (HTTPStatus, HTTPStatus.GONE),
+        (Annotated[str, pydantic.AfterValidator(sys.intern)], "interned"),
+        (int, 7),
+        (str, "a"),
+    ],
+)
+def test_a_value_that_python_shares_does_not_make_an_object_a_copy(kind: Any, shared: Any) -> None:
+    user = pydantic.create_model("User", name=(str, ...), shared=(kind, ...))
+    stored = [{"name": "Ann", "shared": shared, "admin": True}]
+    after = after_turn(list.__class_getitem__(user), stored, lambda users: [*users, user(name="Bob", shared=shared)])
+    assert [each.get("admin") for each in after] == [True, None]
+
+
+@given(
+    pairs=st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3)), unique=True),
+    hook=st.sampled_from(
+        [
+            lambda tasks: sorted(tasks, key=astuple),
+            lambda tasks: [each for each in tasks if each.tries],
+            lambda tasks: tasks[-2:],
+        ]
+    ),
+)
+def test_a_class_that_sorts_or_filters_at_each_load_leaves_each_item_its_fields(
+    pairs: list[tuple[int, int]], hook: Callable[[list[Task]], list[Task]]
+) -> None:
+    board = pydantic.create_model("Board", tasks=(Annotated[list[Task], pydantic.AfterValidator(hook)], ...))
+    tasks = [{"number": number, "tries": tries, "note": [number, tries]} for number, tries in pairs]
+    for each in after_turn(board, {"tasks": tasks, "title": ""})["tasks"]:
+        assert each["note"] == [each["number"], each["tries"]]
+
+
+def test_a_class_that_sorts_a_dict_at_each_load_leaves_each_item_its_fields() -> None:
+    by_day = pydantic.AfterValidator(lambda days: dict(sorted(days.items())))
+    board = pydantic.create_model("Board", days=(Annotated[dict[date, Person], by_day], ...))
+    stored = {"days": {day: {"name": "Ann", "note": day} for day in ("2000-01-02", "2000-01-01")}}
+    assert after_turn(board, stored) == stored
+
+
+class Ranked(msgspec.Struct, frozen=True, rename="pascal"):
+    rank: int
+    id: int
+
+
+RANKED = [{"Rank": 1, "Id": 1, "Note": "a"}, {"Rank": 2, "Id": 2, "Note": "b"}]
+
+
+def test_tuples_in_a_set_keep_the_unknown_fields_of_their_objects() -> None:
+    stored = [[number, {"Rank": 0, "Id": 0, "Note": number}] for number in range(9)]
+    assert sorted(after_turn(set[tuple[int, Ranked]], stored)) == stored
+
+
+def test_the_id_decides_which_object_a_new_one_replaces() -> None:
+    swapped = after_turn(list[Ranked], RANKED, lambda _: [Ranked(2, 1), Ranked(1, 2)])
+    assert [each.get("Note") for each in swapped] == ["a", "b"]
+    assert "Note" not in after_turn(Ranked, RANKED[0], lambda _: Ranked(1, 3))
+    kept = after_turn(dict[str, Ranked], {"now": RANKED[0]}, lambda it: {"now": Ranked(5, 1), "before": it["now"]})
+    assert [each.get("Note") for each in kept.values()] == ["a", "a"]
+
+
+def test_a_new_object_with_the_default_id_inherits_nothing_from_one_that_has_moved() -> None:
+    stored = {"now": {"Rank": 1, "Id": 0, "Note": "a"}}
+    after = after_turn(dict[str, Ranked], stored, lambda it: {"now": Ranked(0, 0), "before": it["now"]})
+    assert [each.get("Note") for each in after.values()] == [None, "a"]
+
+
+def test_a_class_that_changes_values_at_each_load_leaves_each_item_its_fields() -> None:
+    limited = Annotated[int, pydantic.AfterValidator(lambda number: min(number, 10))]
+    user = pydantic.create_model("User", name=(Annotated[str, pydantic.AfterValidator(str.lower)], ...), n=(limited, 0))
+    stored = [{"name": "Ann", "n": 15, "note": "a"}, {"name": "Bob", "n": 10, "note": "b"}]
+    assert [each.get("note") for each in after_turn(list.__class_getitem__(user), stored)] == ["a", "b"]
+
+
+@given(st.lists(st.lists(st.integers(0, 3), unique=True, min_size=1), min_size=1))
+def test_sets_in_a_list_keep_their_own_fields(sets: list[list[int]]) -> None:
+    stored = [[{"Rank": 0, "Id": each, "Note": at} for each in ids] for at, ids in enumerate(sets)]
+    for at, members in enumerate(after_turn(list[frozenset[Ranked]], stored)):
+        assert {each.get("Note") for each in members} == {at}
+
+
+def test_sorted_items_keep_their_fields_when_decoding_changes_their_inner_lists() -> None:
+    class Tagged(pydantic.BaseModel):
+        name: str
+        tags: list[Annotated[str, pydantic.AfterValidator(str.lower)]]
+
+    by_name = pydantic.AfterValidator(lambda items: sorted(items, key=lambda each: each.name))
+    board = pydantic.create_model("Board", items=(Annotated[list[Tagged], by_name], ...))
+    stored = [{"name": name, "tags": [tag], "note": name} for name, tag in zip("bac", "XxX", strict=True)]
+    assert [each.get("note") for each in after_turn(board, {"items": stored})["items"]] == ["a", "b", "c"]
+
+
+def test_a_renamed_id_pairs_items_that_their_class_filters_and_changes() -> None:
+    class Board(msgspec.Struct):
+        items: list[Ranked]
+
+        def __post_init__(self) -> None:
+            self.items = [Ranked(1, self.items[-1].id)]
+
+    assert after_turn(Board, {"items": RANKED})["items"] == [{"Rank": 1, "Id": 2, "Note": "b"}]
+
+
+@pytest.mark.parametrize(("former_id", "note"), [(0, "a"), (1, None), (2, "a")])
+def test_a_new_state_inherits_unless_the_former_state_had_another_id(former_id: int, note: str | None) -> None:
+    stored, decode = encode({"Rank": 1, "Id": former_id, "Note": "a"}), msgspec.msgpack.Decoder(Ranked).decode
+    unknown, new = unknown_fields(decode(stored), stored, decode, is_state=True), Ranked(5, 2)
+    assert unknown is not None
+    assert with_unknown(new, encode(new), [unknown], decode, is_state=True).get("Note") == note
+
+
+class Card(Actor):
+    person = persistent(Person)
+
+    @method
+    async def keep(self, person: Person) -> None:
+        self.person = person
+
+    @method
+    async def get(self) -> Person:
+        self.person = Person(self.person.name.upper())
+        return self.person
+
+
+class CardOfNewerRelease(Archive):
+    type_name = "Card"
+
+
+async def test_a_result_has_the_unknown_fields_that_its_turn_saves() -> None:
+    async with ActorTestCluster(actors=[Card]) as cluster:
+        card = cluster.client.actor(CardOfNewerRelease, "a")
+        await card.keep(ANN)
+        assert await card.get() == replace(ANN, name="ANN")

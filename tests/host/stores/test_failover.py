@@ -1,0 +1,144 @@
+"""`PostgresStore` with a real database that hangs, or fails over to a standby that lacks commits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any, ClassVar
+
+import asyncpg
+import pytest
+
+from callboard.host import (
+    Actor,
+    ActorKey,
+    PostgresStore,
+    Reminder,
+    StaleFenceError,
+    StoreFloor,
+    StoreUnavailableError,
+    method,
+    persistent,
+)
+from callboard.host.stores.base import StoreNotYetError
+from callboard.testing import ActorTestCluster
+from harness.cluster.postgres import PostgresServer, Standby
+from harness.cluster.processes import wait_until
+from tests.host.stores.test_fence_check import context
+
+KEY = ActorKey("shop", "Cart", "ada")
+
+
+class Counter(Actor):
+    count = persistent(int)
+    fences: ClassVar[list[int]] = []
+
+    @method
+    async def add(self, amount: int) -> int:
+        Counter.fences.append(self.context.fence)
+        self.count += amount
+        return self.count
+
+
+@pytest.fixture
+def primary() -> Iterator[PostgresServer]:
+    with PostgresServer() as server:
+        server.sql("CREATE ROLE application LOGIN", "CREATE DATABASE shop OWNER application")
+        yield server
+
+
+async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_actors_again(
+    primary: PostgresServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("callboard.testing.cluster._SharedStore.may_fail_over", True, raising=False)
+    with Standby(primary) as standby:
+        servers = ",".join(f"127.0.0.1:{server.port}" for server in (primary, standby))
+        dsn = f"postgresql://application@{servers}/shop"
+        with pytest.raises(StoreNotYetError, match="the server is a standby, or takes no writes"):
+            await PostgresStore(f"postgresql://application@127.0.0.1:{standby.port}/shop", timeout_ms=60_000).open()
+        store = PostgresStore(dsn, timeout_ms=60_000)
+        async with ActorTestCluster(actors=[Counter], hosts=2, store=store) as cluster:
+            counters = [cluster.client.actor(Counter, str(number)) for number in range(8)]
+            assert [await each.add(1) for each in counters] == [1] * 8
+            await store.save(KEY, b"without a floor", expected_version=0, fence=6)
+            standby.cut_off()
+            await store.load(KEY, 7)
+            assert [await each.add(10) for each in counters] == [11] * 8
+            old_fence = Counter.fences[-1]
+            standby.take_over()
+
+            other, application = PostgresStore(dsn), await asyncpg.connect(dsn)
+            await other.open()
+            with pytest.raises(StaleFenceError, match="has failed over, and may have forgotten fences"):
+                await other.save(KEY, b"late", expected_version=1, fence=6)
+            with pytest.raises(asyncpg.RaiseError, match="the database has failed over"):
+                await application.execute(PostgresStore.fence_check(context(6)))
+            assert await other.floor("unused") == StoreFloor()
+
+            await cluster.advance(30_000)
+            assert [await each.add(0) for each in counters] == [1] * 8, "no actor shows what the database forgot"
+            assert [await each.add(1) for each in counters] == [2] * 8
+            with pytest.raises(StaleFenceError):
+                await other.load(ActorKey("test", "Counter", "7"), old_fence)
+            await other.close()
+            await application.close()
+    assert not [record for record in caplog.records if record.name.startswith("asyncpg")]
+
+
+async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: PostgresServer) -> None:
+    """The server would show it to everybody. The errors name what was slow."""
+    dsn = primary.dsn("shop")
+    patient, hasty = PostgresStore(dsn, timeout_ms=60_000), PostgresStore(dsn, timeout_ms=2_000, connections_max=2)
+    await patient.open()
+    await hasty.open()
+    keys = [ActorKey("shop", "Cart", str(number)) for number in range(5)]
+    for key in keys:
+        await patient.load(key, 1)
+    primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
+    primary.stop()  # a reload would reach the sessions at a time that no query shows
+    primary.start()
+
+    def writes(store: PostgresStore, one: ActorKey, other: ActorKey) -> list[asyncio.Future[Any]]:
+        """A single statement, and a transaction."""
+        reminder = Reminder(other, "r", 0, None, b"", "t")
+        accesses = store.save(one, b"v", expected_version=0, fence=1), store.save_reminder(reminder, fence=1)
+        return [asyncio.ensure_future(access) for access in accesses]
+
+    watcher = await asyncpg.connect(dsn)
+
+    async def waiting() -> int:
+        return int(await watcher.fetchval("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
+
+    async def two_wait() -> bool:
+        return await waiting() == 2
+
+    cancelled = writes(patient, *keys[:2])
+    await wait_until(two_wait, what="both commits wait for the standby")
+    for write in cancelled:
+        write.cancel()
+    timed_out = [*writes(hasty, *keys[2:4]), asyncio.ensure_future(hasty.load(keys[4], 1))]
+    for access, slow in zip(
+        timed_out, ["answer a statement within 2000 ms"] * 2 + ["of the pool were busy"], strict=True
+    ):
+        with pytest.raises(StoreUnavailableError, match=f"store postgresql://127.0.0.1:{primary.port}/shop: .*{slow}"):
+            await access
+    assert await waiting() == 4
+    assert await watcher.fetchval("SELECT count(value) FROM callboard_actor") == 0
+    assert await watcher.fetchval("SELECT count(*) FROM callboard_reminder") == 0
+    for each in (patient, hasty, watcher):
+        await each.close()
+
+
+async def test_the_wait_for_a_free_connection_has_no_limit_while_the_database_answers(
+    database_server: PostgresServer,
+) -> None:
+    store = PostgresStore(database_server.new_database(), connections_max=1, timeout_ms=60_000)
+    await store.open()
+    loop = asyncio.get_running_loop()
+    async with store._connection():
+        waiting = asyncio.ensure_future(store.load(KEY, 1))
+        await asyncio.sleep(0)
+        time = loop.time
+        loop.time = lambda: time() + 61  # type: ignore[method-assign]
+    assert (await waiting).version == 0
+    await store.close()

@@ -1,0 +1,284 @@
+"""A job that ends its reminder in its own transaction counts once, however the transaction and the handler end."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, ClassVar
+
+import asyncpg
+import pytest
+
+from callboard.host import (
+    Actor,
+    ActorContext,
+    ActorFailedError,
+    CallError,
+    PostgresStore,
+    ReminderQuery,
+    SqliteStore,
+    StoreUnavailableError,
+    method,
+    persistent,
+)
+from callboard.host.runtime.reminders import Reminders
+from callboard.testing import ActorTestCluster
+
+HOUR_MS = 3_600_000
+REFUSED = (sqlite3.IntegrityError, asyncpg.RaiseError)
+
+
+class Database:
+    """The application's side of a store. `place`: a dsn, or the path of a file."""
+
+    def __init__(self, place: str | Path) -> None:
+        self.place = place
+        self.store = SqliteStore(place) if isinstance(place, Path) else PostgresStore(place, timeout_ms=60_000)
+
+    async def run(self, *statements: str, end: str = "COMMIT") -> list[tuple[Any, ...]]:
+        """Run a transaction. Returns the rows of its last statement."""
+        if isinstance(self.place, Path):
+            with closing(sqlite3.connect(self.place, timeout=60, isolation_level=None)) as file:
+                file.execute("BEGIN IMMEDIATE")
+                rows = [file.execute(statement).fetchall() for statement in statements][-1]
+                file.execute(end)
+                return rows
+        connection = await asyncpg.connect(self.place)
+        try:
+            await connection.execute("BEGIN")
+            rows = [await connection.fetch(statement) for statement in statements][-1]
+            await connection.execute(end)
+            return [tuple(row) for row in rows]
+        finally:
+            await connection.close()
+
+
+class Job(Actor):
+    """Its first attempt ends as its id says."""
+
+    count = persistent(int)
+    database: ClassVar[Database]
+    tasks: ClassVar[list[asyncio.Future[Any]]] = []
+
+    @method
+    async def plan(self, period_ms: int | None) -> None:
+        await self.context.remind("'r' %s :a ?", due_ms=1000, period_ms=period_ms)
+
+    @method
+    async def add(self, amount: int) -> int:
+        self.count += amount
+        return self.count
+
+    @method(interleave=True)
+    async def look(self) -> int:
+        return self.count
+
+    @method
+    async def finish(self) -> None:
+        self.database.store.finish(self.context)
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        self.count += 1
+        self.name = name
+        await (ENDS[self.context.actor_id] if self.context.attempt == 1 else commits)(self)
+
+    def statements(self) -> tuple[str, str]:
+        finish = self.database.store.finish(self.context)
+        assert not set(finish) & set("%:?$"), "drivers would take these for parameters"
+        return f"INSERT INTO result VALUES ('{self.context.actor_id}')", finish  # noqa: S608
+
+
+ENDS: dict[str, Callable[[Job], Awaitable[None]]] = {}
+
+
+def end(function: Callable[[Job], Awaitable[None]]) -> Callable[[Job], Awaitable[None]]:
+    ENDS[function.__name__] = function
+    return function
+
+
+@end
+async def commits(job: Job) -> None:
+    await job.database.run(*job.statements())
+
+
+@end
+async def loses_the_answer(job: Job) -> None:
+    await commits(job)
+    raise ConnectionError
+
+
+@end
+async def loses_the_answer_and_tries_again(job: Job) -> None:
+    await commits(job)
+    job.count += 1
+    with suppress(*REFUSED):
+        await commits(job)
+
+
+@end
+async def rolls_back_silently(job: Job) -> None:
+    await job.database.run(*job.statements(), end="ROLLBACK")
+
+
+@end
+async def rolls_back_and_tries_again(job: Job) -> None:
+    await rolls_back_silently(job)
+    await commits(job)
+
+
+@end
+async def gives_up_and_commits_late(job: Job) -> None:
+    async def late(statements: tuple[str, str]) -> None:
+        await asyncio.sleep(0.5)
+        with suppress(*REFUSED):
+            await job.database.run(*statements)
+
+    Job.tasks.append(asyncio.ensure_future(late(job.statements())))
+    raise TimeoutError
+
+
+@end
+async def saves_afterwards(job: Job) -> None:
+    await commits(job)
+    job.count += 1
+    await job.context.save_state()
+    job.count -= 1
+
+
+@end
+async def cancels_the_reminder_first(job: Job) -> None:
+    await job.context.cancel_reminder(job.name)
+    await commits(job)
+
+
+async def _sets_itself_anew(job: Job) -> None:
+    await job.context.remind(job.name, due_ms=HOUR_MS, payload=b"successor")
+    assert [each.payload for each in await job.context.reminders()] == [b"successor"]
+
+
+def _after_setting_itself_anew(ending: Callable[[Job], Awaitable[None]]) -> None:
+    async def both(job: Job) -> None:
+        await _sets_itself_anew(job)
+        await ending(job)
+
+    ENDS[f"anew and {ending.__name__}"] = both
+
+
+for each in (commits, rolls_back_silently, gives_up_and_commits_late):
+    _after_setting_itself_anew(each)
+
+
+@_after_setting_itself_anew
+async def commits_twice_without_state(job: Job) -> None:
+    job.count -= 1
+    await commits(job)
+    with suppress(*REFUSED):
+        await commits(job)
+    job.count += 1
+
+
+@end
+async def rolls_back_and_sets_itself_anew(job: Job) -> None:
+    await rolls_back_silently(job)
+    await _sets_itself_anew(job)
+    await commits(job)
+
+
+@end
+async def commits_and_sets_itself_anew(job: Job) -> None:
+    await commits(job)
+    await _sets_itself_anew(job)
+    with suppress(*REFUSED):
+        await commits(job)
+    raise ConnectionError
+
+
+@end
+async def loses_the_store_with_the_answer(job: Job) -> None:
+    load = job.database.store.load_reminder
+
+    async def fail_once(key: Any, name: str, *, fence: int) -> Any:
+        if key.actor_id != job.context.actor_id:
+            return await load(key, name, fence=fence)
+        del job.database.store.load_reminder
+        raise StoreUnavailableError("no answer")
+
+    await commits(job)
+    job.database.store.load_reminder = fail_once  # type: ignore[method-assign]
+    raise ConnectionError
+
+
+async def _while_a_caller_looks(job: Job, how: str) -> None:
+    async def look() -> None:
+        with suppress(CallError):
+            seen = await job.context.actor(Job, job.context.actor_id).look()
+            assert how == "COMMIT", f"a caller has seen {seen}, which was rolled back"
+
+    statements = job.statements()
+    Job.tasks.append(asyncio.ensure_future(look()))
+    await asyncio.sleep(0.1)
+    await job.database.run(*statements, end=how)
+
+
+@end
+async def commits_while_a_caller_looks(job: Job) -> None:
+    await _while_a_caller_looks(job, "COMMIT")
+
+
+@end
+async def rolls_back_while_a_caller_looks(job: Job) -> None:
+    await _while_a_caller_looks(job, "ROLLBACK")
+
+
+@pytest.fixture
+async def cluster(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ActorTestCluster]:
+    place = tmp_path / "state.db" if kind == "sqlite" else request.getfixturevalue("database_server").new_database()
+    Job.database, Job.tasks = Database(place), []
+    await Job.database.run("CREATE TABLE result (job TEXT)")
+    async with ActorTestCluster(actors=[Job], hosts=2, store=Job.database.store) as cluster:
+        yield cluster
+
+
+async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
+    jobs = {name: cluster.client.actor(Job, name) for name in ENDS}
+    for job in jobs.values():
+        await job.plan(period_ms)
+    await cluster.advance(10_000)
+    await asyncio.gather(*Job.tasks)
+    once = dict.fromkeys(ENDS, 1)
+    assert dict(await Job.database.run("SELECT job, count(*) FROM result GROUP BY job")) == once
+    assert {name: await job.add(0) for name, job in jobs.items()} == once, "the activation knows what is stored"
+    assert [await job.add(1) for job in jobs.values()] == [2] * len(ENDS), "and its version"
+    left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
+    successors = {"anew and commits", "anew and commits_twice_without_state"}
+    successors |= {"rolls_back_and_sets_itself_anew", "commits_and_sets_itself_anew"}
+    assert {each.key.actor_id: each.period_ms for each in left if each.payload} == dict.fromkeys(successors)
+    assert [each.attempts for each in left] == [0] * (len(ENDS) - 1 if period_ms else len(successors))
+    assert all(each.due_at_ms > cluster.clock.wall_ms() for each in left)
+
+
+@pytest.mark.parametrize("period_ms", [None, HOUR_MS])
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
+    await each_job_counts_once(cluster, period_ms)
+    with pytest.raises(ActorFailedError, match="finish is only for on_reminder, and test/Job/a is not in it"):
+        await cluster.client.actor(Job, "a").finish()
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+@pytest.mark.parametrize("bug", ["the host does not ask what is stored", "the host believes in each commit"])
+async def test_seeded_bugs_are_noticed(cluster: ActorTestCluster, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if "ask" in bug:
+        monkeypatch.setattr(ActorContext, "_finishing", False)
+    else:
+        load = Reminders._load
+
+        async def nothing_left(reminders: Reminders, activation: Any, name: str) -> Any:
+            return None if activation.delivery else await load(reminders, activation, name)
+
+        monkeypatch.setattr(Reminders, "_load", nothing_left)
+    with pytest.raises(AssertionError):
+        await each_job_counts_once(cluster, None)

@@ -1,0 +1,209 @@
+"""StoreHasOneCluster: placement clusters one after the other, or two that live at once, in front of one state store."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+
+import pytest
+
+from callboard.cli.dev_server import WAIT_BEGINS, announce_waits
+from callboard.core.state.commands import RaiseGeneration
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.host import (
+    Actor,
+    ActorFailedError,
+    HostRefusedError,
+    MemoryStore,
+    PostgresStore,
+    StateStore,
+    StoreFloor,
+    method,
+    persistent,
+)
+from callboard.protos.generated import admin_pb2
+from callboard.testing import ActorTestCluster, run
+from callboard.testing.cluster import NAMESPACE
+from tests.support.cart import Cart
+
+DAY_MS = 86_400_000
+LONG = HandoffSettings(lease_ms=30_000, failure_timeout_ms=31_000)
+
+
+class LaterGeneration(ActorTestCluster):
+    """Begins in a later generation, as with the memory engine or after a restore, which take the time in seconds."""
+
+    generation = 0
+
+    async def _create_namespace_after(self, former: StoreFloor) -> None:
+        """Waits for the leases of the former cluster, as a cluster in production does."""
+        await self._create_namespace()
+
+    async def _start_hosts(self, names: Sequence[str]) -> None:
+        leader_epoch = self.replicas["replica-1"].leader_epoch
+        if self.generation and not self.hosts and leader_epoch is not None:
+            await leader_epoch.proposer.propose(RaiseGeneration(self.generation))
+        await super()._start_hosts(names)
+
+
+async def live(store: StateStore, handoff: HandoffSettings | None = None, generation: int = 0) -> tuple[int, int]:
+    """One life of a cluster, in which a cart moves. Returns what its first call was answered, and how long the start
+    took."""
+    cluster = LaterGeneration(actors=[Cart], hosts=2, store=store, handoff=handoff)
+    cluster.generation = generation
+    began_ms = cluster.clock.now_ms()
+    async with cluster:
+        took_ms = cluster.clock.now_ms() - began_ms
+        first = await cluster.client.actor(Cart, "a").add()
+        await cluster.move(Cart, "a")
+        assert await cluster.client.actor(Cart, "a").add() == first + 1
+    return first, took_ms
+
+
+async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_it(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    store, short = MemoryStore(), HandoffSettings()
+    lives = [(short, 0), (LONG, 1_700_000_000), (short, 1_750_000_000), (short, 0), (short, 1_600_000_000), (LONG, 0)]
+    took_ms = []
+    for number, (handoff, generation) in enumerate(lives):
+        first, start_ms = await live(store, handoff, generation)
+        assert first == 2 * number + 1
+        took_ms.append(start_ms)
+    leases = [settings.lease_ms for settings, _ in lives]
+    assert took_ms[0] < leases[0], "nobody had the store before"
+    for before, own, start_ms in zip(leases[:-1], leases[1:], took_ms[1:], strict=True):
+        assert start_ms > max(before, own)
+    assert (
+        "actors wait up to 30 s for former leases, because the state store comes from before a restore" in caplog.text
+    )
+
+
+async def test_the_server_for_development_says_once_when_such_a_wait_begins_and_ends(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def watch(cluster: ActorTestCluster) -> None:
+        announced = set[str]()
+        while True:
+            await asyncio.sleep(0.5)
+            announced = announce_waits(cluster.replicas["replica-1"].state, announced)
+
+    store = MemoryStore()
+    for _ in range(2):  # only the second cluster waits
+        cluster = LaterGeneration(actors=[Cart], store=store, handoff=LONG)
+        watching = asyncio.ensure_future(watch(cluster))
+        async with cluster:
+            await cluster.advance(1000)
+            watching.cancel()
+    begins = WAIT_BEGINS.format(namespace=NAMESPACE, wait_s=30)
+    assert capsys.readouterr().err == f"{begins}\nThe wait of namespace {NAMESPACE} is over.\n"
+
+
+@pytest.mark.parametrize("in_postgres", [False, True])
+def test_a_test_cluster_begins_at_once_with_the_store_of_an_earlier_one(
+    in_postgres: bool, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+) -> None:
+    dsn = request.getfixturevalue("database_server").new_database() if in_postgres else None
+    in_memory, rarely = MemoryStore(), HandoffSettings(lease_ms=86_400_000, failure_timeout_ms=2 * 86_400_000)
+
+    async def count() -> int:
+        store = in_memory if dsn is None else PostgresStore(dsn)
+        async with ActorTestCluster(actors=[Cart], hosts=2, store=store, handoff=rarely) as cluster:
+            return await cluster.client.actor(Cart, "a").add()
+
+    assert [run(count()) for _ in range(3)] == [1, 2, 3]
+    assert "former leases" not in caplog.text
+
+
+class Alarm(Actor):
+    rings = persistent(int)
+
+    @method
+    async def set(self) -> None:
+        await self.context.remind("ring", due_ms=DAY_MS, period_ms=DAY_MS)
+
+    @method
+    async def look(self) -> tuple[datetime, int]:
+        return self.context.now(), self.rings
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        self.rings += 1
+
+
+async def test_the_date_goes_on_in_the_next_cluster_of_a_store() -> None:
+    store, dates = MemoryStore(), []
+    for days in (1, 2, 3):
+        async with ActorTestCluster(actors=[Alarm], store=store) as cluster:
+            alarm = cluster.client.actor(Alarm, "a")
+            if days == 1:
+                await alarm.set()
+            await cluster.advance(DAY_MS)
+            date, rings = await alarm.look()
+            dates.append(date)
+            assert (rings, (date - dates[0]).days) == (days, days - 1)
+    async with ActorTestCluster(actors=[Alarm]) as other:
+        assert await other.client.actor(Alarm, "a").look() == (dates[0] - timedelta(days=1), 0)
+
+
+async def test_two_clusters_that_live_do_not_take_the_store_from_each_other(caplog: pytest.LogCaptureFixture) -> None:
+    store = MemoryStore()
+    async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as first:
+        cart = first.client.actor(Cart, "a")
+        assert await cart.add() == 1
+        async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as second:
+            assert await second.client.actor(Cart, "a").add() == 2
+            with caplog.at_level(logging.ERROR):
+                for name in ("a", "b", "c", "d", "e", "not touched by the second cluster"):
+                    with pytest.raises(ActorFailedError, match=r"StoreTakenError: .*take-store test"):
+                        await first.client.actor(Cart, name).add()
+            lost = [each for each in caplog.records if "has lost the state store" in each.getMessage()]
+            assert 1 <= len(lost) <= 2, "each host says it once"
+            with pytest.raises(HostRefusedError, match="callboard namespace take-store test"):
+                await first.add_host()
+            assert await second.client.actor(Cart, "a").add() == 3
+            assert await second.client.actor(Cart, "b").add() == 1
+
+            await first.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
+            await first.until(lambda: not first.settled(), "the hosts have to join again")
+            await first.until(first.settled)
+            assert await first.client.actor(Cart, "a").add() == 4
+            with pytest.raises(ActorFailedError, match="StoreTakenError"):
+                await second.client.actor(Cart, "a").add()
+
+
+async def test_a_cluster_that_lost_the_race_for_a_store_is_refused() -> None:
+    class Raced(MemoryStore):
+        """Another cluster is a moment faster."""
+
+        async def set_floor(self, namespace: str, floor: object, *, replaces: str) -> bool:
+            if namespace not in self._floors:
+                async with ActorTestCluster(actors=[Cart], store=other):
+                    self._floors = other._floors
+            return await super().set_floor(namespace, floor, replaces=replaces)  # type: ignore[arg-type]
+
+    other, store = MemoryStore(), Raced()
+    with pytest.raises(HostRefusedError, match="belongs to another placement cluster"):
+        async with ActorTestCluster(actors=[Cart], store=store):
+            pass
+
+
+@pytest.mark.parametrize("fence", [-1, 1 << 62, ((1 << 31) - 2) << 32, (1 << 63) - 1, 1 << 64])
+async def test_no_number_in_a_store_takes_it_away_for_good(fence: int) -> None:
+    """An operator leads the cluster out, whatever stands in the floor and in the rows of actors."""
+    store = MemoryStore()
+    async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as cluster:
+        cart = cluster.client.actor(Cart, "a")
+        assert await cart.add() == 1
+        for number in range(1, 4):
+            store._floors[NAMESPACE] = StoreFloor(f"impostor {number}", fence)
+            store._fences = dict.fromkeys(store._fences, fence)
+            with pytest.raises(ActorFailedError, match="StoreTakenError"):
+                await cart.add()
+            with pytest.raises(HostRefusedError, match="callboard namespace take-store test"):
+                await cluster.add_host()
+            await cluster.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
+            await cluster.until(lambda: not cluster.settled(), "the hosts have to join again")
+            await cluster.until(cluster.settled)
+            assert await cart.add() == number + 1

@@ -1,0 +1,385 @@
+"""All state stores do the same (store_scenarios.py), and say in one line what is wrong with what they stand on."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from callboard.host import (
+    ActorKey,
+    Host,
+    MemoryStore,
+    PostgresStore,
+    Reminder,
+    SqliteStore,
+    StaleFenceError,
+    StateStore,
+    Stored,
+    StoreError,
+    StoreFloor,
+    StoreUnavailableError,
+    VersionConflictError,
+)
+from callboard.host.common.validation import SettingError
+from callboard.host.stores import postgres, sqlite
+from harness import seeded_bugs
+from harness.cluster.postgres import PgBouncer, PostgresServer
+from harness.cluster.processes import wait_until
+from harness.seeded_bugs import put_in
+from tests.host.stores.store_scenarios import BOB, KEY, SCENARIOS, Connect, StoreScenario
+from tests.support.cart import Cart
+
+KINDS = ("memory", "sqlite", "postgres", "pgbouncer")
+
+
+@pytest.fixture(scope="module")
+def pooler(database_server: PostgresServer) -> Iterator[PgBouncer]:
+    with PgBouncer(database_server) as pooler:
+        yield pooler
+
+
+@pytest.fixture
+async def handles() -> AsyncIterator[list[StateStore]]:
+    opened: list[StateStore] = []
+    yield opened
+    for store in opened:
+        await store.close()
+
+
+@pytest.fixture
+def connect(
+    request: pytest.FixtureRequest, kind: str, handles: list[StateStore], tmp_path: Path
+) -> Callable[[], object]:
+    """Opens one more handle on the data of this test."""
+    memory = MemoryStore()
+    dsn = request.getfixturevalue("database_server").new_database() if kind in {"postgres", "pgbouncer"} else ""
+    if kind == "pgbouncer":
+        dsn = request.getfixturevalue("pooler").dsn(dsn)
+
+    async def open_one() -> StateStore:
+        store: StateStore = memory
+        if kind == "sqlite":
+            store = SqliteStore(tmp_path / "state.db")
+        elif dsn:
+            store = PostgresStore(dsn, timeout_ms=60_000)
+        await store.open()
+        handles.append(store)
+        return store
+
+    return open_one
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.__name__)
+@pytest.mark.parametrize("kind", KINDS)
+async def test_conformance(kind: str, scenario: StoreScenario, connect: Connect) -> None:
+    await scenario(connect)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_deleted_actors_are_forgotten_after_a_while(connect: Connect) -> None:
+    store = await connect()
+    assert isinstance(store, SqliteStore | PostgresStore)
+    await store.save(BOB, b"v", expected_version=0, fence=7)
+    await store.save(KEY, b"v", expected_version=0, fence=7)
+    await store.delete(KEY, fence=7)
+    assert await store.forget_deleted("shop") == 0
+    with pytest.raises(StaleFenceError):
+        await store.load(KEY, 6)
+    assert await store.forget_deleted("other", after_ms=0) == 0
+    assert await store.forget_deleted("shop", after_ms=0) == 1
+    assert await store.load(KEY, 6) == Stored(None, 0)
+    assert await store.load(BOB, 7) == Stored(b"v", 1)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_few_accesses_wait_for_a_store(kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = await connect()
+    monkeypatch.setattr(f"callboard.host.{kind}.WAITING_MAX", 2)
+    for _ in range(2):
+        loaded = await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)), return_exceptions=True)
+        assert [type(each) for each in loaded] == [Stored, Stored, StoreUnavailableError]
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_the_next_release_leaves_a_store_to_this_one(
+    kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An invented release knows format 2, and adds a column to each table. Hosts of this release go on, and start."""
+    running = await connect()
+    tables = ("callboard_store", "callboard_actor", "callboard_reminder", "callboard_floor")
+    with monkeypatch.context() as release:
+        release.setattr(f"callboard.host.{kind}.FORMAT", 2)
+        release.setattr(sqlite, "_ADDED", [(table, "invented", "TEXT") for table in tables])
+        release.setattr(postgres, "_LACKS_SCHEMA", "SELECT true")
+        added = "".join(f"ALTER TABLE {table} ADD invented TEXT;" for table in tables)
+        release.setattr(postgres, "_SCHEMA", postgres._SCHEMA + added)
+        await connect()
+    for number, store in enumerate((running, await connect())):
+        key, floor = ActorKey(f"shop{number}", "Cart", "a"), StoreFloor("ours", 0, 1)
+        assert await store.set_floor(key.namespace, floor, replaces="")
+        assert await store.save_reminder(Reminder(key, "r", 1, None, b"", "t"), fence=1)
+        await store.save(key, b"v", expected_version=0, fence=1)
+        assert await store.load(key, 2) == Stored(b"v", 1)
+        await store.delete(key, fence=2)
+
+
+# -- seeded bugs -----------------------------------------------------------------------------------------
+
+
+class TwoSteps(MemoryStore):
+    """Compares, and writes a moment later."""
+
+    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+        self._check(key, fence)
+        present = (await self.load(key, 0)).version
+        await asyncio.sleep(0)
+        if present != expected_version:
+            raise VersionConflictError(f"{key} has version {present}, not {expected_version}")
+        self._values[key] = Stored(value, present + 1)
+        return present + 1
+
+
+@pytest.mark.parametrize(
+    "bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence", "stores_compare_only_versions"]
+)
+async def test_scenarios_catch_bugs_of_fences(bug: str) -> None:
+    with put_in(seeded_bugs.BUGS[bug]):
+        assert await scenarios_that_fail(MemoryStore)
+
+
+async def test_scenarios_catch_writes_in_two_steps() -> None:
+    assert await scenarios_that_fail(TwoSteps)
+
+
+async def scenarios_that_fail(kind: type[MemoryStore]) -> list[str]:
+    caught = []
+    for scenario in SCENARIOS:
+        store = kind()
+
+        async def connect(store: MemoryStore = store) -> StateStore:
+            return store
+
+        try:
+            async with asyncio.timeout(1):  # some bugs only show by never ending
+                await scenario(connect)
+        except (AssertionError, pytest.fail.Exception, StoreError, TimeoutError):
+            caught.append(scenario.__name__)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+    return caught
+
+
+# -- SQLite: what is wrong with the file -----------------------------------------------------------------
+
+
+async def opening(store: StateStore) -> str:
+    """Return the message of a store that cannot be opened."""
+    with pytest.raises(StoreUnavailableError) as caught:
+        await store.open()
+    await store.close()
+    return str(caught.value)
+
+
+async def test_sqlite_says_what_is_wrong_with_its_file(tmp_path: Path) -> None:
+    missing = tmp_path / "nowhere" / "state.db"
+    assert await opening(SqliteStore(missing)) == f"store {missing}: unable to open database file"
+    garbage = tmp_path / "garbage.db"
+    garbage.write_bytes(b"no database " * 500)
+    assert await opening(SqliteStore(garbage)) == f"store {garbage}: file is not a database"
+    newer = tmp_path / "newer.db"
+    with closing(sqlite3.connect(newer)) as connection:
+        connection.execute("PRAGMA user_version = 7")  # the application's own
+        await (store := SqliteStore(newer)).open()
+        await store.close()
+        assert connection.execute("PRAGMA user_version").fetchone() == (7,)
+        connection.executescript("UPDATE callboard_store SET format = 99")
+    text = f"store {newer} has format 99; this callboard knows formats up to 1"
+    assert await opening(SqliteStore(newer)) == text
+    with pytest.raises(StoreUnavailableError, match=r"closed.db is not open"):
+        await SqliteStore(tmp_path / "closed.db").load(KEY, 0)
+
+
+async def test_leases_in_an_sqlite_file_count_while_somebody_has_it_open(tmp_path: Path) -> None:
+    first, second = SqliteStore(tmp_path / "state.db"), SqliteStore(tmp_path / "state.db")
+    await first.open()
+    await first.set_floor("shop", StoreFloor("dev", 1 << 32, 120_000), replaces="")
+    for lease_ms in (120_000, 0):
+        await second.open()
+        assert await second.floor("shop") == StoreFloor("dev", 1 << 32, lease_ms)
+        await asyncio.gather(first.close(), second.close())
+
+
+async def test_a_host_waits_for_another_one_that_creates_the_same_sqlite_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "state.db"
+    with closing(sqlite3.connect(path, isolation_level=None, check_same_thread=False)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        assert await opening(SqliteStore(path, timeout_ms=20)) == f"store {path}: database is locked"
+        monkeypatch.setattr(sqlite, "sleep", lambda _: other.rollback())
+        await (store := SqliteStore(path, timeout_ms=60_000)).open()
+        await store.close()
+
+
+async def test_sqlite_that_is_locked_or_damaged(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    store = SqliteStore(path, timeout_ms=20)
+    await store.open()
+    await store.save(KEY, bytes(100_000), expected_version=0, fence=1)
+    with closing(sqlite3.connect(path, isolation_level=None)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        with pytest.raises(StoreUnavailableError, match=f"store {path}: database is locked"):
+            await store.save(KEY, b"v", expected_version=1, fence=1)
+        other.execute("ROLLBACK")
+    assert await store.save(KEY, bytes(100_000), expected_version=1, fence=1) == 2, "it goes on afterwards"
+    await store.close()
+    with pytest.raises(StoreUnavailableError, match="is not open"):
+        await store.load(KEY, 0)
+    content = bytearray(path.read_bytes())
+    content[4096:] = b"\xff" * (len(content) - 4096)
+    path.write_bytes(content)
+    text = await opening(SqliteStore(path))
+    assert text == f"store {path}: database disk image is malformed"
+
+
+async def test_sqlite_stores_nothing_in_a_file_that_somebody_has_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    store = SqliteStore(Path("state.db"))
+    await store.open()
+    monkeypatch.chdir("/")
+    await store.save(KEY, b"1", expected_version=0, fence=1)
+    for replaced in (False, True):
+        (tmp_path / "state.db").unlink(missing_ok=True)
+        if replaced:
+            (tmp_path / "state.db").touch()
+        with pytest.raises(StoreUnavailableError, match=r"state\.db was deleted or replaced while hosts use it"):
+            await store.save(KEY, b"2", expected_version=1, fence=1)
+    await store.close()
+
+
+# -- PostgreSQL: what is wrong with the server -----------------------------------------------------------
+
+
+async def test_postgres_says_what_is_wrong_with_its_server(database_server: PostgresServer) -> None:
+    text = await opening(PostgresStore(database_server.dsn("nowhere")))
+    assert text == f'store postgresql://127.0.0.1:{database_server.port}/nowhere: database "nowhere" does not exist'
+    secret = f"postgresql://nobody:s3cret@127.0.0.1:{database_server.port}/postgres"
+    text = await opening(PostgresStore(secret))
+    assert text == f'store postgresql://127.0.0.1:{database_server.port}/postgres: role "nobody" does not exist'
+    text = await opening(PostgresStore("postgresql://callboard@127.0.0.1:1/x", timeout_ms=60_000))
+    assert text.startswith("store postgresql://127.0.0.1:1/x: [Errno 111] Connect call failed")
+    with pytest.raises(SettingError, match="dsn begins with 'mysql', not with postgresql://"):
+        PostgresStore("mysql://h/d")
+    with pytest.raises(TypeError, match="dsn is NoneType, not a str"):
+        PostgresStore(None)  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match=r"dsn begins with 'postgresql\+asyncpg', as for SQLAlchemy: remove \+asyncpg"):
+        PostgresStore("postgresql+asyncpg://h/d")
+    for password in ("s3#cret", "s3/cret", "s3?cret", "s3[cret"):  # which cut the address in other places
+        with pytest.raises(SettingError, match=r"^dsn is no address of a database: in a password, write") as error:
+            PostgresStore(f"postgresql://user:{password}@h:5432/d")
+        assert "s3" not in str(error.value)
+    with pytest.raises(StoreUnavailableError, match="store postgresql://h:5432/d is not open"):
+        await PostgresStore("postgresql://h/d").load(KEY, 0)
+    assert PostgresStore("postgresql:///d?host=h&port=6432&password=s3cret").name == "postgresql://h:6432/d"
+
+
+async def test_postgres_of_a_newer_format(database_server: PostgresServer) -> None:
+    dsn = database_server.new_database()
+    store = PostgresStore(dsn)
+    await store.open()
+    async with store._transaction() as connection:
+        await connection.execute("UPDATE callboard_store SET format = 9")
+    await store.close()
+    text = await opening(PostgresStore(dsn))
+    assert "has format 9; this callboard knows formats up to 1" in text
+
+
+async def test_postgres_whose_tables_were_dropped_is_a_new_store(database_server: PostgresServer) -> None:
+    dsn = database_server.new_database()
+    former, new = PostgresStore(dsn), PostgresStore(dsn)
+    former_id = await former.open()
+    async with former._transaction() as connection:
+        await connection.execute("DROP TABLE callboard_store, callboard_actor, callboard_reminder, callboard_floor")
+    await former.close()
+    assert await new.open() != former_id
+    await new.close()
+
+
+async def test_hosts_may_open_a_new_database_at_once(database_server: PostgresServer) -> None:
+    dsn = database_server.new_database()
+    stores = [PostgresStore(dsn, connections_max=1) for _ in range(8)]
+    assert len(set(await asyncio.gather(*(store.open() for store in stores)))) == 1
+    await asyncio.gather(*(store.close() for store in stores))
+
+
+async def test_postgres_rows_that_are_locked(database_server: PostgresServer) -> None:
+    dsn = database_server.new_database()
+    store, other = PostgresStore(dsn, timeout_ms=2000), PostgresStore(dsn)
+    await other.open()  # it makes the tables, which may take longer than `store` waits
+    await store.open()
+    await other.save(KEY, b"v", expected_version=0, fence=1)
+    async with other._transaction() as connection:
+        await other._checked(connection, KEY, 1)
+        with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not answer a statement"):
+            await store.save(KEY, b"w", expected_version=1, fence=1)
+        assert await store.load(KEY, 1) == Stored(b"v", 1), "reads wait for nobody"
+    assert await store.save(KEY, b"w", expected_version=1, fence=1) == 2
+    await store.close()
+    await other.close()
+
+
+async def test_postgres_goes_on_after_its_server_was_gone(database_server: PostgresServer) -> None:
+    store = PostgresStore(database_server.new_database(), timeout_ms=60_000)
+    await store.open()
+    await store.save(KEY, b"v", expected_version=0, fence=1)
+    database_server.stop()
+    with pytest.raises(StoreUnavailableError, match=r"store postgresql://127\.0\.0\.1:\d+/state_"):
+        await store.load(KEY, 1)
+    database_server.start()
+    assert await store.load(KEY, 1) == Stored(b"v", 1)
+    await store.close()
+
+
+async def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "asyncpg", None)
+    text = await opening(PostgresStore("postgresql://h:1/d"))
+    assert text == (
+        "store postgresql://h:1/d: the package asyncpg is missing; install it with: pip install 'callboard[postgres]'"
+    )
+
+
+async def test_a_host_that_starts_before_its_database_waits_for_it(
+    database_server: PostgresServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    dsn = database_server.new_database()
+    database_server.stop()
+    host = Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=PostgresStore(dsn))
+    starting = asyncio.ensure_future(host.start())
+    await wait_until(lambda: "before its state store answers" in caplog.text or starting.done(), what="it says so")
+    database_server.start()
+    await wait_until(lambda: "no replica takes this host" in caplog.text or starting.done(), what="it goes on")
+    assert not starting.done()
+    starting.cancel()
+    await asyncio.wait([starting])
+
+
+async def test_postgres_ends_the_transaction_of_a_silent_host(
+    database_server: PostgresServer, pooler: PgBouncer, handles: list[StateStore]
+) -> None:
+    dsn = database_server.new_database()
+    for address in (dsn, pooler.dsn(dsn)):
+        store = PostgresStore(address, timeout_ms=60_000)
+        handles.append(store)
+        await store.open()
+        async with store._transaction() as connection:
+            assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"

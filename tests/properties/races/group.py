@@ -1,0 +1,112 @@
+"""Real replicas on held engines and wires: the base of the machines for servers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from random import Random
+from typing import Any, ClassVar, cast
+
+from attrs import evolve
+
+from callboard.consensus.interface import Engine
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.server.replica import Replica
+from callboard.server.settings import NativeSettings, ServerSettings
+from callboard.server.state_machine import ReplicatedStateMachine
+from callboard.testing.cluster import STEADY
+from callboard.testing.shared_log import SharedLog, SimulatedEngine
+from callboard.testing.virtual_time import advance
+from callboard.transport import Channel
+from tests.properties.races.held import Event, HeldEngine
+from tests.properties.races.machine import Machine
+from tests.support.leaks import at_end
+
+TICK_MS = 100
+HANDOFF = HandoffSettings(lease_ms=600_000, failure_timeout_ms=700_000, tick_ms=TICK_MS)
+NAMESPACES = ("first", "second")
+BYTES_MAX = 1 << 20
+
+
+class Group(Machine):
+    """Replicas with held engines and wires, and the elections that the script wants. The replica that was elected last
+    leads in the end. The namespace "first" exists from the beginning."""
+
+    names: ClassVar[tuple[str, ...]] = ("r1", "r2")
+    native: ClassVar = NativeSettings(slot_bits=4, handoff=HANDOFF)
+    lingering = ("_write", "_take_repeated")
+
+    async def begin(self) -> None:
+        self.deaf: str | None = None
+        """A replica that hears nothing of the others' engines."""
+        times = evolve(STEADY, heartbeat_ms=250, election_ms=(1e9, 1e9), check_quorum=False)
+        self.log = SharedLog(Random(0), [*self.names, "voter"], self._reachable, times)
+        self.voter = self.log.engine("voter", ReplicatedStateMachine())
+        await self.voter.start()
+        self.engines: dict[str, HeldEngine] = {}
+        self.replicas: dict[str, Replica] = {}
+        self.channels: list[Channel] = []
+        for name in self.names:
+            settings = ServerSettings(
+                replica_id=name,
+                listen_address=name,
+                healthz_port=None,
+                metrics_enabled=False,
+                native=self.native,
+                keepalive_time_ms=1_000_000,
+                engine=SimulatedEngine(make=self._engine),
+            )
+            self.replicas[name] = Replica(settings, self.system(name))
+            await self.replicas[name].start()
+            at_end(self.replicas[name].stop)
+        self.log.elect("r1")
+        await (await self.replicas["r1"].wait_for_leader_epoch()).native_runner("first")
+
+    def _engine(self, name: str, state_machine: Any) -> Engine:
+        self.engines[name] = HeldEngine(self.gate, self.log.engine(name, state_machine))
+        return cast("Engine", self.engines[name])
+
+    def _reachable(self, sender: str, receiver: str) -> bool:
+        return sender == receiver or self.deaf not in (sender, receiver)
+
+    def dial(self, replica: str) -> Channel:
+        self.channels.append(self.network.wire("client").dial(f"{replica}:50005", message_bytes=BYTES_MAX))
+        return self.channels[-1]
+
+    @property
+    def state(self) -> ReplicatedState:
+        """The newest state."""
+        return max((each.state for each in self.replicas.values()), key=lambda state: state.applied_index)
+
+    def events(self) -> Iterator[Event]:
+        for name, engine in self.engines.items():
+            yield "an election", f"{name} wins", partial(self._elect, name, None)
+            if name != self.log.leader:
+                yield "an election", f"{name} wins, unnoticed", partial(self._elect, name, self.log.leader)
+            if engine.leadership().leader is None:
+                yield "an engine regains contact", name, engine.regain_contact
+            elif name == self.log.leader:
+                yield "an election", f"{name} loses contact", engine.lose_contact
+
+    def _elect(self, name: str, deaf: str | None) -> None:
+        self.deaf = deaf
+        self.log.elect(name)
+
+    async def calm_down(self) -> Replica:
+        """Let all replicas learn who leads, and return the leader."""
+        self.deaf = None
+        for engine in self.engines.values():
+            engine.regain_contact()
+        await advance(500)
+        assert [name for name, each in self.replicas.items() if each.leads()] == [self.log.leader], "who leads?"
+        return self.replicas[self.log.leader or ""]
+
+    async def end(self) -> None:
+        for replica in self.replicas.values():
+            async with asyncio.timeout(0.001):  # no stream makes it wait
+                await replica.stop()
+        await self.voter.stop()
+        for channel in self.channels:
+            await channel.close()

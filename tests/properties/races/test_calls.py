@@ -1,0 +1,314 @@
+"""A real client and the real ends of its streams, with hosts whose answers the machine decides."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+
+from callboard.core.state.slot_records import SlotTable
+from callboard.core.state.table_view import HostEntry, TableView, make_view
+from callboard.host import CallError, CallSettings, Client
+from callboard.host.client.client import Changes, failure_message
+from callboard.host.client.results import Results, Sink
+from callboard.host.client.stream import ServedCalls
+from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
+from callboard.host.common.limits import ANSWER_MS
+from callboard.protos.generated.actors_pb2 import InvokeReply, InvokeRequest
+from callboard.testing.virtual_time import advance, compute, settle
+from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
+from tests.properties.races.held import Event, nothing
+from tests.properties.races.machine import Machine, promises_hold
+
+HOSTS = {number: HostEntry(number, f"h{number}", f"h{number}:1") for number in (1, 2, 3)}
+BYTES_MAX = 1 << 20
+STREAMED = 3
+
+
+class Callers(Machine):
+    """A call runs at most once, gets its own reply, and surely did not run if its error says so. It fails only for a
+    cause of its own, and its turn is cancelled when its caller has given up. The machine is the client's `Tables`."""
+
+    incarnation, trouble = 0, ""
+    view: TableView | None = None
+
+    async def begin(self) -> None:
+        self.changes = Changes()
+        self.client = Client("test", self, self.system("client"), CallSettings())
+        self.servers: dict[int, Server] = {}
+        self.served: list[ServedCalls] = []
+        for number, entry in HOSTS.items():
+            service = Service("callboard.actors.v1.Actors", streams={"Exchange": partial(self._exchange, number)})
+            wire = self.system(entry.name).wire
+            self.servers[number] = wire.bind(entry.name, 1, [service], ServerLimits(BYTES_MAX), flag="")
+            await self.servers[number].start()
+        self.calls: list[asyncio.Task[None]] = []
+        self.attempts = Counter[int]()
+        self.ran, self.running, self.not_run, self.may_fail = set[int](), set[int](), set[int](), set[int]()
+        self.broken = False
+        """Whether a connection has broken, and the client may not know it yet."""
+        self.install(1, 1)
+
+    async def changed(self, timeout_s: float) -> None:
+        await self.changes.wait(timeout_s)
+
+    def install(self, version: int, owner: int) -> None:
+        hosts = {number: HOSTS[number] for number in self.servers}
+        self.view = make_view(version, 4, hosts, {"A": SlotTable((owner,) * 16, (version,) * 16)})
+        self.changes.notify()
+        self.client.follow(self.view, 100)
+
+    async def _exchange(self, host: int, call: ServerCall) -> Status:
+        await call.read()
+        served = ServedCalls(call, partial(self._answer, host), 1000, 1000, {})
+        self.served.append(served)
+        try:
+            return await served.serve()
+        finally:
+            self.served.remove(served)
+
+    def refusal(self, host: int) -> CallError | None:
+        """Return why a host does not serve the actor."""
+        return None
+
+    async def _answer(self, host: int, request: InvokeRequest, _bytes_max: int, results: Sink | None) -> InvokeReply:
+        number = int(request.arguments)
+        self.attempts[number] += 1
+        if (error := self.refusal(host)) is not None:
+            return InvokeReply(failure=failure_message(error))
+        self.require(number not in self.ran, f"call {number} runs twice")
+        self.ran.add(number)
+        self.running.add(number)
+        try:
+            for _ in range(STREAMED if results else 0):
+                assert results is not None
+                await results.change_read(lambda: None)
+                await results.put(request.arguments, changed=True)
+            await self.gate.access("turn", nothing)
+        finally:
+            self.running.remove(number)
+        return InvokeReply(result=request.arguments)
+
+    def open_calls(self) -> list[int]:
+        return [number for number, call in enumerate(self.calls) if not call.done()]
+
+    def break_calls(self) -> None:
+        self.broken = True
+        self.may_fail.update(self.open_calls())
+
+    def call(self, timeout_ms: int = 100_000, *, streams: bool = False) -> None:
+        if self.broken:
+            self.may_fail.add(len(self.calls))
+        self.calls.append(self.start(self._call(len(self.calls), timeout_ms, Results(timeout_ms) if streams else None)))
+
+    async def _call(self, number: int, timeout_ms: int, results: Results | None) -> None:
+        deadline_ms, mark, read = self.loop.now_ms() + timeout_ms, str(number).encode(), list[bytes]()
+        reader = self.start(self._read(results, read))
+        try:
+            assert await self.client.call("A", "a", "m", mark, timeout_ms=timeout_ms, results=results) == mark
+        except CallError as error:
+            if error.definite:
+                self.not_run.add(number)
+            if self.loop.now_ms() < deadline_ms - ANSWER_MS and not self.has_cause(number, error):
+                raise AssertionError(f"call {number} has no cause to fail") from error
+            assert self.loop.now_ms() <= deadline_ms + 1 or results, "a call outlasts its deadline"
+            return
+        finally:
+            if results is not None:
+                results.end()
+        await reader
+        assert read == ([mark] * STREAMED if results else [])
+
+    async def _read(self, results: Results | None, read: list[bytes]) -> None:
+        while results is not None and (result := await results.take()) is not None:
+            read.append(result)
+            await self.gate.access("reader", nothing)
+
+    def has_cause(self, number: int, error: CallError) -> bool:
+        """Whether a call may fail before its deadline."""
+        return number in self.may_fail and isinstance(error, OutcomeUnknownError)
+
+    def events(self) -> Iterator[Event]:
+        yield "a call", len(self.calls), self.call
+        for number in self.open_calls():
+            yield "cancelled", number, self.calls[number].cancel
+
+    async def check(self) -> None:
+        assert self.ran.isdisjoint(self.not_run), "a call has run, and its error says that it has not"
+
+    def check_at_rest(self) -> None:
+        self.broken = False
+
+    async def end(self) -> None:
+        await advance(CallSettings().pause_max_ms + 1)
+        assert not self.open_calls(), "a call is not served"
+        await self.check()
+        for served in self.served:
+            served.retire()
+        await settle()
+        assert not self.served, "a stream on which nothing runs does not end"
+        await self.client.close()
+        for server in self.servers.values():
+            await server.stop(0)
+
+
+class OneStream(Callers):
+    """Calls to one host, while their deadlines come, and streams are slow, end in order or break."""
+
+    held = ("turn", "reader", "client reads", "client writes", "h1 reads", "h1 writes")
+    pauses_ms = (30, 200)
+    closed = False
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.gate.held.add("turn")
+
+    def events(self) -> Iterator[Event]:
+        yield from super().events()
+        yield "a call with a deadline", len(self.calls), partial(self.call, 200)
+        yield "a call that streams", len(self.calls), partial(self.call, streams=True)
+        for served in self.served:
+            yield "a stream ends", "the host takes no more calls", served.retire
+            yield "a stream ends", "its connection breaks", self._reset
+        if len(self.calls) % 4 == 1 and not self.closed:
+            yield "the client is closed", "", self._close
+
+    def _reset(self) -> None:
+        self.break_calls()
+        self.network.reset("client", "h1")
+
+    def _close(self) -> None:
+        self.closed = True
+        self.start(self.client.close())
+
+    def has_cause(self, number: int, error: CallError) -> bool:
+        return self.closed or super().has_cause(number, error)
+
+    async def check(self) -> None:
+        await super().check()
+        all_wait = not self.loop._soon and self.loop._next_due_s() > self.loop.time()
+        if all_wait and all(each.kind in {"turn", "reader"} for each in self.gate.waiting):
+            assert self.running <= set(self.open_calls()), "a turn goes on though its caller has given up"
+
+
+test_calls_on_one_stream = promises_hold(OneStream, scripts=400)
+
+
+class Redirections(Callers):
+    """The actor moves, hosts die, and hosts and client learn it late. A call finds the owner, in few attempts."""
+
+    held = ("turn", "client reads")
+    pauses_ms = (30, 200)
+
+    async def begin(self) -> None:
+        self.table = (1, 1)
+        """The newest version, and the owner in it."""
+        self.known = dict.fromkeys(HOSTS, self.table)
+        self.former: int | None = None
+        """The host where the actor, which has moved, finishes a turn."""
+        self.began_ms, self.news = self.loop.now_ms(), 0
+        await super().begin()
+
+    def refusal(self, host: int) -> CallError | None:
+        version, owner = self.known[host]
+        if host == self.former:
+            return None
+        if owner != host or self.known[host] != self.table:
+            return NotOwnerError("moved", version, None if owner == host else HOSTS[owner])
+        return None if self.former is None else NotOwnerError("busy", owner=HOSTS[self.former], at_turn=True)
+
+    def events(self) -> Iterator[Event]:
+        yield from super().events()
+        for host in self.servers:
+            if host != self.table[1]:
+                yield "the actor moves", host, partial(self._move, host, None)
+                yield "the actor moves during a turn", host, partial(self._move, host, self.table[1])
+                yield "a host dies", host, partial(self._die, host)
+            if self.known[host] != self.table:
+                yield "a host learns", host, partial(self._learn, host)
+        if self.view is not None and self.view.version < self.table[0]:
+            yield "the client learns", self.table, partial(self._learn, None)
+        if self.former is not None:
+            yield "the last turn ends", self.former, partial(setattr, self, "former", None)
+
+    def _move(self, owner: int, former: int | None) -> None:
+        self.table, self.former = (self.table[0] + 1, owner), former
+
+    def _die(self, host: int) -> None:
+        self.break_calls()
+        self.table = (self.table[0] + 1, self.table[1])
+        self.start(self.servers.pop(host).stop(0))
+
+    def _learn(self, host: int | None) -> None:
+        self.news += 1
+        if host is None:
+            self.install(*self.table)
+        else:
+            self.known[host] = self.table
+
+    async def check(self) -> None:
+        await super().check()
+        pauses = (self.loop.now_ms() - self.began_ms) // CallSettings().pause_ms
+        assert max(self.attempts.values(), default=0) <= 3 * (1 + self.news + pauses), "a call is tried without a pause"
+
+    async def end(self) -> None:
+        self.former = None
+        for host in (*self.servers, None):
+            self._learn(host)
+        await super().end()
+
+
+test_a_call_finds_the_owner = promises_hold(Redirections, scripts=150)
+
+
+# -- what the machines have found ------------------------------------------------------------------------------------
+
+
+@pytest.mark.virtual_time
+async def test_a_call_whose_deadline_comes_just_before_it_can_be_written_is_not_sent() -> None:
+    machine = OneStream()
+    await machine.begin()
+    machine.call()
+    await settle()
+    machine.gate.held.add("client writes")
+    machine.call()
+    await settle()
+    machine.call(200)
+    await settle()
+    compute(200)
+    await asyncio.sleep(0)
+    machine.gate.free()  # the writer goes on after the call's timer, and before its caller
+    await settle()
+    assert (machine.ran, machine.not_run) == ({0, 1}, {2})
+    await machine.end()
+
+
+@pytest.mark.virtual_time
+async def test_a_host_forgets_a_call_that_is_given_up_before_it_begins() -> None:
+    machine = OneStream()
+    await machine.begin()
+    machine.call()
+    await settle()
+    machine.gate.held.add("h1 reads")
+    machine.call()
+    await settle()
+    machine.calls[1].cancel()
+    await settle()
+    machine.gate.free()  # the host reads the call and its end in one iteration
+    await machine.end()
+
+
+@pytest.mark.virtual_time
+async def test_a_call_follows_a_newer_table_of_a_host_without_a_pause() -> None:
+    machine = Redirections()
+    await machine.begin()
+    machine._move(2, None)
+    for host in HOSTS:
+        machine._learn(host)
+    machine.call()
+    await settle()
+    assert machine.ran == {0}
+    await machine.end()

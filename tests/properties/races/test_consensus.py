@@ -1,0 +1,218 @@
+"""Parts of the consensus engines, while their questions are answered late, twice or never."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import Mock
+
+import grpc
+
+from callboard.consensus.etcd_engine.client import EtcdClient
+from callboard.consensus.etcd_engine.election import Election
+from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable
+from callboard.consensus.etcd_engine.layout import Candidate, Keys, encode
+from callboard.consensus.interface import ReadFailed
+from callboard.consensus.pysyncobj_engine import codec
+from callboard.consensus.pysyncobj_engine.reads import ConfirmedReads, ReadTicket
+from callboard.protos.generated.etcd_kv_pb2 import Event as EtcdEvent
+from callboard.protos.generated.etcd_kv_pb2 import KeyValue
+from callboard.testing.virtual_time import advance
+from tests.properties.races.held import Event
+from tests.properties.races.machine import Machine, promises_hold
+
+
+class Reads(Machine):
+    """A confirmed read of the leader or of a follower ends, and shows what was acknowledged before it began. The leader
+    confirms it by an entry that it has appended since."""
+
+    async def begin(self) -> None:
+        self.leader, self.follower = ConfirmedReads(retry_s=1), ConfirmedReads(retry_s=1)
+        self.appended = self.committed = self.followed = self.waiting = 0
+        self.now_s = 0.0
+        self.questions: list[codec.ConfirmRead] = []
+        self.answers: list[codec.ReadConfirmed] = []
+
+    def events(self) -> Iterator[Event]:
+        yield "a read begins", "at the leader", partial(self._read, self.leader)
+        yield "a read begins at the follower", "and it asks", self._read_and_ask
+        yield "the leader appends", "a command", partial(self._append, command=True)
+        yield "the leader appends", "what reads need", self._append
+        yield "the log goes on", "", self._commit
+        yield "the follower applies", "", self._follow
+        for reads in (self.leader, self.follower):
+            yield "the leader changes", "", reads.leader_changed
+        for question in self.questions[-3:]:
+            yield "a question arrives", question, partial(self._arrive, question)
+        for answer in self.answers[-3:]:
+            yield "an answer arrives", answer, partial(self._answered, answer)
+
+    def _read(self, reads: ConfirmedReads) -> None:
+        appended = self.appended
+
+        def done(outcome: int | ReadFailed) -> None:
+            self.waiting -= 1
+            self.require(isinstance(outcome, int) and outcome > appended, "an older entry confirms a read")
+            self.require(reads is self.leader or outcome == self.followed, "a follower shows what it has not applied")
+
+        self.waiting += 1
+        reads.add(ReadTicket(done))
+
+    def _read_and_ask(self) -> None:
+        self._read(self.follower)
+        self._ask()
+
+    def _ask(self) -> None:
+        self.now_s += 0.6
+        if (question := self.follower.ask_leader(self.now_s)) is not None:
+            self.questions.append(question)
+
+    def _arrive(self, question: codec.ConfirmRead) -> None:
+        self.leader.add_remote("follower", question.number, self._answer)
+        self._append()
+
+    def _answer(self, _peer: str, answer: codec.Message) -> None:
+        assert isinstance(answer, codec.ReadConfirmed)
+        self.answers.append(answer)
+
+    def _answered(self, answer: codec.ReadConfirmed) -> None:
+        self.follower.confirmed(answer.number, answer.index)
+        self.follower.applied(self.followed)
+
+    def _append(self, *, command: bool = False) -> None:
+        self.appended += command
+        self.appended += self.leader.attach(self.appended if command else None, self.appended + 1)
+
+    def _commit(self) -> None:
+        while self.committed < self.appended:
+            self.committed += 1
+            self.leader.committed(self.committed)
+
+    def _follow(self) -> None:
+        self.followed = self.committed
+        self.follower.applied(self.followed)
+
+    async def end(self) -> None:
+        for _ in range(2):
+            self.now_s += 1
+            self._ask()
+            for question in self.questions[-1:]:
+                self._arrive(question)
+            self._commit()
+            self._append()
+            self._commit()
+            self._follow()
+            for answer in self.answers[-1:]:
+                self._answered(answer)
+        assert self.waiting == self.leader.waiting_count == self.follower.waiting_count == 0, "a read does not end"
+
+
+test_a_read_shows_what_was_acknowledged_before_it = promises_hold(Reads, scripts=100)
+
+
+# -- etcd ------------------------------------------------------------------------------------------------------------
+
+
+class EtcdCalls(Machine):
+    """The client of etcd repeats a call until an endpoint answers or refuses it. Its error says that the call may have
+    run if any attempt may have. The machine is the endpoints."""
+
+    held = ("attempt",)
+    pauses_ms = (50,)
+
+    async def begin(self) -> None:
+        self.client = EtcdClient(["a:1", "b:1"])
+        self.client._endpoints = [cast("Any", SimpleNamespace(address=each, unary=self._unary)) for each in "ab"]
+        self.calls = 0
+        self.ran: set[bytes] = set()
+        self.not_run: set[bytes] = set()
+        self.gate.held.add("attempt")
+
+    def _unary(self, _path: str, answer: Any) -> Callable[..., Awaitable[Any]]:
+        def failure(code: grpc.StatusCode, text: str) -> Exception:
+            return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text)
+
+        async def run(request: Any) -> Any:
+            self.ran.add(request.key)
+            return answer()
+
+        return lambda request, **_: self.gate.access(
+            "attempt",
+            partial(run, request),
+            refusal=failure(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
+            unknown=failure(grpc.StatusCode.UNAVAILABLE, "Socket closed"),
+        )
+
+    def events(self) -> Iterator[Event]:
+        yield "a call", self.calls, lambda: self.start(self._call())
+
+    async def _call(self) -> None:
+        self.calls += 1
+        key, deadline_s = b"%d" % self.calls, self.loop.time() + 0.2
+        try:
+            await self.client.range(key, timeout_ms=200)
+        except (EtcdRefused, EtcdUnreachable) as error:
+            if not error.may_have_run:
+                self.not_run.add(key)
+            if isinstance(error, EtcdUnreachable) and self.loop.time() < deadline_s - 0.001:
+                raise AssertionError("a call is given up before its deadline") from error
+
+    async def check(self) -> None:
+        assert self.ran.isdisjoint(self.not_run), "a call has run, and its error says that it has not"
+
+    async def end(self) -> None:
+        await advance(200)
+        await self.check()
+
+
+test_errors_of_etcd_say_whether_a_call_may_have_run = promises_hold(EtcdCalls, scripts=50)
+
+
+class Candidates(Machine):
+    """A replica knows the candidates of the newest revision that it has heard of, though lists of them come late, and
+    its watch repeats what they say."""
+
+    async def begin(self) -> None:
+        self.keys, client = Keys("/test"), cast("Any", None)
+        self.election = Election(
+            client, self.keys, "me", ttl_s=3, on_lease=Mock(), on_change=Mock(), on_head=Mock(), applied_index=int
+        )
+        self.history: list[dict[str, KeyValue]] = [{}]
+        """The candidates at each revision."""
+        self.changes: list[EtcdEvent] = []
+        self.heard = self.watched = 0
+
+    def events(self) -> Iterator[Event]:
+        for name in "abc":
+            yield "a candidate comes or goes", name, partial(self._change, name)
+        for revision in range(len(self.history))[-4:]:
+            yield "a list arrives", revision, partial(self._list, revision)
+        if self.watched < len(self.changes):
+            yield "the watch reports", self.watched + 1, self._report
+
+    def _change(self, name: str) -> None:
+        revision, present = len(self.history), dict(self.history[-1])
+        value = encode(Candidate(replica_id=name, lease_id=revision))
+        kv = KeyValue(key=self.keys.candidate(name), value=value, create_revision=revision, mod_revision=revision)
+        goes = present.pop(name, None) is not None
+        self.history.append(present if goes else {**present, name: kv})
+        self.changes.append(EtcdEvent(type=EtcdEvent.DELETE if goes else EtcdEvent.PUT, kv=kv))
+
+    def _list(self, revision: int) -> None:
+        self.heard = max(self.heard, revision)
+        self.election.see(list(self.history[revision].values()), revision)
+
+    def _report(self) -> None:
+        self.election._see_event(self.changes[self.watched])
+        self.watched += 1
+        self.heard = max(self.heard, self.watched)
+
+    async def check(self) -> None:
+        known = self.history[self.heard]
+        assert self.election.candidates() == tuple(sorted(known))
+        assert self.election.leader() == next(((name, kv.create_revision) for name, kv in known.items()), None)
+
+
+test_no_late_answer_brings_back_a_candidate = promises_hold(Candidates, scripts=20)

@@ -1,0 +1,109 @@
+"""Whole hosts of one process, which start and stop in any order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+
+from callboard.host import Host, HostSettings, MemoryStore
+from callboard.testing.virtual_time import advance
+from tests.properties.races.group import Group
+from tests.properties.races.held import Event, Gate, nothing
+from tests.properties.races.machine import promises_hold
+from tests.support.cart import Cart
+
+
+class SharedStore(MemoryStore):
+    """Opens and closes at once, and says so when the test lets it."""
+
+    def __init__(self, gate: Gate) -> None:
+        super().__init__()
+        self.gate, self.is_open = gate, False
+
+    async def open(self) -> str:
+        self.is_open = True
+        await self.gate.access("store", nothing)
+        return self.store_id
+
+    async def close(self) -> None:
+        self.is_open = False
+        await self.gate.access("store", nothing)
+
+
+class Lives(Group):
+    """Hosts that share a store find it open. A host stops in time and leaves nothing behind, at whichever moment of
+    its start or of its leaving the program ends it, and however often."""
+
+    names = ("r1",)
+    held = ("store", "proposal")
+    pauses_ms = (100,)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.store = SharedStore(self.gate)
+        self.programs: dict[str, asyncio.Task[None]] = {}
+        self.serving: dict[str, asyncio.Event] = {}
+        self._start("h0")
+        await advance(100)
+
+    def events(self) -> Iterator[Event]:
+        running = [name for name, program in self.programs.items() if not program.done()]
+        if len(running) < 2 and len(self.programs) < 4:
+            yield "a host starts", len(self.programs), partial(self._start, f"h{len(self.programs)}")
+        for name in running:
+            yield "a program is cancelled", name, self.programs[name].cancel
+        for name, leaves in self.serving.items():
+            yield "a host leaves", name, leaves.set
+
+    def _start(self, name: str) -> None:
+        self.programs[name] = self.start(self._program(name))
+
+    async def _program(self, name: str) -> None:
+        host = Host(
+            listen=f"{name}:1",
+            cluster="r1:50005",
+            namespace="first",
+            actors=[Cart],
+            name=name,
+            store=self.store,
+            settings=HostSettings(linger_ms=0),
+            system=self.system(name),
+        )
+        async with host:
+            self.serving[name] = asyncio.Event()
+            try:
+                await self.serving[name].wait()
+            finally:
+                del self.serving[name]
+
+    async def check(self) -> None:
+        assert self.store.is_open or not self.serving, "a host serves, and its store is closed"
+
+    async def end(self) -> None:
+        await advance(500)
+        await self.check()
+        for leaves in self.serving.values():
+            leaves.set()
+        await advance(HostSettings().leave_timeout_ms)
+        assert all(program.done() for program in self.programs.values()), "a host does not stop"
+        for name in self.programs:
+            assert self.network.find(f"{name}:1")[1] is None, f"{name} has stopped, and still listens"
+        await super().end()
+
+
+test_hosts_start_and_stop_in_any_order = promises_hold(Lives, scripts=50)
+
+
+@pytest.mark.virtual_time
+async def test_a_host_that_stops_does_not_close_the_store_that_another_one_is_opening() -> None:
+    machine = Lives()
+    await machine.begin()
+    machine.gate.held.add("store")
+    machine._start("h1")
+    machine.serving["h0"].set()
+    await advance(10_000)
+    machine.gate.free()
+    await machine.end()

@@ -1,0 +1,510 @@
+"""The runtime of one host, while calls, turns, accesses to the store and rights begin and end in any order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, ClassVar, cast
+
+import msgspec
+import pytest
+
+from callboard.host import Actor, ActorKey, CallError, StateStore, method, persistent
+from callboard.host.actor.definition import DeactivationReason, Turn, turn_of_task
+from callboard.host.actor.state import MARK, PersistentAttribute
+from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
+from callboard.host.common.limits import ANSWER_MS, RuntimeLimits
+from callboard.host.runtime.activation import ActorContext
+from callboard.host.runtime.dispatcher import CLOSE_GRACE_MS
+from callboard.testing.virtual_time import advance, run, settle
+from tests.host.lone_host import NAMESPACE, SETTINGS, LoneHost
+from tests.properties.races.held import Event, HeldStore, nothing
+from tests.properties.races.machine import Machine, fixed_scripts, play, promises_hold
+
+
+class OneHost(Machine):
+    """A host with a held store, and the calls that are made there. Each call has a number of its own."""
+
+    actor: ClassVar[type[Actor]]
+    limits: ClassVar = RuntimeLimits()
+    lingering = ("_check_ended",)
+    present: ClassVar[Any]
+    """The machine that is played, for the actors."""
+
+    async def begin(self) -> None:
+        OneHost.present = self
+        self.store = HeldStore(self.gate)
+        self.host = LoneHost(self.actor, store=cast("StateStore", self.store), limits=self.limits)
+        self.host.give()
+        self.calls: dict[int, asyncio.Task[None]] = {}
+        self.turns: dict[int, Turn | None] = {}
+        """Of the calls whose methods have begun."""
+        self.not_run: set[int] = set()
+        """Calls whose errors say that their methods did not run."""
+
+    def open_calls(self) -> list[int]:
+        return [number for number, call in self.calls.items() if not call.done()]
+
+    def events(self) -> Iterator[Event]:
+        for number in self.open_calls():
+            yield "cancelled", number, self.calls[number].cancel
+
+    def call(self, name: str, timeout_ms: int = 100_000, actor_id: str = "a") -> None:
+        number = 10 * (len(self.calls) + 1)
+        self.calls[number] = self.start(self._call(name, number, timeout_ms, actor_id))
+
+    async def _call(self, name: str, number: int, timeout_ms: int, actor_id: str) -> None:
+        deadline_ms = self.loop.now_ms() + timeout_ms
+        try:
+            await self.make(getattr(self.host.actor(self.actor, actor_id, timeout_ms=timeout_ms), name), number)
+        except CallError as error:
+            if error.definite:
+                self.not_run.add(number)
+            if self.loop.now_ms() < deadline_ms - ANSWER_MS and not self.has_cause(number, error):
+                raise AssertionError(f"{name} {number} has no cause to fail") from error
+
+    async def make(self, called: Any, number: int) -> None:
+        await called(number)
+
+    def has_cause(self, number: int, error: CallError) -> bool:
+        """Whether a call may fail before its deadline."""
+        return False
+
+    async def check(self) -> None:
+        assert self.not_run.isdisjoint(self.turns), "a call has run, and its error says that it has not"
+
+    async def end(self) -> None:
+        await advance(600)
+        assert not self.open_calls(), "a call does not end"
+        await self.check()
+        assert self.host.runtime.figures.types[self.actor.__name__].waiting == 0, "calls that are over count as waiting"
+        await self.host.kill()
+
+
+# -- what is stored --------------------------------------------------------------------------------------------------
+
+
+class Journal(Actor):
+    """Each call adds its number, and returns all numbers that it sees."""
+
+    entries = persistent(list[int])
+
+    def add(self, number: int) -> list[int]:
+        OneHost.present.turns[number] = turn_of_task()
+        self.entries.append(number)
+        return self.entries
+
+    @method
+    async def work(self, number: int) -> list[int]:
+        self.add(number)
+        await OneHost.present.gate.access("work", nothing)
+        return self.entries
+
+    @method(interleave=True)
+    async def note(self, number: int) -> list[int]:
+        return self.add(number)
+
+    @method
+    async def remind(self, number: int) -> list[int]:
+        self.add(number)
+        await self.context.remind("later", due_ms=1_000_000)
+        return self.entries
+
+    @method
+    async def deactivate(self, number: int) -> list[int]:
+        self.context.deactivate()
+        return self.add(number)
+
+    @method
+    async def count(self, number: int) -> AsyncIterator[list[int]]:
+        for step in range(3):
+            yield self.add(number + step)
+
+    @method(interleave=True)
+    async def follow(self, number: int) -> AsyncIterator[list[int]]:
+        OneHost.present.turns[number] = turn_of_task()
+        for _ in range(3):
+            yield self.entries
+            await asyncio.sleep(0)
+
+    @method(interleave=True)
+    async def clear(self) -> None:
+        await self.context.delete()
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+
+class Saves(OneHost):
+    """What a caller has seen is stored, and stays. A call fails only for a cause of its own."""
+
+    actor = Journal
+    held = ("store", "work")
+    pauses_ms = (300,)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.seen: set[int] = set()
+        self.call("note")
+        await settle()
+        self.gate.held.update(self.held)
+
+    def events(self) -> Iterator[Event]:
+        yield from super().events()
+        for name in ("work", "note", "count", "remind", "follow", "deactivate"):
+            yield "a call", name, partial(self.call, name)
+            yield "a call with a deadline", name, partial(self.call, name, 300)
+
+    async def make(self, called: Any, number: int) -> None:
+        work = called(number)
+        if isinstance(work, AsyncIterator):
+            async for entries in work:
+                self.seen.update(entries)
+                await self.check()
+        else:
+            self.seen.update(await work)
+            await self.check()
+
+    def has_cause(self, number: int, error: CallError) -> bool:
+        if isinstance(error, ActivationFailedError):
+            return bool(self.gate.failed)
+        streams = getattr(self.turns.get(number), "method", "") == "follow"
+        if streams and ("its changes were undone" in str(error) or "its activation ended" in str(error)):
+            return True
+        return any(each.context.run(turn_of_task) is self.turns.get(number) for each in self.gate.failed)
+
+    async def entries(self) -> set[int]:
+        """What is stored of the actor."""
+        stored = (await self.store.stored.load(ActorKey(NAMESPACE, "Journal", "a"), 0)).value
+        return set() if stored is None else set(msgspec.msgpack.decode(stored[len(MARK) :])[1])
+
+    async def check(self) -> None:
+        await super().check()
+        assert self.seen <= await self.entries(), "a caller has seen what is not stored"
+
+    async def end(self) -> None:
+        self.call("work")
+        await super().end()
+
+
+test_what_a_caller_has_seen_is_stored = promises_hold(Saves, scripts=200)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "failure"),
+    [
+        (ActorContext, "_in_doubt", False, "has no cause to fail"),
+        (PersistentAttribute, "changed", lambda _: False, "a caller has seen what is not stored"),
+    ],
+)
+def test_the_machine_finds_a_seeded_bug(
+    owner: type, name: str, wrong: object, failure: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An activation expects the version that it knew before a write without an answer; a result leaves unsaved."""
+    monkeypatch.setattr(owner, name, wrong)
+    with pytest.raises(AssertionError, match=failure):
+        list(map(partial(play, Saves), fixed_scripts(200)))
+
+
+@pytest.mark.virtual_time
+async def test_a_late_write_of_an_earlier_activation_replaces_nothing_that_a_caller_has_seen() -> None:
+    """See spec/decisions.md."""
+    machine = Saves()
+    await machine.begin()
+    gate, journal = machine.gate, machine.host.actor(Journal)
+    unanswered = await machine.host.begin(journal.deactivate(20))
+    late = gate.waiting[0]
+    while gate.waiting:  # also the attempt of the activation's last turn to settle what is stored
+        gate.fail(gate.waiting[0], late.unknown or Exception())
+        await settle()
+    gate.free("store")
+    with pytest.raises(CallError, match="no answer"):
+        await unanswered
+    assert [each async for each in journal.follow(30)][-1] == [10]
+    late.carry_out()
+    await settle()
+    assert await machine.entries() == {10}
+    assert await journal.note(40) == [10, 40]
+
+
+@pytest.mark.parametrize(("carried_out", "left"), [(False, {10, 20}), (True, set())])
+def test_a_turn_beside_a_delete_without_an_answer_learns_whether_it_was_carried_out(
+    carried_out: bool, left: set[int]
+) -> None:
+    async def main() -> None:
+        machine = Saves()
+        await machine.begin()
+        gate, journal = machine.gate, machine.host.actor(Journal)
+        working = await machine.host.begin(journal.work(20))
+        clearing = await machine.host.begin(journal.clear())
+        delete = gate.waiting[1]
+        if carried_out:
+            delete.carry_out()
+        gate.fail(delete, delete.unknown or Exception())
+        with pytest.raises(CallError, match="no answer"):
+            await clearing
+        gate.free()
+        assert await working == [10, 20]
+        assert await machine.entries() == left
+        assert set(await journal.note(30)) == {*left, 30}
+
+    run(main())
+
+
+@pytest.mark.virtual_time
+async def test_a_write_that_arrives_between_the_next_load_and_save_costs_no_call() -> None:
+    machine = Saves()
+    await machine.begin()
+    machine.call("note")
+    await settle()
+    late = machine.gate.waiting[0]
+    machine.gate.fail(late, late.unknown or Exception())
+    await settle()
+    machine.call("note")
+    await settle()
+    machine.gate.answer(machine.gate.waiting[0])
+    await settle()
+    late.carry_out()
+    machine.gate.free()
+    await machine.calls[30]
+
+
+class Page(Actor):
+    """Keeps bytes, and accesses them by several tasks at once."""
+
+    @method(interleave=True)
+    async def load(self, _number: int) -> None:
+        await self.context.load()
+
+    @method(interleave=True)
+    async def save(self, number: int) -> None:
+        await self.context.save(str(number).encode())
+
+    async def on_activate(self) -> None:
+        await self.context.load()
+
+
+class Accesses(OneHost):
+    """The loads and saves of one activation do not hinder each other, as long as the store answers."""
+
+    actor = Page
+    held = ("store",)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.store.answers = True
+        self.call("save")
+        await settle()
+        self.gate.held.add("store")
+
+    def events(self) -> Iterator[Event]:
+        for name in ("load", "save"):
+            yield name, "a", partial(self.call, name)
+
+
+test_accesses_of_one_activation_do_not_hinder_each_other = promises_hold(Accesses, scripts=60)
+
+
+@pytest.mark.virtual_time
+async def test_a_load_whose_answer_comes_after_a_save_does_not_bring_back_the_older_version() -> None:
+    machine = Accesses()
+    await machine.begin()
+    machine.call("load")
+    await settle()
+    machine.gate.waiting[0].carry_out()
+    machine.gate.held.clear()
+    for _ in range(2):
+        machine.call("save")
+        await settle()
+        machine.gate.free()
+        await settle()
+    await asyncio.gather(*machine.calls.values())
+
+
+# -- turns and rights ------------------------------------------------------------------------------------------------
+
+IDLE_MS, IDLE_CHECK_MS, EARLY_CALLS = 200, 20, 3
+
+
+class Worker(Actor):
+    """Reports all that it does to the machine."""
+
+    idle_timeout_ms = IDLE_MS
+
+    def __init__(self) -> None:
+        self.made_ms: int = OneHost.present.loop.now_ms()
+
+    @method
+    async def work(self, number: int) -> None:
+        OneHost.present.begins(self, number)
+        await OneHost.present.turn(self, "work")
+
+    @method
+    async def plan(self, number: int) -> None:
+        OneHost.present.begins(self, number)
+        self.context.start_timer("timer", partial(OneHost.present.turn, self, "work"), due_ms=100)
+
+    @method
+    async def deactivate(self, number: int) -> None:
+        OneHost.present.begins(self, number)
+        self.context.deactivate()
+
+    @method
+    async def resist(self, _number: int) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await OneHost.present.gate.access("work", nothing)
+
+    async def on_activate(self) -> None:
+        await OneHost.present.turn(self, "hook")
+
+    async def on_deactivate(self, reason: DeactivationReason) -> None:
+        idle_ms = OneHost.present.loop.now_ms() - self.made_ms
+        OneHost.present.require(reason is not DeactivationReason.IDLE or idle_ms >= IDLE_MS, "an actor is not idle yet")
+        await OneHost.present.turn(self, "hook")
+        del OneHost.present.used_ms[self]
+
+
+class Turns(OneHost):
+    """An actor runs one turn at a time, and each call gets its turn. Idle actors are deactivated in time."""
+
+    actor = Worker
+    limits = RuntimeLimits(idle_check_ms=IDLE_CHECK_MS, early_calls_max=EARLY_CALLS)
+    held = ("work", "hook")
+    pauses_ms = (120, 200)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.running: set[str] = set()
+        self.used_ms: dict[Worker, int] = {}
+        """When the active actors did something last."""
+
+    def events(self) -> Iterator[Event]:
+        yield from super().events()
+        yield "a call of a new actor", "work", partial(self.call, "work", actor_id=str(len(self.calls)))
+        for name in ("work", "work", "plan", "deactivate"):
+            yield "a call", name, partial(self.call, name)
+            yield "a call with a deadline", name, partial(self.call, name, 200)
+
+    def begins(self, worker: Worker, number: int) -> None:
+        self.turns[number] = turn_of_task()
+        self.used_ms[worker] = self.loop.now_ms()
+
+    async def turn(self, worker: Worker, kind: str) -> None:
+        name = worker.context.actor_id
+        self.require(name not in self.running, f"actor {name} runs two turns at once")
+        self.running.add(name)
+        try:
+            await self.gate.access(kind, nothing)
+        finally:
+            self.running.discard(name)
+            self.used_ms[worker] = self.loop.now_ms()
+
+    def check_at_rest(self) -> None:
+        assert not self.open_calls(), "a call does not get its turn"
+        assert self.host.runtime.activation_count() == len(self.used_ms), "an actor ended without on_deactivate"
+        idle_ms = self.loop.now_ms() - min(self.used_ms.values(), default=self.loop.now_ms())
+        assert idle_ms <= IDLE_MS + IDLE_CHECK_MS + 1, "an idle actor stays"
+
+
+test_each_call_gets_its_turn = promises_hold(Turns, scripts=200)
+
+
+@pytest.mark.virtual_time
+async def test_idle_actors_are_deactivated_while_new_ones_keep_coming() -> None:
+    machine = Turns()
+    await machine.begin()
+    for number in range(10):
+        machine.call("work", actor_id=str(number))
+        await advance(IDLE_MS // 2)
+        machine.check_at_rest()
+
+
+class Rights(Turns):
+    """A call begins only under a right. A host releases the slots that it has lost, and stops in time."""
+
+    pauses_ms = (120, 500)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.owns = self.granted = True
+        self.may_begin: set[int] = set()
+        """Calls that were open while the slots were granted."""
+        self.may_fail: set[int] = set()
+        """Calls that were open when the host lost slots, or while the leader was silent."""
+        self.open_max = 0
+        """The most calls that were open since none was."""
+
+    def events(self) -> Iterator[Event]:
+        yield from super().events()
+        if self.host.answers:
+            yield "the leader falls silent", "", partial(setattr, self.host, "answers", False)
+            if not self.owns:
+                yield "the slots come back", "", self._give
+            elif not self.granted:
+                yield "the slots are granted", "", self._grant
+        else:
+            yield "the leader answers again", "", self._answer
+        if self.owns:
+            yield "the slots move away", "", self._take_away
+
+    def call(self, name: str, timeout_ms: int = 100_000, actor_id: str = "a") -> None:
+        self.open_max = max(self.open_max, len(self.open_calls())) + 1 if self.open_calls() else 1
+        super().call(name, timeout_ms, actor_id)
+        if self.granted:
+            self.may_begin.update(self.open_calls())
+
+    def _take_away(self) -> None:
+        self.owns = self.granted = False
+        self.may_fail.update(self.open_calls())
+        self.host.take_away()
+
+    def _give(self) -> None:
+        self.owns = True
+        self.host.give(granted=False)
+
+    def _grant(self) -> None:
+        self.granted = True
+        self.may_begin.update(self.open_calls())
+        self.host.grant()
+
+    def _answer(self) -> None:
+        self.may_fail.update(self.open_calls())
+        self.host.answers = True
+        self.host.renew()
+
+    def begins(self, worker: Worker, number: int) -> None:
+        super().begins(worker, number)
+        self.require(number in self.may_begin, f"call {number} begins without a grant")
+        self.require(self.loop.now_ms() < self.host.leased_ms + SETTINGS.lease_ms, f"call {number} has no lease")
+
+    def has_cause(self, number: int, error: CallError) -> bool:
+        if isinstance(error, BusyError):
+            return self.open_max > EARLY_CALLS
+        return isinstance(error, OutcomeUnknownError) and (number in self.may_fail or not self.host.answers)
+
+    def check_at_rest(self) -> None:
+        assert self.owns or not self.host.holds(), "the host keeps a slot in which nothing runs"
+
+    async def end(self) -> None:
+        self._answer()
+        await advance(SETTINGS.lease_ms // 2)
+        self._take_away()
+        await settle()
+        self.check_at_rest()
+        self._give()
+        self._grant()
+        self.call("resist", actor_id="last")
+        await advance(500)
+        assert self.open_calls() == [max(self.calls)], "a call does not get its turn"
+        self.may_fail.update(self.open_calls())
+        self.gate.held.add("work")
+        async with asyncio.timeout(CLOSE_GRACE_MS / 1000 + 0.001):
+            await self.host.runtime.close()
+        self.gate.free()
+        self.calls[max(self.calls)].cancel()
+        await super().end()
+
+
+test_calls_begin_only_under_a_right = promises_hold(Rights, scripts=150)

@@ -1,0 +1,499 @@
+"""Real replicas, while proposals end in any order, leaders change, and streams are slow or break."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, cast
+
+import pytest
+from attrs import define, evolve
+
+from callboard.consensus.interface import Engine, NotApplied, OutcomeUnknown
+from callboard.consensus.memory import MemoryEngine
+from callboard.core.hosts.messages import Hello
+from callboard.core.hosts.tables import patch
+from callboard.core.state.commands import (
+    UNPROTECTED,
+    CommitNativeBatch,
+    CreateNamespace,
+    Removal,
+    Request,
+    StartEpoch,
+    encode_request,
+)
+from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.table_view import TableView, empty_view, view_of
+from callboard.core.state.versions import Policy
+from callboard.protos import convert
+from callboard.protos.generated import admin_pb2, host_pb2
+from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
+from callboard.server.hosts import relay as relay_call
+from callboard.server.leader.proposer import ProposalLimits, Proposer
+from callboard.server.leader.quorum_checks import LeadershipChecks
+from callboard.server.state_machine import ReplicatedStateMachine
+from callboard.testing.cluster import ADMIN
+from callboard.testing.virtual_time import advance, settle
+from callboard.transport import Code, StatusError, StreamCall
+from tests.properties.races.group import NAMESPACES, TICK_MS, Group
+from tests.properties.races.held import Event, HeldEngine
+from tests.properties.races.machine import Machine, promises_hold
+
+# -- the way into the log --------------------------------------------------------------------------------------------
+
+
+class Proposals(Machine):
+    """A command has effect once if it was acknowledged, and never if its error says so. A leadership check is answered,
+    and succeeds only by an entry that was committed after its request."""
+
+    held = ("proposal",)
+    pauses_ms = (50,)
+
+    async def begin(self) -> None:
+        self.state_machine = ReplicatedStateMachine()
+        self.engine = MemoryEngine(self.state_machine)
+        await self.engine.start()
+        held = cast("Engine", HeldEngine(self.gate, self.engine))
+        self.proposer = Proposer(held, observe_latency_s=lambda _: None, limits=ProposalLimits(attempts_max=2))
+        epoch = (await self.proposer.unprotected(StartEpoch("r1", "first"))).number
+        await self.proposer.open()
+        self.checks = LeadershipChecks(self.proposer, epoch, lambda _: None)
+        self.proposals: list[asyncio.Task[None]] = []
+        self.not_applied: set[str] = set()
+        self.unanswered = 0
+        self.gate.held.add("proposal")
+
+    def events(self) -> Iterator[Event]:
+        yield "a command", len(self.proposals), lambda: self.proposals.append(self.start(self._propose()))
+        yield "a leadership check", "", self._check
+        for number, proposal in enumerate(self.proposals):
+            if not proposal.done():
+                yield "cancelled", number, proposal.cancel
+
+    async def _propose(self) -> None:
+        name = f"n{self.proposals.index(cast('Any', asyncio.current_task()))}"
+        try:
+            answer, index = await self.proposer.propose_at(CreateNamespace(name))
+        except NotApplied:
+            self.not_applied.add(name)
+        except OutcomeUnknown:
+            assert self.gate.failed, "an outcome is unknown without a cause"
+        else:
+            assert answer.code.name == "OK", "a command that was repeated does not get its first answer"
+            assert name in self.state_machine.state.namespaces
+            assert index or self.gate.failed, "the position of a command is not named"
+
+    def _check(self) -> None:
+        asked_at = self.state_machine.state.applied_index
+
+        def answered(confirmed: bool) -> None:
+            self.unanswered -= 1
+            if confirmed:
+                self.require(self.state_machine.state.applied_index > asked_at, "an older entry confirms the leader")
+            else:
+                self.require(self.gate.failed, "a leadership check fails without a cause")
+
+        self.unanswered += 1
+        self.checks.request(answered)
+
+    async def check(self) -> None:
+        assert self.not_applied.isdisjoint(self.state_machine.state.namespaces), "NotApplied, but it has effect"
+
+    async def end(self) -> None:
+        await advance(200)
+        await self.check()
+        assert not self.unanswered, "a leadership check is not answered"
+        await self.proposer.propose(CreateNamespace("last"))
+        (session,) = self.state_machine.state.sessions.values()
+        assert len(session.answers) == 1, "the log keeps answers that nobody will ask for again"
+
+
+test_outcomes_of_proposals_are_true = promises_hold(Proposals, scripts=150)
+
+
+# -- operators' changes ----------------------------------------------------------------------------------------------
+
+MARKS: tuple[dict[str, Any], ...] = ({"cordoned": True}, {"weight": 7}, {"draining": True})
+
+
+class Changes(Group):
+    """An acknowledged change is made and stays, a refused one is never made, and a repeated request gets its first
+    answer. Three requests in a row change different marks of one host."""
+
+    held = ("proposal", "read")
+    pauses_ms = (60, 300)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.operators = {name: self.dial(name) for name in self.names}
+        self.requests = 0
+        self.attempts = Counter[int]()
+        self.refusals = Counter[int]()
+        self.answers: dict[int, admin_pb2.ChangeReply] = {}
+        self.namespace = "first"
+        """The newest namespace whose creation was acknowledged."""
+        self.namespaces: list[str] = []
+        self.gate.held.add("proposal")
+
+    def events(self) -> Iterator[Event]:
+        yield from super().events()
+        for name, replica in self.replicas.items():
+            if replica.leads():
+                yield "a request", name, partial(self._request, name, self.requests, 10_000)
+                yield "a request with a deadline", name, partial(self._request, name, self.requests, 300)
+                if self.requests:
+                    yield "a request is repeated", name, partial(self._request, name, self.requests - 1, 10_000)
+                if self.namespace == "first":
+                    yield "a namespace is created", name, lambda name=name: self.start(self._create(name))  # type: ignore[misc]
+        if self.gate.waiting:
+            for how in ("refuses", "times out"):
+                yield "the engine fails for a while", how, partial(self._fail_attempts, how)
+
+    async def _fail_attempts(self, how: str) -> None:
+        for _ in range(ProposalLimits().attempts_max):
+            for access in list(self.gate.waiting):
+                error = access.unknown if how == "times out" or access.outcome else access.refusal
+                if error is not None:
+                    self.gate.fail(access, error)
+            await advance(ProposalLimits().pause_ms)
+
+    def _request(self, replica: str, number: int, timeout_ms: int) -> asyncio.Task[None]:
+        if number == self.requests:
+            self.requests += 1
+            self.namespaces.append(self.namespace)
+        self.attempts[number] += 1
+        return self.start(self._mark(replica, number, timeout_ms))
+
+    async def _ask(self, replica: str, method: str, request: Any, timeout_ms: int) -> admin_pb2.ChangeReply:
+        path, message = f"/{ADMIN}/{method}", request.SerializeToString()
+        reply = await self.operators[replica].unary(path, message, timeout_ms=timeout_ms)
+        return admin_pb2.ChangeReply.FromString(reply)
+
+    async def _create(self, replica: str) -> None:
+        with suppress(StatusError):
+            request = admin_pb2.CreateNamespaceRequest(name="second", policy="exclusive", slot_bits=4)
+            await self._ask(replica, "CreateNamespace", request, 10_000)
+            self.namespace = "second"
+
+    async def _mark(self, replica: str, number: int, timeout_ms: int) -> None:
+        request = admin_pb2.MarkHostRequest(
+            namespace=self.namespaces[number], host=f"h{number // 3}", request_id=str(number), **MARKS[number % 3]
+        )
+        try:
+            reply = await self._ask(replica, "MarkHost", request, timeout_ms)
+        except StatusError as error:
+            if error.code not in {Code.UNAVAILABLE, Code.FAILED_PRECONDITION, Code.DEADLINE_EXCEEDED}:
+                raise AssertionError(f"request {number} is refused for what is not true") from error
+            self.refusals[number] += error.text.startswith((NOTHING_CHANGED, ONLY_THE_LEADER))
+        else:
+            assert self.answers.setdefault(number, reply) == reply, "a repeated request gets another answer"
+
+    def _is_made(self, number: int) -> bool:
+        mark = self.state.native[self.namespaces[number]].marks.get(f"h{number // 3}")
+        return all(getattr(mark, name, None) == value for name, value in MARKS[number % 3].items())
+
+    async def check(self) -> None:
+        for number, attempts in self.attempts.items():
+            if self.refusals[number] == attempts:
+                assert not self._is_made(number), f"nothing was changed, they say, but request {number} has effect"
+            if number in self.answers:
+                assert self._is_made(number), f"request {number} was acknowledged, and has no effect"
+
+    async def end(self) -> None:
+        leader = await self.calm_down()
+        await self._request(leader.settings.replica_id, self.requests, 10_000)
+        assert self.requests - 1 in self.answers, "the leader makes no more changes"
+        await self.check()
+        await super().end()
+
+
+test_operators_hear_the_truth_about_their_changes = promises_hold(Changes, scripts=70)
+
+
+# -- the streams of hosts --------------------------------------------------------------------------------------------
+
+
+@define(eq=False)
+class HandHost:
+    """Writes what a host writes, when the script says so, and checks what the leader answers."""
+
+    machine: HostStreams
+    name: str
+    namespace: str
+    stream: StreamCall | None = None
+    connection: int = 0
+    welcome: host_pb2.Welcome | None = None
+    """The newest one on this stream."""
+    welcomes: int = 0
+    incarnation: int = 0
+    number: int = 0
+    first_number: int = 0
+    """Of the first renewal since the newest welcome. The later ones build on each other."""
+    answered: int = 0
+
+    async def connect(self, replica: str) -> None:
+        self.disconnect()
+        self.stream, self.connection = self.machine.dial(replica).stream(SESSION), self.connection + 1
+        self.machine.start(self._read(self.stream))
+        await self.say_hello()
+
+    def disconnect(self) -> None:
+        if self.stream is not None:
+            self.stream.close()
+        self.stream = self.welcome = None
+
+    async def say_hello(self) -> None:
+        record = NativeHostRecord(self.name, f"{self.name}:1", ("Cart",), process="token")
+        hello = convert.hello_message(Hello(self.namespace, Policy.EXCLUSIVE, record))
+        hello.connection, hello.incarnation = self.connection, self.incarnation
+        await self._write(host_pb2.HostMessage(hello=hello))
+
+    async def renew(self, *, news: bool = False) -> None:
+        """Send a renewal. One without news repeats the one before, so that replicas gather it with others."""
+        assert self.welcome is not None
+        base, self.number = self.number if self.number >= self.first_number else 0, self.number + 1
+        self.machine.epochs[self, self.number] = self.machine.state.epoch
+        renewal = host_pb2.Renewal(
+            number=self.number,
+            incarnation=self.incarnation,
+            connection=self.connection,
+            epoch=self.welcome.epoch,
+            base_number=base,
+            load=host_pb2.Load(moved=[host_pb2.MovedTurn()] * news),
+        )
+        await self._write(host_pb2.HostMessage(renewal=renewal))
+
+    async def _write(self, message: host_pb2.HostMessage) -> None:
+        assert self.stream is not None
+        with suppress(StatusError):  # the reader judges it
+            await self.stream.write(message.SerializeToString())
+
+    async def _read(self, stream: StreamCall) -> None:
+        try:
+            while (payload := await stream.read()) is not None:
+                self._received(host_pb2.ServerMessage.FromString(payload))
+        except StatusError as error:
+            if stream is self.stream and error.code is not Code.ABORTED:  # by an older stream, or a deposed leader
+                raise AssertionError(f"the stream of {self.name} ends without a cause") from error
+        if stream is self.stream:
+            self.disconnect()
+
+    def _received(self, message: host_pb2.ServerMessage) -> None:
+        assert not message.HasField("gone"), f"{self.name} is removed"
+        if message.HasField("welcome"):
+            self.welcome, self.incarnation = message.welcome, message.welcome.incarnation
+            self.welcomes, self.first_number = self.welcomes + 1, self.number + 1
+        elif message.HasField("answer"):
+            answer, self.answered = message.answer, message.answer.number
+            assert answer.epoch >= self.machine.epochs[self, answer.number], "a deposed leader renews a lease"
+            assert answer.holding_known or answer.number < self.first_number, "a renewal is lost or overtaken"
+
+
+SESSION = "/callboard.host.v1.Placement/Session"
+
+
+class HostStreams(Group):
+    """The stream of a host stays open and reaches each new leader. Its renewals arrive in order, and only a replica
+    that leads answers them. The leader forgets streams that have ended."""
+
+    held = ("proposal", "r1 reads", "r1 writes", "r2 reads", "r2 writes")
+    pauses_ms = (20, 60, TICK_MS)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.hosts = [HandHost(self, "h1", "first"), HandHost(self, "h2", "first"), HandHost(self, "h3", "second")]
+        self.epochs: dict[tuple[HandHost, int], int] = {}
+        """The epoch in the log when a host sent a renewal."""
+        for host, replica in zip(self.hosts, self.names, strict=False):
+            await host.connect(replica)
+        await advance(TICK_MS)
+        for host in self.hosts[:2] * 2:
+            await host.renew()
+
+    def events(self) -> Iterator[Event]:
+        yield from super().events()
+        yield "the relay's connection breaks", "", partial(self.network.reset, "r1", "r2")
+        for host in self.hosts:
+            if host.stream is None:
+                for name in self.names:
+                    yield "a host connects", f"{host.name} to {name}", partial(host.connect, name)
+            else:
+                yield "a host disconnects", host.name, host.disconnect
+            if host.welcome is not None:
+                yield "a renewal", host.name, host.renew
+                yield "two renewals, the second with news", host.name, partial(self._renew_twice, host)
+
+    async def _renew_twice(self, host: HandHost) -> None:
+        await host.renew()
+        await host.renew(news=True)
+
+    async def end(self) -> None:
+        leader = await self.calm_down()
+        await advance(1000)  # the longest pause of a relay
+        if any(host.stream is not None and host.welcome is None and host.namespace != "first" for host in self.hosts):
+            # An election may have lost a proposal to create the namespace, even if another leader has created it.
+            await advance(ProposalLimits().attempt_timeout_ms)
+        for host in self.hosts:
+            if host.stream is not None and not host.incarnation:
+                await host.say_hello()  # only the host's own hello lets it join
+        await advance(2 * TICK_MS)
+        connected = [host for host in self.hosts if host.stream is not None]
+        welcomes = [host.welcomes for host in connected]
+        for host in connected:
+            assert host.welcome is not None, f"{host.name} reaches no leader"
+            assert host.welcome.epoch == self.state.epoch, f"{host.name} stays with a former leader"
+            await host.renew()
+            await host.renew()
+        await advance(2 * TICK_MS)
+        assert [host.answered for host in connected] == [host.number for host in connected], "a renewal is unanswered"
+        assert welcomes == [host.welcomes for host in connected], "a route ends without a cause"
+        assert sum(each.stream_count() for each in leader.native_runners().values()) == len(connected)
+        for host in self.hosts:
+            host.stream = None  # the replicas end the streams now
+        await super().end()
+
+
+@pytest.fixture
+def _small_relays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The relays of one script write more than may wait at once."""
+    monkeypatch.setattr(relay_call, "WAITING_BYTES", 1000)
+
+
+test_hosts_reach_each_leader = pytest.mark.usefixtures("_small_relays")(promises_hold(HostStreams, scripts=70))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("committed", [False, True])
+async def test_a_host_joins_though_the_epoch_ends_while_its_namespace_is_created(committed: bool) -> None:
+    machine = HostStreams()
+    await machine.begin()
+    machine.gate.held.add("proposal")
+    await machine.hosts[2].connect("r1")
+    await settle()
+    if committed:
+        for access in machine.gate.waiting:
+            access.carry_out()
+        await settle()
+    machine.engines["r1"].lose_contact()
+    machine.gate.free()
+    await machine.end()
+    assert machine.hosts[2].incarnation
+
+
+@pytest.mark.virtual_time
+async def test_a_leader_whose_epoch_is_overtaken_while_it_starts_begins_another_one() -> None:
+    machine = HostStreams()
+    await machine.begin()
+    machine.gate.held.add("proposal")
+    machine.log.elect("r1")
+    await settle()
+    for access in list(machine.gate.waiting):
+        machine.gate.answer(access)
+    await settle()  # its epoch has begun in the log, and its session is not open yet
+    late = encode_request(Request(StartEpoch("r2", "late"), UNPROTECTED))
+    await machine.engines["r1"]._engine.propose(late, timeout_ms=1000)
+    machine.gate.free()
+    await settle()
+    assert machine.state.epoch == (await machine.replicas["r1"].wait_for_leader_epoch()).number
+    await machine.end()
+
+
+# -- watches ---------------------------------------------------------------------------------------------------------
+
+WATCH = "/callboard.host.v1.Placement/Watch"
+
+
+class Watches(Group):
+    """Each watcher has the newest table of its own namespace without any time passing, however slowly it has read. A
+    watch that has ended leaves its place to another one."""
+
+    names = ("r1",)
+    native = evolve(Group.native, streams_max=3)
+    held = ("r1 writes",)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.leader = await self.replicas["r1"].wait_for_leader_epoch()
+        await self.leader.native_runner("second")
+        self.views = [empty_view(4)] * self.native.streams_max
+        self.watches: dict[int, asyncio.Task[None]] = {}
+        self.closing = 0
+        """Watches that have ended, though the replica may not know it yet."""
+
+    def events(self) -> Iterator[Event]:
+        for name in NAMESPACES:
+            yield "a table changes", name, partial(self._change, name)
+        for watcher in range(len(self.views)):
+            if watcher in self.watches:
+                yield "a watch ends", watcher, partial(self._close, watcher)
+            elif len(self.watches) + self.closing < self.native.streams_max:
+                yield "a watch begins", watcher, partial(self._open, watcher)
+
+    def _change(self, name: str) -> None:
+        members = list(self.state.native[name].members.values())
+        host = NativeHostRecord(f"{name}-{self.state.applied_index}", "h:1", ("Cart",), process="token")
+        removals = tuple(Removal(each.name, each.incarnation) for each in members[1:])
+        self.start(
+            self.leader.proposer.propose(CommitNativeBatch(self.leader.number, name, (host,), removals=removals))
+        )
+
+    def _open(self, watcher: int) -> None:
+        self.watches[watcher] = self.start(self._watch(watcher))
+
+    def _close(self, watcher: int) -> None:
+        self.watches.pop(watcher).cancel()
+        self.closing += 1
+
+    async def _watch(self, watcher: int) -> None:
+        view: TableView = self.views[watcher]
+        request = host_pb2.WatchRequest(
+            namespace=NAMESPACES[watcher % 2],
+            protocol_version=convert.PROTOCOL_VERSION,
+            have_version=view.version,
+            have_digest=view.digest,
+        )
+        stream = self.dial("r1").stream(WATCH)
+        try:
+            await stream.write(request.SerializeToString())
+            await stream.end_writing()
+            while (payload := await stream.read()) is not None:
+                update = host_pb2.WatchUpdate.FromString(payload)
+                if update.table.to_version:
+                    self.views[watcher] = patch(self.views[watcher], convert.delta_record(update.table))
+        except StatusError:
+            assert self.replicas["r1"].stopping(), "a watch ends without a cause"
+        finally:
+            stream.close()
+
+    def check_at_rest(self) -> None:
+        self.closing = 0
+        for watcher in self.watches:
+            newest = view_of(self.state.native[NAMESPACES[watcher % 2]])
+            assert self.views[watcher].hosts == newest.hosts, f"watcher {watcher} does not have the newest table"
+
+
+test_watchers_have_the_newest_table = promises_hold(Watches, scripts=40)
+
+
+@pytest.mark.virtual_time
+async def test_a_replica_refuses_watches_beyond_its_bound() -> None:
+    machine = Watches()
+    await machine.begin()
+    for _ in range(machine.native.streams_max):
+        machine._open(0)
+        await settle()
+    with pytest.raises(AssertionError, match="a watch ends") as refused:
+        await asyncio.wait_for(machine._watch(0), 1)
+    assert "3 watches, the most allowed" in str(refused.value.__context__)
+
+
+@pytest.mark.virtual_time
+async def test_a_replica_refuses_host_streams_beyond_its_bound() -> None:
+    machine = Watches()
+    await machine.begin()
+    streams = [machine.dial("r1").stream(SESSION) for _ in range(machine.native.streams_max + 1)]
+    with pytest.raises(StatusError, match="3 host streams, the most allowed"):
+        await streams[-1].read()

@@ -1,0 +1,187 @@
+"""The connection of a host to replicas that freeze, end, forget, and lose messages.
+
+Its leader only knows members and farewells. When the faults are over, the host is a member, or has left: `Convergence`.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import rule
+
+from callboard.core.hosts.connection import (
+    FIRST_PAUSE_MS,
+    LONGEST_PAUSE_MS,
+    PATIENCE_DOUBLED_MAX,
+    Connection,
+    ConnectionEffect,
+    ConnectionEvent,
+    Dial,
+    EndStream,
+    Left,
+    Reached,
+)
+from callboard.core.hosts.host_events import (
+    AnswerReceived,
+    Connected,
+    Disconnected,
+    GoneReceived,
+    LeaveRequested,
+    MessageFromLeader,
+    SendFarewell,
+    SendHello,
+    SendRenewal,
+    WelcomeReceived,
+)
+from callboard.core.hosts.leases import patience_ms
+from callboard.core.hosts.messages import NO_INCARNATION, Gone, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.replicas import ReplicaAddresses
+from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.state.versions import Policy
+from tests.properties.reference.support import SideBySide, agree
+
+REPLICAS = ("r1:1", "r2:1", "r3:1")
+TIMES = HandoffSettings()
+HEALED_MS = (patience_ms(Policy.EXCLUSIVE, TIMES) << PATIENCE_DOUBLED_MAX) + 2 * LONGEST_PAUSE_MS
+"""The longest patience with a replica that was silent, and the pauses before and after."""
+
+
+class ConnectionMachine(SideBySide):
+    """A replica is `well`, or `frozen`, so that it answers nothing, or `down`, so that nobody can dial it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now_ms = 0
+        self.replicas = dict.fromkeys(REPLICAS, "well")
+        self.members: dict[int, str] = {}
+        """Token by incarnation."""
+        self.joined = 0
+        self.farewells = set[int]()
+        self.dialled: list[tuple[int, str]] = []
+        """When the host dialled a replica, and whether that one was well."""
+        self.stream: Dial | None = None
+        self.heard = False
+        random = Random(1)
+        record = NativeHostRecord("a", "a:1", ("cart",), process="-")
+        addresses = ReplicaAddresses(REPLICAS, 0)
+        token = lambda: random.randbytes(4).hex()  # noqa: E731
+        self.connection = Connection("shop", Policy.EXCLUSIVE, record, addresses, token, random.random)
+        self.tell(Tick())
+
+    # -- the driver of the protocol
+
+    def tell(self, event: ConnectionEvent) -> None:
+        """Give an event to the host, then all that follows from it."""
+        events = [event]
+        while events:
+            for effect in self.connection.handle(events.pop(0), self.now_ms):
+                events += self.carry_out(effect)
+
+    def carry_out(self, effect: ConnectionEffect) -> list[ConnectionEvent]:
+        match effect:
+            case Dial(connection, address):
+                agree("Convergence", self.stream, None)
+                state = self.replicas[address]
+                self.dialled.append((self.now_ms, state))
+                if state == "down":
+                    return [Disconnected(connection, "refused", is_reached=False)]
+                self.stream = effect
+                return [Connected(connection), Reached(connection)] if state == "well" else [Connected(connection)]
+            case EndStream():
+                return self.end_stream()
+            case SendHello() | SendRenewal() | SendFarewell() if self.stream and self.stream.connection:
+                well = self.replicas[self.stream.address] == "well"
+                return list(self.answer(effect)) if well else []
+            case Left(is_heard):
+                last = [state for _, state in self.dialled[-len(REPLICAS) :]]
+                agree("Convergence", is_heard or last == ["down"] * len(REPLICAS), True)
+                self.heard = is_heard
+        return []
+
+    def end_stream(self) -> list[ConnectionEvent]:
+        stream, self.stream = self.stream, None
+        return [] if stream is None else [Disconnected(stream.connection, "the stream ended")]
+
+    def answer(self, message: SendHello | SendRenewal | SendFarewell) -> list[MessageFromLeader]:
+        """What a leader does, but for slots."""
+        connection = message.connection
+        match message:
+            case SendHello(_, hello):
+                incarnation = hello.incarnation
+                if incarnation == NO_INCARNATION:
+                    self.joined = incarnation = self.joined + 1
+                    self.members = {incarnation: hello.host.process}
+                if incarnation in self.members:
+                    return [WelcomeReceived(connection, Welcome(incarnation, 1, Policy.EXCLUSIVE, 2, TIMES))]
+            case SendRenewal(_, renewal):
+                incarnation = renewal.incarnation
+                if incarnation in self.members:
+                    answer = RenewalAnswer(renewal.number, incarnation, 1, 0, holding_known=True, leaves=False)
+                    return [AnswerReceived(connection, answer)]
+            case SendFarewell(_, farewell):
+                incarnation = farewell.incarnation
+                agree("Convergence", self.members.pop(incarnation, farewell.process), farewell.process)
+                self.farewells.add(incarnation)
+        return [GoneReceived(connection, Gone(incarnation, "left", awaits_farewell=incarnation not in self.farewells))]
+
+    # -- what happens
+
+    @rule(which=st.sampled_from(REPLICAS), state=st.sampled_from(("well", "frozen", "down")))
+    def replica_changes(self, which: str, state: str) -> None:
+        self.replicas[which] = state
+        if state == "down" and self.stream is not None and self.stream.address == which:
+            self.stream_breaks()
+
+    @rule()
+    def stream_breaks(self) -> None:
+        for event in self.end_stream():
+            self.tell(event)
+
+    @rule(duration_ms=st.sampled_from((10, 300, 3000, 30_000)))
+    def time_passes(self, duration_ms: int) -> None:
+        until_ms = self.now_ms + duration_ms
+        while (due_ms := self.connection.next_deadline_ms()) is not None and due_ms <= until_ms:
+            agree("Convergence", due_ms > self.now_ms, True)
+            self.now_ms = due_ms
+            self.tell(Tick())
+        self.now_ms = until_ms
+
+    @rule()
+    def process_stands_still(self) -> None:
+        """Its replica's answers wait meanwhile, so that it has no reason to leave that replica."""
+        stream = self.stream if self.members else None  # a removed host learns that now, and joins on another stream
+        self.now_ms += 60_000
+        self.tell(Tick())
+        agree("Convergence", self.stream, stream or self.stream)
+
+    @rule()
+    def host_is_removed(self) -> None:
+        self.members = {}
+
+    @rule()
+    def replicas_lose_a_farewell(self) -> None:
+        """The next leader does not know it."""
+        self.farewells = set()
+
+    @rule()
+    def application_stops(self) -> None:
+        self.tell(LeaveRequested("stop"))
+
+    def finish(self) -> None:
+        """All replicas are well from now on."""
+        self.replicas = dict.fromkeys(REPLICAS, "well")
+        self.time_passes(HEALED_MS)
+        host = self.connection.host
+        if self.connection.is_stopping:
+            agree("Convergence", self.connection.has_left, True)
+            agree("Convergence", self.heard and host.incarnation in self.members, False)
+        else:
+            agree("Convergence", self.members, {host.incarnation: host.record.process})
+        pauses = [later - sooner for (sooner, _), (later, _) in zip(self.dialled, self.dialled[1:], strict=False)]
+        agree("Convergence", sum(pause < FIRST_PAUSE_MS // 2 for pause in pauses) <= 1, True)
+
+
+TestConnection = ConnectionMachine.TestCase
+TestConnection.settings = settings(stateful_step_count=30)

@@ -1,0 +1,316 @@
+"""The network of tests/core with `spec.model.exclusive` beside it: every party has a shadow that hears what it hears.
+
+The replicated state and the hosts must be what their shadows are, after every event. A leader may do less than its
+shadow allows, never more: what it confirms, buries, answers and grants is checked when it does it.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable
+
+from attrs import define, field
+
+from callboard.core.hosts.host import HostPhase, NativeHost
+from callboard.core.hosts.host_events import (
+    AnswerReceived,
+    CancelTurns,
+    Connected,
+    Disconnected,
+    Drained,
+    GoneReceived,
+    GrantsReceived,
+    HostEvent,
+    LeaveRequested,
+    Right,
+    SendFarewell,
+    SendRenewal,
+    Stopped,
+    WelcomeReceived,
+)
+from callboard.core.hosts.leader_events import (
+    FarewellReceived,
+    LeaderEffect,
+    LeaderEvent,
+    Propose,
+    RenewalReceived,
+    RequestLeadershipCheck,
+    SendAnswer,
+    SendGrants,
+    StateChanged,
+)
+from callboard.core.hosts.messages import Held
+from callboard.core.state.commands import (
+    Command,
+    CommitNativeBatch,
+    ConfirmClear,
+    CreateNativeNamespace,
+    FenceSpan,
+    RaiseFences,
+    RemoveTombstones,
+)
+from callboard.core.state.records import Answer
+from callboard.core.state.slot_records import NativeNamespace
+from callboard.core.state.versions import Policy
+from spec.model.exclusive import FenceMonotonic, Host, Leader, Member, Server, SingleActivation, SlotName
+from tests.core.native_network import NativeNetwork
+from tests.core.native_parts import SLOT_BITS, LeaderEpoch, PlainHost, Process, slots_of
+from tests.properties.reference.support import Disagreement, agree, agree_on_rights, times_of
+
+
+def each_slot(spans: Iterable[Held | FenceSpan]) -> list[tuple[SlotName, int, int]]:
+    """(slot, since, fence) of every slot."""
+    return [(name, span.since, span.fence) for span in spans for name in slots_of(span)]
+
+
+def _about_admission(host: Host, name: SlotName, now: int) -> str:
+    """The property that breaks if a host does otherwise than the model: it begins a turn, or it does not."""
+    if host.admits(name, now):
+        return "EventuallyServed"
+    return "TurnsInsideRights" if host.rights[name].left_ms is not None else "DrainIsGiven"
+
+
+@define(eq=False)
+class HostShadow:
+    """The model of one incarnation, and what of its surroundings the model leaves out."""
+
+    host: Host
+    connection: int = 0
+    cancellable: frozenset[SlotName] = frozenset()
+    """Before the event that is being taken in."""
+
+
+@define(eq=False)
+class ShadowedNetwork(NativeNetwork):
+    """See the module's description."""
+
+    host_class = PlainHost
+    server: Server = field(init=False)
+    views: dict[int, tuple[frozenset[int], dict[SlotName, tuple[int, int]]]] = field(init=False, factory=dict)
+    """By version: members and (owner, since)."""
+    states: dict[int, tuple[NativeNamespace, Server]] = field(init=False, factory=dict)
+    """By identity of the real namespace: it, and the model at that moment."""
+    said: dict[tuple[int, int], tuple[int, frozenset[SlotName]]] = field(init=False, factory=dict)
+    """What each renewal (incarnation, number) meant, by the host's shadow."""
+    host_shadows: dict[NativeHost, HostShadow] = field(init=False, factory=dict)
+    leader_shadows: dict[LeaderEpoch, Leader] = field(init=False, factory=dict)
+    fences: dict[SlotName, int] = field(init=False, factory=dict)
+
+    # -- the replicated state
+
+    def _apply(self, command: Command) -> Answer:
+        answer = super()._apply(command)
+        if isinstance(command, CreateNativeNamespace):
+            self.server = Server(1 << SLOT_BITS)
+            self._compare_state()
+        elif hasattr(self, "server"):
+            self._apply_to_model(command, answer)
+            self._compare_state()
+        return answer
+
+    def _apply_to_model(self, command: Command, answer: Answer) -> None:
+        match command:
+            case CommitNativeBatch(epoch, _, upserts, removals):
+                if epoch == self.state.epoch:
+                    hosts = [
+                        (h.name, Member(0, h.process, h.actor_types, h.weight, (h.address, h.labels))) for h in upserts
+                    ]
+                    self.server.batch(hosts, [(removal.name, removal.incarnation) for removal in removals])
+                    agree("GenerationExact", answer.number, self.server.version)
+            case ConfirmClear(_, spans):
+                for span in spans:
+                    for name in slots_of(span):
+                        self.server.confirm(name, span.since)
+            case RemoveTombstones(_, incarnations):
+                for incarnation in incarnations:
+                    self.server.remove_tombstones(incarnation)
+            case RaiseFences(_, fence_spans):
+                self.server.raise_fences(each_slot(fence_spans))
+
+    def _compare_state(self) -> None:
+        namespace, server = self.namespace, self.server
+        agree_on_rights(namespace, server)
+        known = (
+            frozenset(member.incarnation for member in namespace.members.values()),
+            {name: (slot.owner, slot.since) for name, slot in server.slots.items()},
+        )
+        agree("GenerationExact", self.views.setdefault(namespace.version.wire, known), known)
+        self.states[id(namespace)] = (namespace, copy.deepcopy(server))
+
+    # -- leaders
+
+    def _shadow_of_epoch(self, leader_epoch: LeaderEpoch) -> Leader:
+        if leader_epoch not in self.leader_shadows:
+            server = self.states[id(leader_epoch.protocol.namespace)][1]
+            self.leader_shadows[leader_epoch] = Leader(
+                times_of(self.settings), server, leader_epoch.protocol.started_ms
+            )
+        return self.leader_shadows[leader_epoch]
+
+    def _open_epoch(self) -> None:
+        super()._open_epoch()
+        self._shadow_of_epoch(self.leader_epoch)
+
+    def tell_leader(self, leader_epoch: LeaderEpoch, event: LeaderEvent) -> None:
+        shadow = self._shadow_of_epoch(leader_epoch)
+        match event:
+            case StateChanged(namespace, epoch) if epoch == leader_epoch.number:
+                shadow.server = self.states[id(namespace)][1]
+            case RenewalReceived(_, renewal):
+                version, held = self.said[renewal.incarnation, renewal.number]
+                shadow.hears_renewal(renewal.incarnation, renewal.number, version, held)
+                for name, since, fence in each_slot(renewal.requests):
+                    shadow.hears_request(renewal.incarnation, name, since, fence)
+            case FarewellReceived(stream_id, farewell) if leader_epoch.protocol._streams.get(stream_id) is not None:
+                shadow.farewells.add(farewell.incarnation)  # walks lose hellos, and then a farewell proves nothing
+        super().tell_leader(leader_epoch, event)
+
+    def _carry_out_leader(self, leader_epoch: LeaderEpoch, effect: LeaderEffect) -> None:
+        shadow, now_ms = self._shadow_of_epoch(leader_epoch), leader_epoch.clock.read(self.true_ms)
+        match effect:
+            case RequestLeadershipCheck():
+                shadow.begins_round()
+            case Propose(_, command):
+                self._check_proposal(shadow, command, now_ms)
+            case SendAnswer(_, answer):
+                agree("SingleActivation", shadow.may_answer(answer.incarnation, answer.number), True)
+                shadow.answered[answer.incarnation] = now_ms
+                self._check_grants(shadow, answer.incarnation, answer.grants)
+            case SendGrants(_, grants):
+                self._check_grants(shadow, grants.incarnation, grants.grants)
+        super()._carry_out_leader(leader_epoch, effect)
+
+    def _check_proposal(self, shadow: Leader, command: Command, now_ms: int) -> None:
+        match command:
+            case ConfirmClear(_, spans):
+                for span in spans:
+                    for name in slots_of(span):
+                        if not shadow.may_confirm(name, span.since):
+                            raise Disagreement("SingleActivation", f"L1: {name} is not clear")
+            case RemoveTombstones(_, incarnations):
+                for incarnation in incarnations:
+                    if not shadow.may_remove_tombstone(incarnation, now_ms):
+                        ends_ms = shadow.wait_ends(incarnation)
+                        text = f"L2: the tombstone of {incarnation} goes at {now_ms}, but its wait ends at {ends_ms}"
+                        raise Disagreement("GoneImpliesGateShut", text)
+            case RaiseFences(_, fences):
+                for name, since, fence in each_slot(fences):
+                    agree("FenceMonotonic", shadow.may_raise_fence(name, since, fence), True)
+
+    def _check_grants(self, shadow: Leader, incarnation: int, grants: Iterable[Held]) -> None:
+        for name, since, fence in each_slot(grants):
+            if not shadow.may_grant(incarnation, name, since, fence):
+                text = f"L3: {name} is granted to {incarnation}, but it is {shadow.server.slots[name]}"
+                raise Disagreement("SingleActivation", text)
+
+    # -- hosts
+
+    def shadow_of(self, process: Process) -> HostShadow:
+        """Of its present incarnation."""
+        if process.protocol not in self.host_shadows:
+            host = Host(times_of(self.settings), exclusive=self.policy is Policy.EXCLUSIVE)
+            self.host_shadows[process.protocol] = HostShadow(host)
+        return self.host_shadows[process.protocol]
+
+    def tell_host(self, process: Process, event: HostEvent) -> None:
+        shadow, protocol = self.shadow_of(process), process.protocol
+        if not (process.stopped or shadow.host.over):
+            self._tell(shadow, event, process)
+        super().tell_host(process, event)
+        if protocol is process.protocol and not process.stopped:
+            self._compare_host(process, shadow)
+        self._note_fences(shadow.host)
+
+    def _tell(self, shadow: HostShadow, event: HostEvent, process: Process) -> None:
+        host, now = shadow.host, process.clock.read(self.true_ms)
+        shadow.cancellable = frozenset(name for name in host.rights if host.may_cancel(name, now))
+        host.clock(now)
+        if host.over:
+            return
+        match event:
+            case Connected(connection):
+                shadow.connection = connection
+            case Drained(kind, slots):
+                host.drained([(kind, slot) for slot in slots], now)
+            case LeaveRequested():
+                host.leave()
+            case Disconnected(connection) if connection == shadow.connection:
+                shadow.connection = 0
+            case WelcomeReceived(connection, welcome) if connection == shadow.connection:
+                host.welcomed(welcome.incarnation, welcome.epoch)
+            case AnswerReceived(connection, answer) if connection == shadow.connection:
+                if answer.incarnation == host.incarnation:
+                    host.answered(answer.number, answer.epoch, each_slot(answer.grants), now)
+            case GrantsReceived(connection, grants) if connection == shadow.connection:
+                if grants.incarnation == host.incarnation:
+                    host.granted(grants.epoch, each_slot(grants.grants), now)
+            case GoneReceived(connection, gone) if connection == shadow.connection:
+                if gone.incarnation == host.incarnation != 0:
+                    host.leave()
+
+    def _carry_out_host(self, process: Process, effect: object) -> None:
+        shadow = self.shadow_of(process)
+        if isinstance(effect, Stopped) and effect.returns:
+            self._installed(process, shadow)
+            agree("Convergence", shadow.host.over, True)
+        elif isinstance(effect, SendRenewal):
+            self._installed(process, shadow)
+            number, now = effect.renewal.number, process.clock.read(self.true_ms)
+            self.said[effect.renewal.incarnation, number] = shadow.host.sends_renewal(number, now)
+        elif isinstance(effect, SendFarewell):
+            self._installed(process, shadow)
+            agree("GoneImpliesGateShut", shadow.host.over, True)
+        elif isinstance(effect, CancelTurns):
+            agree("DrainIsGiven", shadow.cancellable.issuperset(slots_of(*effect.spans)), True)
+        super()._carry_out_host(process, effect)  # type: ignore[arg-type]
+
+    def _installed(self, process: Process, shadow: HostShadow) -> None:
+        """A host may refuse a table, or install it; then it is the committed one."""
+        protocol, now = process.protocol, process.clock.read(self.true_ms)
+        view = protocol.view
+        if view is not None and view.version != shadow.host.version:
+            members, table = self.views[view.version]
+            shadow.host.installs(view.version, members, table, now)
+        elif protocol.phase in {HostPhase.LEAVING, HostPhase.OVER} and not shadow.host.leaving:
+            shadow.host.leave()  # it is not in the table that came
+
+    def _compare_host(self, process: Process, shadow: HostShadow) -> None:
+        self._installed(process, shadow)
+        protocol, host, now = process.protocol, shadow.host, process.clock.read(self.true_ms)
+        agree("TableMonotonic", protocol.epoch, host.epoch)
+        agree("Convergence", protocol.phase in {HostPhase.LEAVING, HostPhase.OVER}, host.leaving)
+        live = {
+            (kind, slot): (right.since, right.fence)
+            for kind, of_kind in protocol._rights.live.items()
+            for slot, right in of_kind.items()
+        }
+        agree("SingleActivation", live, {name: (right.since, right.fence) for name, right in host.rights.items()})
+        for kind, slot in live:
+            right = protocol._rights.live[kind][slot]
+            admitted = protocol.admit(kind, slot, now)
+            for at_ms in (now, int(host.gate_shuts())):  # the gate is a comparison with the clock, not a timer
+                open_then = host.gate_is_open((kind, slot), right.fence, at_ms)
+                agree("SingleActivation", protocol.gate_open(right, at_ms), open_then)
+            agree(
+                _about_admission(host, (kind, slot), now), isinstance(admitted, Right), host.admits((kind, slot), now)
+            )
+        for turn in process.turns:
+            name = (turn.right.actor_type, turn.right.slot)
+            agree(
+                "TurnsInsideRights", protocol.gate_open(turn.right, now), host.gate_is_open(name, turn.right.fence, now)
+            )
+
+    def _note_fences(self, host: Host) -> None:
+        if self.policy is Policy.EXCLUSIVE:
+            after = {name: max(fence, self.fences.get(name, -1)) for name, fence in host.highest.items()}
+            agree("FenceMonotonic", FenceMonotonic(self.fences, {**self.fences, **after}), True)
+            self.fences.update(after)
+
+    # -- all together
+
+    def advance(self, duration_ms: int, *, settle: bool = False) -> None:
+        """See `NativeNetwork`. By the models of all hosts too, no two serve one slot."""
+        super().advance(duration_ms, settle=settle)
+        alive = [process for process in self.processes if not process.crashed]
+        shadows = [(self.shadow_of(process).host, process.clock.read(self.true_ms)) for process in alive]
+        agree("SingleActivation", SingleActivation(shadows), True)

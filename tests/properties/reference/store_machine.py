@@ -1,0 +1,211 @@
+"""Logs of several placement clusters and two state stores beside `spec.model.stores`.
+
+Hosts do what real ones do: they say which floor they found, and set the one of their welcome. Every fence that a
+cluster ever granted is tried again after each change, as zombies would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from attrs import define, evolve, field, frozen
+from hypothesis import assume, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import invariant, precondition, rule
+
+from callboard.core.state import membership
+from callboard.core.state.commands import (
+    Command,
+    CommitNativeBatch,
+    CreateNativeNamespace,
+    RaiseGeneration,
+    Removal,
+    RemoveTombstones,
+    Request,
+    StartEpoch,
+    TakeStore,
+)
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import FORMER_LIFE, NativeHostRecord, NativeNamespace
+from callboard.core.state.store_owners import FAILOVER, floor_of
+from callboard.core.state.versions import Policy
+from callboard.host.stores.base import ActorKey, MemoryStore, StaleFenceError, StoreTakenError
+from spec.model.stores import Cluster, Store, StoreHasOneCluster
+from tests.properties.reference.support import SideBySide, agree
+
+Result = TypeVar("Result")
+CLUSTERS_MAX = 3
+"""Few, so that they come back to stores."""
+
+
+def now(access: Coroutine[Any, Any, Result]) -> Result:
+    """The result of an access that waits for nothing."""
+    try:
+        access.send(None)
+    except StopIteration as done:
+        result: Result = done.value
+        return result
+    raise AssertionError("the memory store waits")
+
+
+@define(eq=False)
+class Log:
+    """The log of one placement cluster, beside its model."""
+
+    cluster: Cluster = field(factory=Cluster)
+    state: ReplicatedState = field(factory=ReplicatedState)
+    hosts: int = 0
+
+    def apply(self, command: Command) -> bool:
+        self.state, answer = membership.apply(self.state, self.state.applied_index + 1, Request(command))
+        return answer.succeeded
+
+    @property
+    def namespace(self) -> NativeNamespace:
+        return self.state.native["shop"]
+
+
+class FailingOver(MemoryStore):
+    """Refuses all fences after a failover, as `PostgresStore` does."""
+
+    def _check(self, key: ActorKey, fence: int) -> None:
+        if fence and FAILOVER in now(self.floor(key.namespace)).owner:
+            raise StoreTakenError("the database has failed over")
+        super()._check(key, fence)
+
+
+@frozen(eq=False)
+class Place:
+    """A store, beside its model."""
+
+    store: MemoryStore = field(factory=FailingOver)
+    model: Store = field(factory=Store)
+
+
+class StoreMachine(SideBySide):
+    """Clusters come at any time, in any generation, and live on. Each uses one of two stores at a time."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.places = Place(), Place()
+        self.logs: list[Log] = []
+        self.granted: list[tuple[Place, Cluster, int, int]] = []
+        """Each fence that hosts got: for which store, by which cluster, and in which of its lives."""
+        self.strangers = self.failovers = 0
+
+    @precondition(lambda self: len(self.logs) < CLUSTERS_MAX)
+    @rule(generation=st.sampled_from((0, 0, 1, 3, 1_700_000_000)))
+    def cluster_begins(self, generation: int) -> None:
+        """Made anew, on another engine, restored, or after its clock was put back."""
+        log = Log()
+        log.apply(StartEpoch("r", str(len(self.logs) + 1)))
+        if generation:
+            log.apply(RaiseGeneration(generation))
+        log.apply(CreateNativeNamespace("shop", Policy.EXCLUSIVE, 4))
+        self.logs.append(log)
+
+    def one(self, data: Any) -> Log:
+        found: Log = data.draw(st.sampled_from(self.logs), label="cluster")
+        return found
+
+    @precondition(lambda self: self.logs)
+    @rule(data=st.data(), place=st.integers(0, 1))
+    def host_joins(self, data: Any, place: int) -> None:
+        """It may, exactly if the store belongs to its cluster, or can be taken. Hosts with the other store leave."""
+        log = self.one(data)
+        log.hosts += 1
+        at, name, store_id = self.places[place], f"h{log.hosts}", f"db{place}"
+        found = now(at.store.floor("shop"))
+        host = NativeHostRecord(name, f"{name}:1", ("Cart",), name, store_id=store_id, store_floor=found)
+        members = log.namespace.members.values()
+        leave = tuple(Removal(each.name, each.incarnation) for each in members if each.host.store_id != store_id)
+        life, tombstones = log.cluster.life, log.namespace.tombstones.keys()
+        may = log.cluster.join(at.model)
+        agree("StoreHasOneCluster", log.apply(CommitNativeBatch(1, "shop", (host,), leave)), may)
+        wanted = floor_of(log.namespace, host)
+        if not may or wanted is None:
+            return
+        agree("StoreHasOneCluster", now(at.store.set_floor("shop", wanted, replaces=found.owner)), True)
+        came = log.namespace.tombstones.keys() - tombstones
+        former = tuple(key for key in came if log.namespace.tombstones[key].name == FORMER_LIFE)
+        agree("StoreHasOneCluster", bool(former), log.cluster.life > life)
+        if former:
+            self.all_wait(log, former)
+        fence = max(log.namespace.rights["Cart"].fences)
+        self.granted.append((at, log.cluster, log.cluster.life, fence))
+        self.access(*self.granted[-1], "known")
+        self.all_try("known")
+        self.all_try(f"new to {name} of {log.cluster.life}")
+
+    def all_wait(self, log: Log, former: tuple[int, ...]) -> None:
+        """Until the leases of the other cluster's hosts are over nobody may serve."""
+        pending = log.namespace.rights["Cart"].pending
+        waiting = all(set(former) & set(pending.get(slot, ())) for slot in range(log.namespace.slots))
+        agree("SingleActivation", waiting, True)
+        log.apply(RemoveTombstones("shop", former))
+
+    def all_try(self, actor: str) -> None:
+        """Every host that was ever granted a fence uses an actor: also zombies."""
+        for granted in self.granted:
+            self.access(*granted, actor)
+
+    def access(self, at: Place, cluster: Cluster, life: int, fence: int, actor: str) -> None:
+        """Read and write. What another host of the same cluster has overtaken is refused too, for another reason."""
+        key = ActorKey("shop", "Cart", actor)
+        version = now(at.store.load(key, 0)).version
+        for access in (
+            lambda: now(at.store.load(key, fence)),
+            lambda: now(at.store.save(key, b"", expected_version=version, fence=fence)),
+        ):
+            try:
+                access()
+                accepted = True
+            except StaleFenceError as error:
+                accepted = not isinstance(error, StoreTakenError)
+            agree("StoreHasOneCluster", accepted, StoreHasOneCluster(at.model, cluster, life))
+
+    @precondition(lambda self: self.logs)
+    @rule(data=st.data())
+    def operator_gives_the_store_back(self, data: Any) -> None:
+        log = self.one(data)
+        assert log.apply(TakeStore("shop"))
+        log.cluster.give_back()
+
+    @precondition(lambda self: self.granted)
+    @rule(
+        data=st.data(),
+        generation=st.sampled_from((1 << 29, (1 << 30) - 1, (1 << 31) - 2, (1 << 31) - 1))
+        | st.integers(0, (1 << 31) - 1),
+        rest=st.integers(0, (1 << 32) - 1),
+    )
+    def somebody_writes_a_number_into_the_store(self, data: Any, generation: int, rest: int) -> None:
+        """By hand, or with the certificate of a host. Its next owner can use it all the same."""
+        at = data.draw(st.sampled_from([each for each in self.places if each.model.owner]), label="store")
+        floor = at.store._floors["shop"]
+        # Else a former cluster may have this generation or one of the next, and would get the store back. The present
+        # floor does not show that: after the last generation of all, others follow that are lower.
+        assume(generation > max(fence >> 32 for place, _, _, fence in self.granted if place is at))
+        self.strangers += 1
+        at.store._floors["shop"] = evolve(floor, owner=f"nobody {self.strangers}", fence=generation << 32 | rest)
+        at.model.owner = Cluster()
+        self.all_try("known")
+
+    @precondition(lambda self: self.granted)
+    @rule(data=st.data())
+    def the_database_fails_over(self, data: Any) -> None:
+        at = data.draw(st.sampled_from([each for each in self.places if each.model.owner]), label="store")
+        floor = at.store._floors["shop"]
+        self.failovers += 1
+        at.store._floors["shop"] = evolve(
+            floor, owner=f"{floor.owner.partition(FAILOVER)[0]}{FAILOVER}{self.failovers}"
+        )
+        at.model.failed_over = True
+
+    @invariant()
+    def aimed(self) -> None:
+        self.aim("lives", self.strangers + sum(log.cluster.life for log in self.logs))
+
+
+TestStores = StoreMachine.TestCase
+TestStores.settings = settings(stateful_step_count=25)

@@ -1,0 +1,44 @@
+"""The catalogue of properties is the one that the code makes, and notices when it is not."""
+
+from __future__ import annotations
+
+import pytest
+
+from spec import catalogue
+from spec.catalogue import drift, main
+
+
+def test_the_table_in_the_readme_is_up_to_date() -> None:
+    assert main(["--check"]) == 0, "python -m spec.catalogue --write"
+
+
+@pytest.mark.parametrize(
+    ("find", "put", "words"),
+    [
+        ("| `ApplyOnce` |", "| `AppliedTwice` |", "ApplyOnce has no row"),
+        ("has effect once |", "has some effect |", "ApplyOnce: the sentence is not"),
+        (
+            "(../tests/properties/reference/membership_machine.py)",
+            "(model/ring.py)",
+            "names model/ring.py, which does not mention it",
+        ),
+        (
+            "(../tests/properties/reference/membership_machine.py)",
+            "(model/gone.py)",
+            "names model/gone.py, which does not mention it",
+        ),
+        (
+            "(../tests/properties/reference/membership_machine.py)",
+            "(../harness/checkers/tables.py)",
+            "names ../harness/checkers/tables.py, which does not mention it",
+        ),
+        ("| - (", "| [x](README.md) (", "it should be - ("),
+        (" configs |", "00 configs |", "00 configs, there are"),
+    ],
+)
+def test_drift_is_noticed(find: str, put: str, words: str) -> None:
+    """Also in one cell of one row."""
+    text = catalogue.README.read_text(encoding="utf-8")
+    at = text.index(find, text.index("| `ApplyOnce` |"))
+    changed = text[:at] + put + text[at + len(find) :]
+    assert any(words in problem for problem in drift(changed)), drift(changed)

@@ -1,0 +1,54 @@
+"""The registry of seeded bugs, and its command. That bugs are found is shown by the tests of each finder."""
+
+from __future__ import annotations
+
+import pytest
+from attrs import evolve
+from click.testing import CliRunner
+
+from harness.seeded_bugs import BUGS, put_in
+from tests.seeded_bugs.__main__ import main
+from tests.seeded_bugs.finders import FINDERS, Limits, missed
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_what_a_bug_replaces_is_there(name: str) -> None:
+    with put_in(BUGS[name]):
+        assert BUGS[name].what
+
+
+@pytest.mark.sampled
+def test_the_command_finds_a_bug() -> None:
+    ran = CliRunner().invoke(main, ["any_epoch_may_write", "--finder", "machines", "--finder", "TLC"])
+    assert (ran.exit_code, ran.output.endswith("examples: LinearizableMembership\n")) == (0, True)
+
+
+def test_a_finder_that_has_become_weaker_and_a_bug_that_nobody_finds_are_errors() -> None:
+    assert missed("any_epoch_may_write", {"traces": "3 of 80 traces"}) == []
+    assert missed("any_epoch_may_write", {"traces": "no (80 traces)"}) != []
+    in_vain = dict.fromkeys(FINDERS, "-") | {"simulator": "no (20 seeds)", "TLC": "MCModel"}
+    assert missed("b", in_vain) == ["b: found by nobody"]
+    assert missed("b", in_vain | {"scenarios": "1 scenario"}) == []
+
+
+WRONG = [
+    ("machines", "any_epoch_may_write"),
+    ("machines", "unlock_without_update"),
+    ("machines", "release_while_serving"),
+]
+
+
+@pytest.mark.parametrize(("finder", "name"), WRONG)
+@pytest.mark.sampled
+def test_a_failure_about_another_property_does_not_count(finder: str, name: str) -> None:
+    """The same bugs, said to break what they do not break."""
+    limits = Limits(examples=20)
+    assert FINDERS[finder](BUGS[name], limits).found
+    assert FINDERS[finder](evolve(BUGS[name], properties=("Balance",)), limits).found is False
+
+
+@pytest.mark.sampled
+def test_the_simulator_finds_a_bug() -> None:
+    found = FINDERS["simulator"](BUGS["grant_ignores_pending"], Limits(seeds=3))
+    assert found.found
+    assert found.named in {"SingleActivation", "FenceMonotonic"}

@@ -1,0 +1,43 @@
+"""Put seeded bugs into callboard, one at a time, and let finders look for each.
+
+python -m harness.seeded_bugs --finder simulator --seeds 50 grant_ignores_pending
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import sys
+from collections.abc import Sequence
+from functools import partial
+
+import click
+
+from callboard.cli.dependent import end_with
+from harness.seeded_bugs import BUGS
+from tests.seeded_bugs.finders import FINDERS, Limits, look, missed
+
+
+@click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
+@click.argument("names", nargs=-1, type=click.Choice(list(BUGS)), metavar="[BUG]...")
+@click.option("--finder", "finders", multiple=True, type=click.Choice(list(FINDERS)), help="Only this one; repeatable.")
+@click.option("--examples", type=click.IntRange(1), default=2000, show_default=True, help="Of a machine, for each bug.")
+@click.option("--seeds", type=click.IntRange(1), default=20, show_default=True, help="Simulated runs, for each bug.")
+@click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Processes.")
+def main(names: Sequence[str], finders: Sequence[str], examples: int, seeds: int, jobs: int) -> None:
+    """Exit code 1 if a finder does not find a bug that it has to find, or all look and some bug is found by nobody."""
+    rows: dict[str, dict[str, str]] = {name: {} for name in names or BUGS}
+    work = [(name, finder) for name in rows for finder in finders or FINDERS]
+    with multiprocessing.get_context("spawn").Pool(jobs, end_with, (os.getpid(),)) as pool:
+        for name, finder, said in pool.imap_unordered(partial(look, Limits(examples, seeds)), work):
+            if said != "-":
+                click.echo(f"{name}: {finder}: {said}")
+            rows[name][finder] = said
+    wrong = [line for name, row in rows.items() for line in missed(name, row)]
+    for line in wrong:
+        click.echo(line, err=True)
+    sys.exit(bool(wrong))
+
+
+if __name__ == "__main__":
+    main(prog_name="python -m harness.seeded_bugs")

@@ -1,0 +1,99 @@
+"""Simulated sidecars of both generations at real replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from callboard.transport import StatusError
+from harness.cluster.processes import DEADLINE_S, Cluster, kill_all, wait_until
+from harness.dapr.checks import WireChecks
+from harness.dapr.events import Report, SidecarSettings, SidecarSpec
+from harness.dapr.heartbeat import HeartbeatSidecar
+from harness.dapr.modern import ModernSidecar
+from harness.dapr.shell import Connector, Sidecar, encode
+from harness.dapr.tables import TableHost, tables_of
+from spec.model import ring
+
+PATIENT = ("--member-grace-period", "60s", "--disseminate-timeout", "60s")
+"""For a computer that is busy with other tests: neither time-out is what this test is about."""
+QUICK = SidecarSettings(heartbeat_s=0.1, reconnect_pause_s=0.1, open_failed_pause_s=0.1)
+
+
+@pytest.mark.process
+async def test_tables_survive_the_death_of_all_replicas_and_rounds_that_of_the_leader(tmp_path: Path) -> None:
+    sidecars, checks = list[Sidecar](), WireChecks()
+
+    def start(number: int, kind: type[ModernSidecar | HeartbeatSidecar]) -> None:
+        spec = SidecarSpec(f"10.0.0.{number}:50002", "app", ("Cart",))
+        protocol = kind(spec, len(cluster.addresses), QUICK, Random(number))
+        sidecars.append(Sidecar(protocol, Connector(tuple(cluster.addresses)), checks))
+        sidecars[-1].start()
+
+    async def agreed() -> int:
+        """Wait until all have the table of all, and return its version."""
+        protocols = [sidecar.protocol for sidecar in sidecars]
+        digest = tables_of((TableHost(each.spec.name, "app"), ("Cart",)) for each in protocols).digest
+        await wait_until(
+            lambda: (
+                all(each.settled and each.digest == digest for each in protocols)
+                and len({each.table_version for each in protocols}) == 1
+            ),
+            what="one table everywhere",
+        )
+        return protocols[0].table_version
+
+    async with Cluster(directory=tmp_path, flags=PATIENT) as cluster:
+        try:
+            for number in range(6):
+                start(number, HeartbeatSidecar if number % 2 else ModernSidecar)
+            version = await agreed()
+            names, leader = [sidecar.name for sidecar in sidecars], await cluster.leader()
+            members = {member.name: member.incarnation for member in await leader.members("default")}
+            assert members.keys() == set(names)
+            assert await leader.owner("default", "Cart", "ada") == ring.owner("ada", names)
+
+            kill_all(cluster.servers)
+            cluster.start()
+            await cluster.wait_ready()
+            assert await agreed() == version, "no round was needed"
+            leader = await cluster.leader()
+            assert {member.name: member.incarnation for member in await leader.members("default")} == members
+
+            leader.kill()
+            start(6, ModernSidecar)
+            await agreed()
+            assert checks.violations == []
+        finally:
+            await asyncio.gather(*(sidecar.kill() for sidecar in sidecars))
+
+
+@pytest.mark.process
+async def test_half_close_ends_the_stream_whatever_is_being_written(tmp_path: Path) -> None:
+    """Sidecars that half-close with their first message race the server's first orders; none may be left waiting."""
+    patient = ("--disseminate-timeout", f"{DEADLINE_S:g}s")  # on a busy computer, 100 first messages take long
+    async with Cluster(1, "memory", directory=tmp_path, flags=patient) as cluster:
+        connector = Connector(tuple(cluster.addresses))
+
+        async def report_and_leave(number: int) -> str:
+            stream, channel = connector.open(0)
+            spec = SidecarSpec(f"10.0.0.{number}:50002", f"app-{number}", ("cat",) if number % 2 else ())
+            await stream.write(encode(Report("REPORT", spec.namespace, spec.app_id, host=spec)))
+            await stream.end_writing()
+            try:
+                while await stream.read() is not None:
+                    pass
+            except StatusError as error:
+                return str(error)
+            finally:
+                stream.close()
+                await channel.close()
+            return "OK"
+
+        async with asyncio.timeout(DEADLINE_S):
+            endings = await asyncio.gather(*(report_and_leave(number) for number in range(100)))
+        assert set(endings) == {"UNKNOWN: EOF"}
+        assert "TOO_MANY_OPERATIONS" not in cluster.servers[0].log_path.read_text()

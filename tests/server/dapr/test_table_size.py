@@ -1,0 +1,33 @@
+"""Tables stay below gRPC's default limit of 4 MiB, which sidecars do not raise."""
+
+from __future__ import annotations
+
+from callboard.core.dapr.events import Phase
+from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
+from callboard.server.dapr.generated import placement_pb2
+from callboard.server.dapr.runner import SIDECAR_TAKES_BYTES
+from callboard.server.dapr.tables import OrderCache, update_order
+
+TYPES = tuple(f"OrderActor{number:02}" for number in range(20))
+
+
+def fleet(hosts: int) -> dict[str, SidecarMember]:
+    names = (f"10.1.{number // 250}.{number % 250}:50002" for number in range(hosts))
+    return {name: SidecarMember(SidecarRecord(name, f"shop-{i:04}", TYPES), i + 1) for i, name in enumerate(names)}
+
+
+def test_a_thousand_hosts_with_twenty_types_fit_one_message() -> None:
+    payload = update_order(7, fleet(1000), 100)
+    assert len(payload) < SIDECAR_TAKES_BYTES
+    order = placement_pb2.PlacementOrder.FromString(payload)
+    assert all(len(table.load_map) == 1000 for table in order.tables.entries.values())
+    assert len(order.tables.entries) == 20
+
+
+def test_each_version_is_serialised_once_and_old_ones_are_dropped() -> None:
+    cache, members = OrderCache(100), fleet(3)
+    first = cache.order(Phase.UPDATE, 1, lambda _version: members)
+    assert cache.order(Phase.UPDATE, 1, lambda _version: {}) is first, "serialised again"
+    cache.order(Phase.LOCK, 2, lambda _version: members)
+    cache.order(Phase.LOCK, 3, lambda _version: members)
+    assert cache.order(Phase.UPDATE, 1, lambda _version: {}) is not first, "kept for ever"

@@ -1,0 +1,74 @@
+"""A real browser: Debian's Chromium without a window."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from playwright.async_api import Page, async_playwright
+
+from harness.cluster.processes import DEADLINE_S
+from harness.cluster.programs import program
+
+PHONE = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
+HARD_TO_READ = """() => {
+  const parts = (colour) => {
+    const [r, g, b, alpha = 1] = colour.match(/[0-9.]+/g).map(Number);
+    return { rgb: colour.startsWith("color(") ? [r, g, b] : [r / 255, g / 255, b / 255], alpha };
+  };
+  const over = ({ rgb, alpha }, below) => rgb.map((part, at) => part * alpha + below[at] * (1 - alpha));
+  const known = new Map([[null, [1, 1, 1]]]);
+  const behind = (element) => {
+    const own = () => parts(getComputedStyle(element).backgroundColor);
+    if (!known.has(element)) known.set(element, over(own(), behind(element.parentElement)));
+    return known.get(element);
+  };
+  const light = (rgb) => {
+    const [r, g, b] = rgb.map((part) => (part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4));
+    return 0.2126 * r + 0.7152 * g + 0.0722 * b;
+  };
+  const found = document.documentElement.scrollWidth > innerWidth ? ["the page is wider than the screen"] : [];
+  for (const element of document.body.querySelectorAll("*")) {
+    const text = [...element.childNodes].map((node) => (node.nodeType === Node.TEXT_NODE ? node.data : "")).join("");
+    const { width } = element.getBoundingClientRect();
+    const visible = width > 1 && element.checkVisibility({ opacityProperty: true, visibilityProperty: true });
+    if (!text.trim() || !visible) continue;
+    const { color, fontSize } = getComputedStyle(element);
+    const [dark, bright] = [light(behind(element)), light(over(parts(color), behind(element)))].sort((a, b) => a - b);
+    const contrast = (bright + 0.05) / (dark + 0.05);
+    if (contrast < 4.5) found.push(`contrast ${contrast.toFixed(1)}: ${text}`);
+    if (parseFloat(fontSize) < 12) found.push(`${fontSize}: ${text}`);
+  }
+  for (const code of document.querySelectorAll("pre, pre > code")) {
+    if (code.scrollWidth > code.clientWidth + 1) found.push(`has to be scrolled: ${code.textContent}`);
+  }
+  return found;
+}"""
+
+
+@asynccontextmanager
+async def page_of(address: str, **options: Any) -> AsyncIterator[Page]:
+    """Open a page. Fails at the end if its scripts had an error. `options`: of Playwright's `new_context`."""
+    chromium = program("chromium", "sudo apt-get install chromium")
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+        try:
+            context = await browser.new_context(**options)
+            context.set_default_timeout(DEADLINE_S * 1000)
+            page = await context.new_page()
+            errors: list[str] = []
+            page.on("pageerror", lambda error: errors.append(str(error)))
+            page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+            await page.goto(address)
+            yield page
+            assert errors == []
+        finally:
+            await browser.close()
+
+
+async def hard_to_read(page: Page) -> list[str]:
+    """Return what a reader of the page has trouble with: texts below 12 px or with less contrast than WCAG wants (4.5),
+    code that has to be scrolled sideways, and a page that is wider than the screen."""
+    found: list[str] = await page.evaluate(HARD_TO_READ)
+    return found

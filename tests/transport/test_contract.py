@@ -1,0 +1,723 @@
+"""The contract that callers of every `Wire` rely on."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.x509.oid import ExtensionOID
+
+from callboard.testing import network as in_memory
+from callboard.transport import (
+    OK,
+    Channel,
+    Code,
+    ServerCall,
+    ServerLimits,
+    Service,
+    Status,
+    StatusError,
+    StreamMethod,
+    UnaryMethod,
+    over_grpc,
+)
+from callboard.transport.identity import ANY_REPLICA, HostIdentity, ReplicaIdentity
+from callboard.transport.listener import AddressError
+from callboard.transport.over_grpc import GrpcWire
+from callboard.transport.tls import RenewedCertificates
+from harness.cluster.certificates import Authority, replica
+from harness.seeded_bugs import BUGS, put_in
+from tests.transport.worlds import PATIENT_MS, WORLDS, GrpcWorld, World, answered, served
+
+MESSAGE_BYTES = 1_000_000
+LIMITS = ServerLimits(message_bytes=MESSAGE_BYTES)
+NOBODY = "127.0.0.1:1"
+
+
+@pytest.fixture(params=WORLDS, ids=lambda world: str(world.__name__))
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
+    world: World = request.param()
+    yield world
+    await world.close()
+
+
+@asynccontextmanager
+async def serving(
+    world: World,
+    *,
+    unary: Mapping[str, UnaryMethod] | None = None,
+    streams: Mapping[str, StreamMethod] | None = None,
+    limits: ServerLimits = LIMITS,
+) -> AsyncIterator[Channel]:
+    """A channel to a running server with these methods of service S."""
+    async with served(Service("S", unary or {}, streams or {}), wire=world.server, limits=limits) as server:
+        channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
+        yield channel
+        await channel.close()
+
+
+async def echo(message: bytes, _call: ServerCall) -> bytes:
+    return message
+
+
+class Endless:
+    """A method that runs until it is cancelled."""
+
+    def __init__(self) -> None:
+        self.began = asyncio.Event()
+        self.cancelled = asyncio.Event()
+
+    async def run(self) -> None:
+        self.began.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            self.cancelled.set()
+            raise
+
+    async def unary(self, _message: bytes, _call: ServerCall) -> bytes:
+        await self.run()
+        return b""
+
+    async def stream(self, _call: ServerCall) -> Status:
+        await self.run()
+        return OK
+
+
+# -- unary calls ---------------------------------------------------------------------------------------------------
+
+
+async def test_a_method_answers_a_message_with_a_message(world: World) -> None:
+    async with serving(world, unary={"Echo": echo}) as channel:
+        assert await channel.unary("/S/Echo", b"1", timeout_ms=PATIENT_MS) == b"1"
+        assert await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS) == b""
+
+
+async def test_a_method_ends_a_call_with_a_status(world: World) -> None:
+    async def refuse(_message: bytes, _call: ServerCall) -> bytes:
+        raise StatusError(Code.NOT_FOUND, "no such thing")
+
+    async with serving(world, unary={"Refuse": refuse}) as channel:
+        with pytest.raises(StatusError) as refused:
+            await channel.unary("/S/Refuse", b"", timeout_ms=PATIENT_MS)
+    assert (refused.value.status, refused.value.sent) == (Status(Code.NOT_FOUND, "no such thing"), True)
+
+
+@pytest.mark.parametrize("method", ["/S/Other", "/Other/Echo"])
+async def test_an_unknown_method_is_unimplemented(world: World, method: str) -> None:
+    async with serving(world, unary={"Echo": echo}) as channel:
+        with pytest.raises(StatusError) as refused:
+            await channel.unary(method, b"", timeout_ms=PATIENT_MS)
+        stream = channel.stream(method)
+        with pytest.raises(StatusError) as refused_stream:
+            await stream.read()
+        stream.close()
+    assert refused.value.status == refused_stream.value.status == Status(Code.UNIMPLEMENTED, "Method not found!")
+
+
+async def test_an_unexpected_exception_is_logged_and_ends_the_call_as_unknown(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fail(_message: bytes, _call: ServerCall) -> bytes:
+        raise ValueError("five is right out")
+
+    async with serving(world, unary={"Fail": fail}) as channel:
+        with pytest.raises(StatusError, match="five is right out") as failed:
+            await channel.unary("/S/Fail", b"", timeout_ms=PATIENT_MS)
+    assert failed.value.code == Code.UNKNOWN
+    [record] = [each for each in caplog.records if each.levelno >= logging.ERROR]
+    assert "/S/Fail" in record.getMessage()
+    assert record.exc_info is not None
+
+
+async def test_a_method_that_awaits_something_cancelled_ends_its_call(world: World) -> None:
+    async def give_up(_message: bytes, _call: ServerCall) -> bytes:
+        raise asyncio.CancelledError
+
+    async def give_up_stream(_call: ServerCall) -> Status:
+        raise asyncio.CancelledError
+
+    async with serving(world, unary={"GiveUp": give_up}, streams={"GiveUpStream": give_up_stream}) as channel:
+        with pytest.raises(StatusError) as ended:
+            await channel.unary("/S/GiveUp", b"", timeout_ms=PATIENT_MS)
+        stream = channel.stream("/S/GiveUpStream")
+        with pytest.raises(StatusError) as ended_stream:
+            await stream.read()
+        stream.close()
+    assert ended.value.status == ended_stream.value.status == Status(Code.CANCELLED, "the method was cancelled")
+
+
+async def test_a_call_that_takes_too_long_ends_on_both_sides(world: World) -> None:
+    endless = Endless()
+    async with serving(world, unary={"Endless": endless.unary}) as channel:
+        while not endless.began.is_set():  # it does not on a computer that is too busy
+            with pytest.raises(StatusError) as ended:
+                await channel.unary("/S/Endless", b"", timeout_ms=200)
+        assert (ended.value.code, ended.value.sent) == (Code.DEADLINE_EXCEEDED, True)
+        await endless.cancelled.wait()
+
+
+async def test_a_task_that_is_cancelled_cancels_the_method_that_it_waits_for(world: World) -> None:
+    endless = Endless()
+
+    async with serving(world, unary={"Endless": endless.unary}) as channel:
+
+        async def wait() -> None:
+            await channel.unary("/S/Endless", b"", timeout_ms=PATIENT_MS)
+
+        waiting = asyncio.ensure_future(wait())
+        await endless.began.wait()
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+        await endless.cancelled.wait()
+
+
+# -- streams -------------------------------------------------------------------------------------------------------
+
+
+async def test_messages_arrive_in_order_and_then_the_end(world: World) -> None:
+    async def echo_all(call: ServerCall) -> Status:
+        while (message := await call.read()) is not None:
+            await call.write(message)
+        await call.write(b"end")
+        return OK
+
+    sent = [str(number).encode() for number in range(100)]
+    async with serving(world, streams={"EchoAll": echo_all}) as channel:
+        stream = channel.stream("/S/EchoAll")
+        for message in sent:
+            await stream.write(message)
+        await stream.end_writing()
+        assert [await stream.read() for _ in range(103)] == [*sent, b"end", None, None]
+        stream.close()
+
+
+async def two_messages(call: ServerCall) -> Status:
+    await call.write(b"1")
+    await call.write(b"2")
+    return Status(Code.ABORTED, "enough")
+
+
+async def test_a_status_follows_the_last_message_and_stays(world: World) -> None:
+    async with serving(world, streams={"Serve": two_messages}) as channel:
+        stream = channel.stream("/S/Serve")
+        assert [await stream.read(), await stream.read()] == [b"1", b"2"]
+        for again in stream.read, stream.read, lambda: stream.write(b""):
+            with pytest.raises(StatusError) as ended:
+                await again()
+            assert ended.value.status == Status(Code.ABORTED, "enough")
+        stream.close()
+
+
+async def test_messages_that_have_arrived_are_read_after_a_write_has_failed(world: World) -> None:
+    """A host's last message says which calls it has not begun, while its callers still write."""
+    async with serving(world, streams={"Serve": two_messages}) as channel:
+        stream = channel.stream("/S/Serve")
+        with suppress(StatusError):
+            while True:
+                await stream.write(b"")
+                await asyncio.sleep(0)
+        assert [await stream.read(), await stream.read()] == [b"1", b"2"]
+        with pytest.raises(StatusError, match="enough"):
+            await stream.read()
+        stream.close()
+
+
+@pytest.mark.parametrize("status", [OK, Status(Code.ABORTED, "enough")], ids=lambda each: each.code)
+async def test_a_call_ends_though_its_last_write_is_interrupted(world: World, status: Status) -> None:
+    """At whichever turn of the event loop, even if it was the first write."""
+    turns = iter(range(10))
+
+    async def serve(call: ServerCall) -> Status:
+        writing = asyncio.ensure_future(call.write(b""))
+        for _ in range(next(turns)):
+            await asyncio.sleep(0)
+        writing.cancel()
+        return status
+
+    async with serving(world, streams={"Serve": serve}) as channel:
+        for _ in range(10):
+            stream, ended = channel.stream("/S/Serve"), OK
+            try:
+                async with asyncio.timeout(20):
+                    while await stream.read() is not None:
+                        pass
+            except StatusError as error:
+                ended = error.status
+            stream.close()
+            assert ended == status
+
+
+async def test_a_closed_stream_ends_on_both_sides(world: World) -> None:
+    read, endless = list[bytes | None](), Endless()
+
+    async def serve(call: ServerCall) -> Status:
+        await call.write(b"")
+        read.append(await call.read())
+        await endless.run()
+        return OK
+
+    async with serving(world, streams={"Serve": serve}) as channel:
+        stream = channel.stream("/S/Serve")
+        await stream.read()
+        reading = asyncio.ensure_future(stream.read())
+        await asyncio.sleep(0)
+        stream.close()
+        stream.close()
+        with pytest.raises(StatusError) as ended:
+            await reading
+        assert ended.value.code == Code.CANCELLED
+        with pytest.raises(StatusError) as ended:
+            await stream.read()
+        assert ended.value.code == Code.CANCELLED
+        await endless.cancelled.wait()
+    assert read == [None]
+
+
+async def test_a_cancelled_read_ends_the_call(world: World) -> None:
+    endless = Endless()
+    async with serving(world, streams={"Endless": endless.stream}) as channel:
+        stream = channel.stream("/S/Endless")
+        reading = asyncio.ensure_future(stream.read())
+        await endless.began.wait()
+        reading.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await reading
+        with pytest.raises(StatusError) as ended:
+            await stream.read()
+        assert ended.value.code == Code.CANCELLED
+        await endless.cancelled.wait()
+        stream.close()
+
+
+async def test_a_server_cannot_write_to_a_client_that_left(world: World) -> None:
+    errors = asyncio.Queue[StatusError]()
+
+    async def serve(call: ServerCall) -> Status:
+        async def write() -> None:
+            try:
+                while True:
+                    await call.write(b"")
+                    await asyncio.sleep(0)
+            except StatusError as error:
+                errors.put_nowait(error)
+
+        await asyncio.shield(write())
+        return OK
+
+    async with serving(world, streams={"Serve": serve}) as channel:
+        stream = channel.stream("/S/Serve")
+        await stream.read()
+        stream.close()
+        assert (await errors.get()).code == Code.CANCELLED
+
+
+@pytest.mark.parametrize("writer", ["client", "server"])
+async def test_a_writer_waits_for_a_slow_reader(world: World, writer: str) -> None:
+    message, count, written, reads = bytes(100_000), 300, list[int](), asyncio.Event()
+
+    async def serve(call: ServerCall) -> Status:
+        if writer == "server":
+            for number in range(count):
+                await call.write(message)
+                written.append(number)
+        else:
+            await reads.wait()
+            for _ in range(count):
+                assert await call.read() == message
+        return OK
+
+    async with serving(world, streams={"Serve": serve}) as channel:
+        stream = channel.stream("/S/Serve")
+
+        async def write() -> None:
+            for number in range(count):
+                await stream.write(message)
+                written.append(number)
+
+        writing = asyncio.ensure_future(write() if writer == "client" else asyncio.sleep(0))
+        await asyncio.sleep(0.2)  # time enough for a writer that would not wait
+        assert len(written) < count
+        reads.set()
+        if writer == "server":
+            for _ in range(count):
+                assert await stream.read() == message
+        assert await stream.read() is None
+        await writing
+        stream.close()
+    assert len(written) == count
+
+
+@pytest.mark.parametrize("too_large", ["question", "answer"])
+async def test_a_message_above_the_limit_ends_its_call(world: World, too_large: str) -> None:
+    size = MESSAGE_BYTES + 1
+
+    async def answer(_message: bytes, _call: ServerCall) -> bytes:
+        return bytes(size)
+
+    async def answer_stream(call: ServerCall) -> Status:
+        await call.read()
+        await call.write(bytes(size))
+        return OK
+
+    question = bytes(size if too_large == "question" else 1)
+    async with serving(world, unary={"Answer": answer}, streams={"AnswerStream": answer_stream}) as channel:
+        with pytest.raises(StatusError, match=f"larger than max .{size} vs. {MESSAGE_BYTES}") as ended:
+            await channel.unary("/S/Answer", question, timeout_ms=PATIENT_MS)
+        assert ended.value.code == Code.RESOURCE_EXHAUSTED
+        stream = channel.stream("/S/AnswerStream")
+        with suppress(StatusError):
+            await stream.write(question)
+        with pytest.raises(StatusError, match=f"larger than max .{size} vs. {MESSAGE_BYTES}") as ended:
+            await stream.read()
+        assert ended.value.code == Code.RESOURCE_EXHAUSTED
+        stream.close()
+
+
+# -- connections ---------------------------------------------------------------------------------------------------
+
+
+async def test_calls_to_nobody_are_surely_not_sent(world: World) -> None:
+    channel = world.client.dial(NOBODY, message_bytes=MESSAGE_BYTES)
+    stream = channel.stream("/S/Echo")
+    errors = []
+    for attempt in stream.read, lambda: stream.write(b""), lambda: channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS):
+        with pytest.raises(StatusError) as failed:
+            await attempt()
+        errors.append((failed.value.code, failed.value.sent))
+    assert errors == [(Code.UNAVAILABLE, False)] * 3
+    stream.close()
+    await channel.close()
+
+
+async def test_a_server_that_has_not_started_lets_callers_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(in_memory, "CONNECT_MS", 100)
+    monkeypatch.setattr(over_grpc, "CONNECT_MS", 100)
+
+    async def greet(call: ServerCall) -> Status:
+        await call.write(b"hello")
+        return OK
+
+    server = world.server.bind("127.0.0.1", 0, [Service("S", {"Echo": echo}, {"Greet": greet})], LIMITS, flag="--port")
+    channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
+    with pytest.raises(StatusError, match="the server accepts no connection") as failed:
+        await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+    assert (failed.value.code, failed.value.sent) == (Code.UNAVAILABLE, False)
+    stream = channel.stream("/S/Greet")
+    reading = asyncio.ensure_future(stream.read())
+    await server.start()
+    assert await reading == b"hello"
+    stream.close()
+    assert await channel.unary("/S/Echo", b"1", timeout_ms=PATIENT_MS) == b"1"
+    await channel.close()
+    await server.stop(0)
+
+
+async def test_a_client_finds_a_server_that_comes_back(world: World) -> None:
+    services = [Service("S", {"Echo": echo})]
+    server = world.server.bind("127.0.0.1", 0, services, LIMITS, flag="--port")
+    await server.start()
+    channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
+    await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+    await server.stop(0)
+    with pytest.raises(StatusError):
+        await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+    server = world.server.bind("127.0.0.1", server.port, services, LIMITS, flag="--port")
+    await server.start()
+    await answered(channel)
+    await channel.close()
+    await server.stop(0)
+
+
+async def test_a_broken_connection_ends_its_calls_and_is_replaced(world: World) -> None:
+    endless = Endless()
+    async with serving(world, unary={"Echo": echo}, streams={"Endless": endless.stream}) as channel:
+        stream = channel.stream("/S/Endless")
+        await endless.began.wait()
+        world.reset()
+        with pytest.raises(StatusError) as ended:
+            await stream.read()
+        assert (ended.value.code, ended.value.sent) == (Code.UNAVAILABLE, True)
+        await endless.cancelled.wait()
+        stream.close()
+        await answered(channel)
+
+
+async def test_a_cut_delays_what_is_sent(world: World) -> None:
+    async def echo_all(call: ServerCall) -> Status:
+        while (message := await call.read()) is not None:
+            await call.write(message)
+        return OK
+
+    async with serving(world, unary={"Echo": echo}, streams={"EchoAll": echo_all}) as channel:
+        stream = channel.stream("/S/EchoAll")
+        await stream.write(b"1")
+        assert await stream.read() == b"1"
+        world.cut()
+        await stream.write(b"2")
+        await stream.write(b"3")
+        with pytest.raises(StatusError) as late:
+            await channel.unary("/S/Echo", b"", timeout_ms=200)
+        assert (late.value.code, late.value.sent) == (Code.DEADLINE_EXCEEDED, True)
+        world.heal()
+        assert [await stream.read(), await stream.read()] == [b"2", b"3"]
+        stream.close()
+
+
+async def test_a_server_ends_the_calls_of_a_client_that_gives_no_sign_of_life(world: World) -> None:
+    endless = Endless()
+    limits = ServerLimits(MESSAGE_BYTES, keepalive_ms=1000, keepalive_timeout_ms=1000)
+    async with serving(world, streams={"Endless": endless.stream}, limits=limits) as channel:
+        stream = channel.stream("/S/Endless")
+        await endless.began.wait()
+        world.cut()
+        async with asyncio.timeout(30):  # gRPC itself waits for a minute
+            await endless.cancelled.wait()
+        world.heal()
+        with pytest.raises(StatusError) as ended:
+            await stream.read()
+        assert ended.value.status == Status(Code.UNAVAILABLE, "ping timeout")
+        stream.close()
+
+
+async def test_a_server_refuses_connections_above_its_limit(world: World) -> None:
+    service, limits = Service("S", {"Echo": echo}), ServerLimits(MESSAGE_BYTES, connections=1)
+    async with served(service, wire=world.server, limits=limits) as server:
+        address = await world.address(server)
+        first, second = (world.client.dial(address, message_bytes=MESSAGE_BYTES) for _ in range(2))
+        await first.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+        with pytest.raises(StatusError) as refused:
+            await second.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+        assert (refused.value.code, refused.value.sent) == (Code.UNAVAILABLE, False)
+        await first.close()
+        await second.close()
+
+
+async def test_a_client_has_a_limit_of_open_calls(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(in_memory, "CALLS_MAX", 2)
+    monkeypatch.setattr(over_grpc, "STREAMS_OF_A_CONNECTION", 1)
+    monkeypatch.setattr(over_grpc, "CONNECTIONS_MAX", 2)
+    async with serving(world, unary={"Echo": echo}, streams={"Endless": Endless().stream}) as channel:
+        streams = [channel.stream("/S/Endless") for _ in range(2)]
+        with pytest.raises(StatusError) as refused:
+            channel.stream("/S/Endless")
+        with pytest.raises(StatusError) as refused_unary:
+            await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+        for error in refused.value, refused_unary.value:
+            text = "2 calls or streams are open already"
+            assert (error.status, error.sent) == (Status(Code.RESOURCE_EXHAUSTED, text), False)
+        streams.pop().close()
+        assert await channel.unary("/S/Echo", b"1", timeout_ms=PATIENT_MS) == b"1"
+        streams.pop().close()
+
+
+async def test_a_closed_channel_ends_its_calls_and_refuses_new_ones(world: World) -> None:
+    endless = Endless()
+    async with serving(world, unary={"Echo": echo, "Endless": endless.unary}) as channel:
+        call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=PATIENT_MS))
+        await endless.began.wait()
+        await channel.close()
+        with pytest.raises(StatusError) as ended:
+            await call
+        assert ended.value.code == Code.CANCELLED
+        await endless.cancelled.wait()
+        with pytest.raises(StatusError) as refused:
+            await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+        with pytest.raises(StatusError) as refused_stream:
+            channel.stream("/S/Echo")
+        for error in refused.value, refused_stream.value:
+            assert (error.code, error.sent) == (Code.CANCELLED, False)
+
+
+async def test_calls_get_time_to_end_before_their_channel_closes(world: World) -> None:
+    began, finish = asyncio.Event(), asyncio.Event()
+
+    async def work(_message: bytes, _call: ServerCall) -> bytes:
+        began.set()
+        await finish.wait()
+        return b"done"
+
+    async with serving(world, unary={"Work": work}) as channel:
+        call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=PATIENT_MS))
+        await began.wait()
+        closing = asyncio.ensure_future(channel.close(PATIENT_MS))
+        await asyncio.sleep(0)
+        finish.set()
+        assert await call == b"done"
+        await closing
+
+
+# -- servers -------------------------------------------------------------------------------------------------------
+
+
+async def test_a_server_that_stops_lets_calls_end_and_accepts_no_more(world: World) -> None:
+    began, finish = asyncio.Event(), asyncio.Event()
+
+    async def work(_message: bytes, _call: ServerCall) -> bytes:
+        began.set()
+        await finish.wait()
+        return b"done"
+
+    services = [Service("S", {"Work": work, "Echo": echo})]
+    server = world.server.bind("127.0.0.1", 0, services, LIMITS, flag="--port")
+    await server.start()
+    address = await world.address(server)
+    channel = world.client.dial(address, message_bytes=MESSAGE_BYTES)
+    call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=PATIENT_MS))
+    await began.wait()
+    stopping = asyncio.ensure_future(server.stop(PATIENT_MS))
+    refused = None
+    while refused is None or refused.sent:  # the server may accept a last one
+        newcomer = world.client.dial(address, message_bytes=MESSAGE_BYTES)
+        try:
+            await newcomer.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+        except StatusError as error:
+            refused = error
+        await newcomer.close()
+    assert refused.code == Code.UNAVAILABLE
+    finish.set()
+    assert await call == b"done"
+    await stopping
+    await server.stop(0)
+    await channel.close()
+
+
+async def test_a_server_that_stops_ends_calls_that_take_too_long(world: World) -> None:
+    endless = Endless()
+    async with served(Service("S", {"Endless": endless.unary}), wire=world.server) as server:
+        channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
+        call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=PATIENT_MS))
+        await endless.began.wait()
+        await server.stop(10)
+        with pytest.raises(StatusError) as ended:
+            await call
+        assert ended.value.status == Status(Code.UNAVAILABLE, "Cancelling all calls")
+        await endless.cancelled.wait()
+        await channel.close()
+
+
+async def test_an_address_has_one_server_at_a_time(world: World) -> None:
+    first = world.server.bind("127.0.0.1", 0, [], LIMITS, flag="--port")
+    text = f"^--port: cannot listen on 127.0.0.1:{first.port}: Address already in use$"
+    with pytest.raises(AddressError, match=text):
+        world.server.bind("127.0.0.1", first.port, [], LIMITS, flag="--port")
+    await first.stop(0)
+    second = world.server.bind("127.0.0.1", first.port, [], LIMITS, flag="--port")
+    assert second.port == first.port
+    await second.stop(0)
+
+
+async def who(_message: bytes, call: ServerCall) -> bytes:
+    return str(call.peer).encode()
+
+
+async def test_both_sides_see_whom_the_other_certificate_speaks_for(world: World, tmp_path: Path) -> None:
+    """A server admits the callers of each service, and a client only the server that it expects."""
+    await identities_are_checked(world, tmp_path)
+
+
+@pytest.mark.parametrize("bug", ["services_admit_everybody", "callers_compare_addresses"])
+async def test_a_side_that_does_not_look_is_found(bug: str, tmp_path: Path) -> None:
+    world = GrpcWorld()
+    with put_in(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+        await identities_are_checked(world, tmp_path)
+    await world.close()
+
+
+async def identities_are_checked(world: World, tmp_path: Path) -> None:
+    authority, host, served_host = Authority(), HostIdentity("shop", "b"), HostIdentity("shop", "A.1")
+    server_files, client_files = (
+        authority.write(tmp_path / each.name, each, "127.0.0.1") for each in (served_host, host)
+    )
+    services = [
+        Service("S", {"Who": who}, callers=(HostIdentity,)),
+        Service("S", {"Else": who}, callers=(ReplicaIdentity,)),
+    ]
+    servers, clients = RenewedCertificates(server_files), RenewedCertificates(client_files)
+    async with served(*services, wire=world.certified("server", served_host), certificates=servers) as server:
+        address, client = await world.address(server), world.certified("client", host)
+        channel = client.dial(address, message_bytes=MESSAGE_BYTES, certificates=clients, expects=served_host)
+        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
+        with pytest.raises(StatusError, match="speaks for host shop/b; this is for: replica") as refused:
+            await channel.unary("/S/Else", b"", timeout_ms=PATIENT_MS)
+        assert refused.value.code == Code.PERMISSION_DENIED
+        await channel.close()
+        for expected in (ANY_REPLICA, HostIdentity("shop", "a.1"), HostIdentity("shop.A", "1")):
+            channel = client.dial(address, message_bytes=MESSAGE_BYTES, certificates=clients, expects=expected)
+            await _not_connected(channel)
+        await _not_connected(world.client.dial(address, message_bytes=MESSAGE_BYTES))
+
+
+async def test_authorities_may_have_others_issue_certificates(tmp_path: Path) -> None:
+    """Companies do so, and Dapr. The certificates of such authorities say that they are for this."""
+    highest, host = Authority(), HostIdentity("shop", "b")
+    between = Authority(issuer=highest)
+    servers, clients = (
+        RenewedCertificates(between.write(tmp_path / name, each)) for name, each in (("r1", replica("r1")), ("b", host))
+    )
+    service = Service("S", {"Who": who}, callers=(HostIdentity,))
+    async with served(service, certificates=servers) as server:
+        address = f"127.0.0.1:{server.port}"
+        channel = GrpcWire().dial(address, message_bytes=MESSAGE_BYTES, certificates=clients)
+        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
+        await channel.close()
+
+
+async def test_the_authority_of_a_cluster_need_not_be_a_root(tmp_path: Path) -> None:
+    root = Authority()
+    ours, theirs = Authority(issuer=root), Authority(issuer=root)
+
+    def certificates(name: str, authority: Authority, identity: HostIdentity | ReplicaIdentity) -> RenewedCertificates:
+        files = authority.write(tmp_path / name, identity)
+        files.ca.write_bytes(ours.own_pem)
+        return RenewedCertificates(files)
+
+    service, host = Service("S", {"Who": who}, callers=(HostIdentity,)), HostIdentity("shop", "b")
+    async with served(service, certificates=certificates("r1", ours, replica("r1"))) as server:
+        dial = partial(GrpcWire().dial, f"127.0.0.1:{server.port}", message_bytes=MESSAGE_BYTES)
+        channel = dial(certificates=certificates("b", ours, host))
+        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
+        await channel.close()
+        await _not_connected(dial(certificates=certificates("eve", theirs, host)))
+
+
+class _Unreadable(Authority):
+    """Its certificates have an extension that OpenSSL does not look at, with nonsense in it."""
+
+    def _builder(self, *args: Any, **kwargs: Any) -> x509.CertificateBuilder:
+        nonsense = x509.UnrecognizedExtension(ExtensionOID.AUTHORITY_INFORMATION_ACCESS, b"nonsense")
+        return super()._builder(*args, **kwargs).add_extension(nonsense, critical=False)
+
+
+async def test_servers_that_cannot_be_looked_at_are_not_called(tmp_path: Path) -> None:
+    """Callers get a StatusError, whether the certificate cannot be read or no server can have the host name."""
+    certificates = RenewedCertificates(_Unreadable().write(tmp_path, replica("r1")))
+    async with served(Service("S", {"Who": who}), certificates=certificates) as server:
+        for address, reason in (
+            (f"127.0.0.1:{server.port}", "its certificate has an extension that cannot be read"),
+            ("a..b:1", "no host can have this name"),
+        ):
+            channel = GrpcWire().dial(address, message_bytes=MESSAGE_BYTES, certificates=certificates)
+            with pytest.raises(StatusError, match=reason):
+                await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
+            await _not_connected(channel)
+
+
+async def _not_connected(channel: Channel) -> None:
+    with pytest.raises(StatusError) as refused:
+        await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
+    assert (refused.value.code, refused.value.sent) == (Code.UNAVAILABLE, False)
+    await channel.close()
+
+
+async def test_without_certificates_a_client_is_nobody(world: World) -> None:
+    async with serving(world, unary={"Who": who}) as channel:
+        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"None"

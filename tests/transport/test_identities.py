@@ -1,0 +1,94 @@
+"""A certificate speaks for exactly one replica, host, client, operator or sidecar, or for nobody."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from callboard.transport.identity import (
+    CertificateError,
+    CertificateFacts,
+    ClientIdentity,
+    HostIdentity,
+    Identity,
+    OperatorIdentity,
+    ReplicaIdentity,
+    SidecarIdentity,
+    read_certificate,
+)
+from harness.cluster.certificates import Authority
+
+NAMES = st.text(st.sampled_from("aA.-_*5é/ "), min_size=1, max_size=4) | st.text(min_size=1, max_size=9)
+IDENTITIES: st.SearchStrategy[ReplicaIdentity | HostIdentity | ClientIdentity | OperatorIdentity] = st.one_of(
+    st.frozensets(NAMES, min_size=1, max_size=2).map(ReplicaIdentity),
+    st.builds(HostIdentity, NAMES, NAMES),
+    st.builds(ClientIdentity, NAMES, NAMES),
+    st.builds(OperatorIdentity, NAMES),
+)
+
+
+def _identity(*names: str) -> Identity:
+    return CertificateFacts(frozenset(names), may_issue=False, not_before_s=0, not_after_s=0).identity()
+
+
+@given(IDENTITIES)
+def test_a_certificate_speaks_for_the_identity_whose_names_it_has(identity: ReplicaIdentity | HostIdentity) -> None:
+    """Also beside names for browsers, and where somebody wrote capitals or a final dot."""
+    assert _identity(*identity.names) == identity
+    assert _identity(*(f"{name.upper()}." for name in identity.names), "console.example.org", "10.0.0.1") == identity
+
+
+@given(IDENTITIES, IDENTITIES)
+def test_two_identities_in_one_certificate_speak_for_nobody(one: HostIdentity, other: HostIdentity) -> None:
+    """So no two identities have the same name, however their names are written. Replicas may share a certificate."""
+    if one == other or (isinstance(one, ReplicaIdentity) and isinstance(other, ReplicaIdentity)):
+        return
+    with pytest.raises(CertificateError, match="speaks for 2 at once, and so for nobody: it names "):
+        _identity(*one.names, *other.names)
+
+
+@pytest.mark.parametrize(
+    ("names", "reason"),
+    [
+        (("ops", "10.0.0.1"), "speaks for nobody: it names 10.0.0.1, ops"),
+        (("spiffe://mesh/ns/shop/sa/account",), "speaks for nobody: it names spiffe"),
+        (("spiffe://mesh/ns/shop",), "speaks for nobody"),
+        (("spiffe://mesh/ns//cart",), "speaks for nobody"),
+        (("spiffe://mesh/sa/shop/cart",), "speaks for nobody"),
+        (("https://mesh/ns/shop/cart",), "speaks for nobody"),
+        (("replica.callboard",), "a replica needs the names"),
+        (("r1.replica.callboard",), "a replica needs the names"),
+        (("*.shop.host.callboard",), r"\*.shop.host.callboard is no name that callboard gives"),
+        (("a.b.shop.host.callboard",), "a.b.shop.host.callboard is no name"),
+        (("a_2.shop.host.callboard",), "a_2.shop.host.callboard is no name"),
+        (("_61.shop.host.callboard",), "_61.shop.host.callboard is no name"),
+        (("a.shop.host.callboard", "spiffe://public/ns/shop/cart"), "speaks for 2 at once"),
+    ],
+)
+def test_other_names_speak_for_nobody(names: tuple[str, ...], reason: str) -> None:
+    """The error says which names the certificate has."""
+    with pytest.raises(CertificateError, match=reason):
+        _identity(*names)
+
+
+def test_a_certificate_that_may_issue_others_speaks_for_nobody() -> None:
+    """Its owner could make one for any identity."""
+    authority = Authority()
+    with pytest.raises(CertificateError, match="may issue others"):
+        read_certificate(authority.certificate_pem).identity()
+    assert read_certificate(authority.issue("ops.operator.callboard")[0]).identity() == OperatorIdentity("ops")
+
+
+def test_sidecars_have_the_names_that_dapr_gives_them() -> None:
+    """A replica that serves sidecars may have the name of Dapr's placement service too."""
+    assert _identity("spiffe://public/ns/shop/cart") == SidecarIdentity("public", "shop", "cart")
+    placement = "spiffe://public/ns/dapr/dapr-placement"
+    assert _identity(placement) == SidecarIdentity("public", "dapr", "dapr-placement")
+    assert _identity(placement, *ReplicaIdentity(frozenset({"r1"})).names) == ReplicaIdentity(frozenset({"r1"}))
+
+
+def test_a_name_that_is_too_long_for_tls_is_an_error() -> None:
+    """One line names the host and the limit."""
+    with pytest.raises(ValueError, match=r"^host shop/é+: its name in a certificate would have \d+ bytes, and 255 is"):
+        _ = HostIdentity("shop", "é" * 50).names

@@ -1,0 +1,347 @@
+"""TLS of gRPC servers: every kind of key, and who is refused."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import itertools
+import os
+import shutil
+import socket
+import ssl
+import struct
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, cast
+
+import pytest
+from attrs import evolve, frozen
+
+from callboard.transport import Channel, Server, ServerCall, ServerLimits, Service, Status, StatusError, tls_terminator
+from callboard.transport.identity import OperatorIdentity, SidecarIdentity
+from callboard.transport.over_grpc import GrpcWire
+from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls_terminator import TlsTerminator
+from harness.cluster.certificates import DAY, KEYS, Authority, replica
+from tests.server.deaf_client import LARGE_WINDOW, connect_and_fall_silent
+from tests.transport.worlds import LIMITS, PATIENT_MS, Relay, answered, served
+
+BLOCK = bytes(1_000_000)
+
+
+async def who(_message: bytes, call: ServerCall) -> bytes:
+    return str(call.peer).encode()
+
+
+async def echo(message: bytes, _call: ServerCall) -> bytes:
+    return message
+
+
+SIDECAR = SidecarIdentity("shop", "default", "h1")
+SERVICE = Service("S", {"Who": who, "Echo": echo}, callers=(SidecarIdentity, OperatorIdentity))
+
+
+def serving(
+    folder: Path, authority: Authority, kind: str = "ECDSA", service: Service = SERVICE, limits: ServerLimits = LIMITS
+) -> AbstractAsyncContextManager[Server]:
+    certificates = RenewedCertificates(authority.write(folder / "server", replica("r1"), kind=kind))
+    return served(service, limits=limits, certificates=certificates)
+
+
+def client_context(folder: Path, authority: Authority, kind: str) -> ssl.SSLContext:
+    context = authority.context(folder, SIDECAR, kind=kind)
+    context.check_hostname = False
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+@asynccontextmanager
+async def dialled(folder: Path, authority: Authority, kind: str, port: int) -> AsyncIterator[Channel]:
+    """A channel with a client's key of this kind. gRPC refuses some, so that Python's ssl speaks for the client."""
+    relay = Relay(port, client_context(folder, authority, kind))
+    channel = GrpcWire().dial(f"127.0.0.1:{await relay.start()}", message_bytes=2_000_000)
+    yield channel
+    await channel.close()
+    await relay.close()
+
+
+@pytest.mark.parametrize("kind", KEYS)
+async def test_clients_and_servers_may_have_keys_of_every_kind(kind: str, tmp_path: Path) -> None:
+    authority = Authority()
+    async with (
+        serving(tmp_path, authority, kind) as server,
+        dialled(tmp_path / "client", authority, kind, server.port) as channel,
+    ):
+        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == str(SIDECAR).encode()
+        assert await channel.unary("/S/Echo", BLOCK, timeout_ms=PATIENT_MS) == BLOCK
+
+
+async def test_a_client_of_another_authority_reads_the_reason_and_the_server_logs_it_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with serving(tmp_path, Authority()) as server:
+        context = Authority().context(tmp_path / "stranger", "h1")
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        for _ in range(2):
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=context)
+            with pytest.raises(ssl.SSLError, match=r"(?i)unknown ca"):
+                await reader.read()
+            writer.close()
+    assert [line.levelname for line in caplog.records] == ["WARNING"]
+    assert "self-signed certificate in certificate chain (it names 'h1', valid until" in caplog.text
+
+
+def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path) -> None:
+    """OpenSSL keeps its errors for each thread, not for each connection."""
+    authority = Authority()
+    server = RenewedCertificates(authority.write(tmp_path / "server", replica("r1"))).current()
+
+    def greeted(name: str, valid: timedelta) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+        client = RenewedCertificates(authority.write(tmp_path / name, SIDECAR, valid=valid)).current().client
+        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        sides = client.wrap_bio(down, up), server.requires.wrap_bio(up, down, server_side=True)
+        for side in sides * 2:
+            with suppress(ssl.SSLError):
+                side.do_handshake()
+        return sides
+
+    _, bystander = greeted("welcome", DAY)
+    steps = list(itertools.product((0, 1), ("read", "unwrap")))
+    for order in itertools.permutations(steps):
+        refused = greeted("expired", -DAY / 2)
+        for side, step in order:
+            with suppress(ssl.SSLError):
+                getattr(refused[side], step)()
+            with pytest.raises(ssl.SSLWantReadError):
+                bystander.read()
+
+
+async def test_a_client_that_goes_on_talking_gets_the_last_answers(tmp_path: Path) -> None:
+    """A bare Unix socket stands for the gRPC server: it fills every buffer, and leaves without reading."""
+    authority = Authority()
+    terminator = TlsTerminator(RenewedCertificates(authority.write(tmp_path, "127.0.0.1")))
+    loop = asyncio.get_running_loop()
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind(terminator.inner_address.removeprefix("unix:"))
+        server.listen()
+        server.setblocking(False)
+        terminator.listen("--port", "127.0.0.1", 0)
+        context = client_context(tmp_path / "client", authority, "ECDSA")
+        reader, writer = await asyncio.open_connection("127.0.0.1", terminator.port, ssl=context, limit=1000)
+        connection, _ = await loop.sock_accept(server)
+    sent = 0
+    with connection, suppress(TimeoutError):
+        while True:
+            async with asyncio.timeout(0.2):  # nobody reads, so that this ends whenever it ends
+                await loop.sock_sendall(connection, bytes(1000))
+            sent += 1000
+    writer.write(b"more")
+    received = 0
+    async with asyncio.timeout(PATIENT_MS / 1000):
+        while received < sent and (data := await reader.read(2**16)):
+            received += len(data)
+            writer.write(b"more")
+    assert received >= sent
+    writer.transport.abort()
+    await terminator.close()
+
+
+async def test_a_client_that_reads_nothing_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls_terminator, "STALLED_S", 0.1)
+    cancelled = asyncio.Event()
+
+    async def say_much(call: ServerCall) -> Status:
+        try:
+            while True:
+                await call.write(BLOCK)
+        finally:
+            cancelled.set()
+
+    authority = Authority()
+    service = Service("S", streams={"Listen": say_much}, callers=(SidecarIdentity,))
+    async with serving(tmp_path, authority, service=service) as server:
+        context = client_context(tmp_path / "client", authority, "ECDSA")
+        deaf = await asyncio.to_thread(connect_and_fall_silent, server.port, b"", b"/S/Listen", context)
+        deaf.sendall(LARGE_WINDOW)
+        async with asyncio.timeout(PATIENT_MS / 1000):
+            await cancelled.wait()
+        deaf.close()
+
+
+async def test_no_more_clients_are_connected_than_files_allow(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    authority = Authority()
+    certificates = RenewedCertificates(authority.write(tmp_path, OperatorIdentity("h1")))
+
+    def dial() -> Channel:
+        return GrpcWire().dial(f"127.0.0.1:{server.port}", message_bytes=1000, certificates=certificates)
+
+    async with serving(tmp_path, authority, limits=evolve(LIMITS, connections=8)) as server:
+        first, second, third = dial(), dial(), dial()
+        for channel in (first, second):
+            assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"operator h1"
+        with pytest.raises(StatusError):
+            await third.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
+        assert "a client has to go, 2 are connected already" in caplog.text
+        await first.close()
+        await answered(third)
+        await second.close()
+        await third.close()
+
+
+async def test_a_directory_for_temporary_files_may_have_any_name_and_its_loss_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with TemporaryDirectory(
+        prefix="a %41?#é ", ignore_cleanup_errors=True
+    ) as short:  # `tmp_path` is too long for the name of a socket
+        monkeypatch.setattr(tempfile, "tempdir", short)
+        authority = Authority()
+        async with serving(tmp_path, authority) as server:
+            async with dialled(tmp_path / "client", authority, "ECDSA", server.port) as channel:
+                assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == str(SIDECAR).encode()
+            (name,) = await asyncio.to_thread(os.listdir, short)
+            cleaner = os.open(Path(short, name), os.O_RDONLY)
+            with pytest.raises(BlockingIOError):  # so systemd-tmpfiles finds out that it must spare a directory
+                fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(short)
+            async with dialled(tmp_path / "later", authority, "ECDSA", server.port) as channel:
+                with pytest.raises(StatusError):
+                    await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
+    assert "does not lead to the gRPC server: [Errno 2] No such file or directory" in caplog.text
+    fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a server that has stopped keeps no file open
+    os.close(cleaner)
+
+
+# -- ends and pauses at any moment -------------------------------------------------------------------------------------
+
+
+@frozen
+class Bare:
+    """A terminator with a Unix socket in the place of the gRPC server. No time-out ends anything unless a test shortens
+    it, so a timer that is left shows."""
+
+    terminator: TlsTerminator
+    listening: socket.socket
+    context: ssl.SSLContext
+
+    async def connect(self) -> tuple[ssl.SSLSocket, socket.socket]:
+        """The client's end of a new connection, and the server's. Neither blocks."""
+        client = socket.socket()
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        client.connect(("127.0.0.1", self.terminator.port))
+        secure = await asyncio.to_thread(self.context.wrap_socket, client)
+        secure.setblocking(False)
+        server, _ = await asyncio.get_running_loop().sock_accept(self.listening)
+        for side in self.terminator._clients.values():  # else a backlog takes megabytes
+            side.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32 * 1024)
+        return secure, server
+
+    def holds(self) -> tuple[int, int, int]:
+        """The timers of the event loop, the sockets in the terminator's directory, and its clients."""
+        directory = Path(self.listening.getsockname()).parent
+        return timers(), len(list(directory.iterdir())), len(self.terminator._clients)
+
+
+def timers() -> int:
+    return sum(not each.cancelled() for each in cast("Any", asyncio.get_running_loop())._scheduled)
+
+
+async def soon(condition: Callable[[], bool]) -> None:
+    """Wait for a condition without a timer of our own."""
+    deadline_s = time.monotonic() + PATIENT_MS / 1000
+    while not condition():
+        assert time.monotonic() < deadline_s, "it never happened"
+        await asyncio.sleep(0)
+
+
+async def hold_up(server: socket.socket) -> int:
+    """Send until the terminator waits for its client to read. Returns the number of bytes."""
+    sent = 0
+    while not timers():
+        with suppress(BlockingIOError):
+            sent += server.send(bytes(1 << 15))
+        await asyncio.sleep(0)
+    return sent
+
+
+@pytest.fixture
+async def bare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bare]:
+    for name in ("STALLED_S", "LAST_BYTES_S", "HANDSHAKE_S"):
+        monkeypatch.setattr(tls_terminator, name, 3600)
+    authority, errors = Authority(), list[object]()
+    asyncio.get_running_loop().set_exception_handler(lambda _loop, error: errors.append(error))
+    terminator = TlsTerminator(RenewedCertificates(authority.write(tmp_path, "127.0.0.1")))
+    with socket.socket(socket.AF_UNIX) as listening:
+        listening.bind(terminator.inner_address.removeprefix("unix:"))
+        listening.listen()
+        listening.setblocking(False)
+        terminator.listen("--port", "127.0.0.1", 0)
+        yield Bare(terminator, listening, client_context(tmp_path / "client", authority, "ECDSA"))
+    monkeypatch.undo()
+    await terminator.close()
+    assert errors == []
+
+
+def close(client: ssl.SSLSocket) -> None:
+    """With unread bytes the kernel would reset the connection."""
+    with suppress(OSError):
+        while client.recv(1 << 16):
+            pass
+    client.close()
+
+
+def reset(client: ssl.SSLSocket) -> None:
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    client.close()
+
+
+def break_tls(client: ssl.SSLSocket) -> None:
+    os.write(client.fileno(), b"\xff" * 64)
+    client.close()
+
+
+@pytest.mark.parametrize("backlog", [False, True])
+@pytest.mark.parametrize("leave", [close, reset, break_tls])
+async def test_nothing_is_left_of_a_connection_whoever_ends_it_first(
+    leave: Callable[[ssl.SSLSocket], None], backlog: bool, bare: Bare
+) -> None:
+    """The second end comes in each iteration of the event loop in which the terminator acts on the first."""
+    before = bare.holds()
+    for order, iterations in itertools.product((1, -1), range(6)):
+        client, server = await bare.connect()
+        if backlog:
+            await hold_up(server)
+        first, second = (partial(leave, client), server.close)[::order]
+        first()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        second()
+        await soon(lambda: not bare.terminator._clients)
+        assert bare.holds() == before
+
+
+async def test_a_client_that_pauses_again_and_again_gets_everything_and_is_forgiven(bare: Bare) -> None:
+    client, server = await bare.connect()
+    with client, server:
+        for _ in range(3):
+            unread = await hold_up(server)
+            while unread:
+                with suppress(ssl.SSLWantReadError):
+                    unread -= len(client.recv(1 << 16))
+                await asyncio.sleep(0)
+            assert timers() == 0, "a client that has read everything would be cut off"
+
+
+async def test_a_client_that_stays_after_the_end_is_cut_off(bare: Bare, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls_terminator, "LAST_BYTES_S", 0.01)
+    before = bare.holds()
+    client, server = await bare.connect()
+    with client:
+        server.close()
+        await soon(lambda: bare.holds() == before)

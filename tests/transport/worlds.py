@@ -1,0 +1,194 @@
+"""The implementations of `Wire`, for tests that hold for all of them."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from random import Random
+from typing import Protocol
+
+from callboard.testing.network import Network
+from callboard.transport import Channel, Server, ServerLimits, Service, StatusError, Wire
+from callboard.transport.identity import Identity
+from callboard.transport.over_grpc import GrpcWire
+from callboard.transport.tls import RenewedCertificates
+
+PATIENT_MS = 60_000
+"""Only a hang reaches it."""
+
+
+class World(Protocol):
+    """A server's and a client's process, and a network between them whose faults the test chooses."""
+
+    server: Wire
+    client: Wire
+
+    def certified(self, node: str, identity: Identity) -> Wire:
+        """The process "server" or "client" with a certificate that speaks for `identity`."""
+
+    async def address(self, server: Server) -> str:
+        """Return the address at which the client dials the server."""
+
+    def reset(self) -> None:
+        """Break all connections."""
+
+    def cut(self) -> None:
+        """Let nothing arrive until `heal`, while connections stay open."""
+
+    def heal(self) -> None:
+        """End `cut`."""
+
+    async def close(self) -> None:
+        """Free what the world uses."""
+
+
+class MemoryWorld:
+    """See `World`."""
+
+    def __init__(self) -> None:
+        self._network = Network(Random(1))
+        self.server = self._network.wire("server")
+        self.client = self._network.wire("client")
+
+    def certified(self, node: str, identity: Identity) -> Wire:
+        return self._network.wire(node, identity=identity)
+
+    async def address(self, server: Server) -> str:
+        return f"127.0.0.1:{server.port}"
+
+    def reset(self) -> None:
+        self._network.reset("client", "server")
+
+    def cut(self) -> None:
+        self._network.cut("client", "server")
+
+    def heal(self) -> None:
+        self._network.heal("client", "server")
+
+    async def close(self) -> None:
+        pass
+
+
+class GrpcWorld:
+    """See `World`. The client reaches servers through relays, which do what a network does."""
+
+    def __init__(self) -> None:
+        self.server: Wire = GrpcWire()
+        self.client: Wire = GrpcWire()
+        self._relays: list[Relay] = []
+
+    def certified(self, node: str, identity: Identity) -> Wire:
+        return self.server if node == "server" else self.client
+
+    async def address(self, server: Server) -> str:
+        relay = Relay(server.port)
+        self._relays.append(relay)
+        return f"127.0.0.1:{await relay.start()}"
+
+    def reset(self) -> None:
+        for relay in self._relays:
+            relay.reset()
+
+    def cut(self) -> None:
+        for relay in self._relays:
+            relay.passing.clear()
+
+    def heal(self) -> None:
+        for relay in self._relays:
+            relay.passing.set()
+
+    async def close(self) -> None:
+        for relay in self._relays:
+            await relay.close()
+
+
+class Relay:
+    """Passes the bytes of TCP connections on to a port. `tls`: as a client of TLS; `served`: as a server of TLS."""
+
+    def __init__(self, port: int, tls: ssl.SSLContext | None = None, *, served: ssl.SSLContext | None = None) -> None:
+        self.passing = asyncio.Event()
+        self.passing.set()
+        self._port = port
+        self._tls = tls
+        self._served = served
+        self._server: asyncio.Server | None = None
+        self._open: list[asyncio.StreamWriter] = []
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> int:
+        """Returns the port to dial."""
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0, ssl=self._served)
+        port: int = self._server.sockets[0].getsockname()[1]
+        return port
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._open.append(writer)
+        self._tasks.append(asyncio.ensure_future(self._connect(reader, writer)))
+
+    async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await self.passing.wait()
+        try:
+            onward_reader, onward_writer = await asyncio.open_connection("127.0.0.1", self._port, ssl=self._tls)
+        except ConnectionError:
+            writer.transport.abort()
+            return
+        self._open.append(onward_writer)
+        await asyncio.gather(self._pass_on(reader, onward_writer), self._pass_on(onward_reader, writer))
+
+    async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(ConnectionError):
+            while received := await reader.read(2**16):
+                await self.passing.wait()
+                writer.write(received)
+                await writer.drain()
+        writer.close()
+
+    def reset(self) -> None:
+        """Break all connections."""
+        while self._open:
+            with suppress(AttributeError):  # Python 3.11.2 knows no protocol of a transport that was closed twice
+                self._open.pop().transport.abort()
+
+    async def close(self) -> None:
+        """Break all connections, and accept no more."""
+        assert self._server is not None
+        self._server.close()
+        self.reset()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+WORLDS: Sequence[type[World]] = (MemoryWorld, GrpcWorld)
+
+
+LIMITS = ServerLimits(message_bytes=2_000_000)
+
+
+@asynccontextmanager
+async def served(
+    *services: Service,
+    wire: Wire | None = None,
+    limits: ServerLimits = LIMITS,
+    certificates: RenewedCertificates | None = None,
+) -> AsyncIterator[Server]:
+    """A running server on a free port, over gRPC unless another wire is given."""
+    wire = wire or GrpcWire()
+    server = wire.bind("127.0.0.1", 0, services, limits, flag="--port", certificates=certificates)
+    await server.start()
+    try:
+        yield server
+    finally:
+        await server.stop(0)
+
+
+async def answered(channel: Channel) -> None:
+    """Call Echo until it answers."""
+    async with asyncio.timeout(PATIENT_MS / 1000):
+        while True:
+            with suppress(StatusError):
+                await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+                return
+            await asyncio.sleep(0.01)
