@@ -103,7 +103,7 @@ fault-controls: setup-faults
 conformance: setup-pytest setup-model
 	@$(PYTHON) -m harness.conformance --runs 200 --slots 6
 	@$(PYTHON) -m harness.conformance --source processes --slots 16
-	@$(PYTHON) -m harness.seeded_bugs --finder traces --jobs $(or $(JOBS),1)
+	@$(PYTHON) -m tests.seeded_bugs --finder traces --jobs $(or $(JOBS),1)
 
 bench: setup-product
 	@$(PYTHON) -m harness.benchmarks.slots
@@ -120,7 +120,7 @@ simulate: setup-pytest
 	@$(PYTHON) -m harness.simulation --seeds $(or $(SEEDS),$(SEED),1-1000) --jobs $(or $(JOBS),1)
 
 seeded-bugs: setup-test
-	@$(PYTHON) -m harness.seeded_bugs --jobs $(or $(JOBS),1)
+	@$(PYTHON) -m tests.seeded_bugs --jobs $(or $(JOBS),1)
 
 clean:
 	rm -rf .build .venv .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis

@@ -32,7 +32,7 @@ README = ROOT / "spec" / "README.md"
 PROPERTIES = ROOT / "spec" / "properties.toml"
 BEGIN, END = "<!-- properties: made by python -m spec.catalogue --write -->", "<!-- end of properties -->"
 DRAWN_PLACES = ("tests/properties/reference/*.py", "tests/core/*.py", "tests/core/dapr/*.py")
-CHECKERS = ROOT / "harness" / "faults" / "checkers"
+CHECKERS = ROOT / "harness" / "checkers"
 VERDICTS = ROOT / "harness" / "faults" / "verdicts.py"
 SHOWN_MAX = 4
 """Modules named in one cell; of more the others are counted."""
@@ -40,7 +40,7 @@ SHOWN_MAX = 4
 
 @frozen
 class Property:
-    """One entry of properties.toml. `checkers`: functions of harness/faults/checkers that look for it, as
+    """One entry of properties.toml. `checkers`: functions of harness/checkers that look for it, as
     "module.function". `empty`: column -> why there is nothing in it."""
 
     name: str
@@ -168,7 +168,7 @@ def fault_suite(name: str) -> str:
         module, _, function = checker.rpartition(".")
         path = CHECKERS / f"{module}.py"
         if not path.exists() or not re.search(rf"^def {function}\(", path.read_text(encoding="utf-8"), re.MULTILINE):
-            raise CatalogueError(f"{name}: harness/faults/checkers has no {checker}")
+            raise CatalogueError(f"{name}: harness/checkers has no {checker}")
         if function not in words_of(VERDICTS) | words_of(CHECKERS / "calls.py"):
             raise CatalogueError(f"{name}: harness/faults/verdicts.py does not use {checker}")
         places.append(path)

@@ -1,4 +1,4 @@
-"""`python -m harness.benchmarks.hostile_clients`: what clients that mean harm cost a replica, and whether others notice.
+"""Measures what hostile clients cost a replica, and whether they affect other clients.
 
 A replica with TLS runs as a process, and so does each attacker. Meanwhile newcomers connect, one after the other, and
 ask a question. The table says how much memory the replica takes, and how long newcomers wait.

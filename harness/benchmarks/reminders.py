@@ -1,7 +1,7 @@
-"""`python -m harness.benchmarks.reminders`: how many jobs run twice when many reminders come at once, and a host is killed.
+"""Counts the jobs that run twice when a host is killed during a burst of reminders.
 
 One replica, three hosts and PostgreSQL run as processes. toxiproxy delays each answer of the database. Each job of
-tests/applications/jobs.py inserts a row: in one run with `PostgresStore.finish` in its transaction, in the other with
+harness/benchmarks/jobs.py inserts a row: in one run with `PostgresStore.finish` in its transaction, in the other with
 `fence_check` only. After a third of the jobs one host is killed. After two thirds a lock stops the store's statements
 for longer than the store waits.
 
@@ -22,11 +22,11 @@ from attrs import frozen
 from rich.console import Console
 
 from callboard.host import ActorKey, PostgresStore, Reminder, run
+from harness.benchmarks import jobs as application
 from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import HOST, Cluster, Process, kill_all, measured, wait_until
 from harness.faults.links import proxied
 from harness.tools.documents import terminal_table
-from tests.applications import jobs as application
 
 STALL_S = 7
 """Longer than the store waits for a statement."""

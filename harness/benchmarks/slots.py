@@ -1,4 +1,4 @@
-"""`python -m harness.benchmarks.slots`: what one join and one leave cost, in bytes and processor time; beside full tables.
+"""Measures the bytes and CPU time of one join and one leave, compared with sending full tables.
 
 For namespaces of 10 to 1,000 hosts with 1 to 50 actor types the same change is made twice in this process, by the code
 that servers and hosts run: as a version of slot tables (apply, delta, encoding; decoding, patch and digest on the side

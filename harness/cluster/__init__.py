@@ -1,0 +1,1 @@
+"""Starts and controls real processes for tests: replicas, hosts, etcd and PostgreSQL, with their certificates."""

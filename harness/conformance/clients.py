@@ -1,8 +1,8 @@
 """Clients with sessions at the log of a simulated cluster: they commit batches of sidecars, read, and give up.
 
-They use the proposer of leaders (callboard.server.leader.proposer), in the process of the replica that leads. Commands are
-repeated when an answer is lost; a client gives up on some, whose copies may still commit; some name an epoch that is
-over.
+They use the proposer of leaders (callboard.server.leader.proposer), in the process of the replica that leads. Commands
+are repeated when an answer is lost; a client gives up on some, whose copies may still commit; some name an epoch that
+is over.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Runs `callboard` as a later release would be: `python -m harness.runbooks.next_level N ARGUMENT...` knows the feature level N,
-which does the same as the newest real one."""
+"""Runs `callboard` as a later release would be: `python -m harness.runbooks.next_level N ARGUMENT...` knows the feature
+level N, which does the same as the newest real one."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@
     server      replicas around the core
     engine      the embedded Raft engine
 
-`python -m harness.seeded_bugs` lets finders look for bugs; `python -m harness.simulation --bug NAME` simulates a
+`python -m tests.seeded_bugs` lets finders look for bugs; `python -m harness.simulation --bug NAME` simulates a
 cluster that has one, and `pytest -m control` starts real processes with some. The package knows nothing of them.
 """
 

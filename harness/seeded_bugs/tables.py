@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-from typing import Any
-
 import pytest
 from attrs import evolve
 
@@ -39,7 +36,7 @@ def older_snapshots_are_installed(patched: pytest.MonkeyPatch) -> None:
     def patch(view: TableView, delta: TableDelta) -> TableView:
         return original(empty_view(view.slot_bits) if delta.is_snapshot else view, delta)
 
-    for module in _those_who_patch():
+    for module in (tables, host):
         patched.setattr(module, "patch", patch)
 
 
@@ -56,7 +53,7 @@ def digests_are_not_compared(patched: pytest.MonkeyPatch) -> None:
                 raise
             return original(view, evolve(delta, digest=_result_digest(view, delta)))
 
-    for module in _those_who_patch():
+    for module in (tables, host):
         patched.setattr(module, "patch", patch)
 
 
@@ -72,7 +69,7 @@ def ranges_are_lost(patched: pytest.MonkeyPatch) -> None:
         short = evolve(delta, changes=(*delta.changes[:-1], evolve(last, ranges=last.ranges[:-1])))
         return original(view, evolve(short, digest=_result_digest(view, short)))
 
-    for module in _those_who_patch():
+    for module in (tables, host):
         patched.setattr(module, "patch", patch)
 
 
@@ -86,12 +83,6 @@ def _result_digest(view: TableView, delta: TableDelta) -> bytes:
             old = patched.get(kind, tables._blank(delta.slot_bits))
             patched[kind] = tables._patch_table(old, change.ranges)
     return make_view(delta.to_version, delta.slot_bits, hosts, patched).digest
-
-
-def _those_who_patch() -> list[Any]:
-    """Modules that imported `patch` by its name."""
-    names = ("tests.properties.reference.table_machine",)
-    return [host, *(sys.modules[name] for name in names if name in sys.modules)]
 
 
 @bug("Convergence", origin="etcd #17529: events are lost on a slow stream")

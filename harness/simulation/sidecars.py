@@ -1,4 +1,4 @@
-"""Simulated Dapr sidecars (harness/sidecars) at the simulated cluster: namespaces of policy `barrier`."""
+"""Simulated Dapr sidecars (harness/dapr) at the simulated cluster: namespaces of policy `barrier`."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ class Tcp:
 
 
 class TcpListener:
-    """Stands for `callboard.transport.listener.Listener`, without its bounds: simulated strangers do not dial replicas."""
+    """Replaces `callboard.transport.listener.Listener`, without its limits: only peers dial simulated replicas."""
 
     context: Context
 

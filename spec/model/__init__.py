@@ -14,6 +14,6 @@ Read them in this order:
     history      which hosts have vanished
 
 The models are slow on purpose: where the implementation keeps an index, a model looks at everything again. Tests, most
-of them in tests/model, run code and model side by side and compare them. Functions with capital letters state
-properties, most of them those of spec/README.md.
+of them in tests/properties/reference, run code and model side by side and compare them. Functions with capital letters
+state properties, most of them those of spec/README.md.
 """

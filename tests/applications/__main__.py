@@ -30,12 +30,13 @@ from attrs import define, frozen
 from rich.console import Console
 
 from callboard.transport import StatusError
+from harness.benchmarks import jobs
 from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ProcessError, wait_until
 from harness.faults.web_servers import SERVERS, WORKERS
 from harness.seeded_bugs import BUGS
 from harness.tools.documents import terminal_table
-from tests.applications import callers, jobs
+from tests.applications import callers
 from tests.applications.callers import ANSWERED, CALLERS, REFUSED, UNKNOWN, Caller, NoAnswer, Seen
 
 CALM_S, FROZEN_S, DATABASE_DOWN_S = 3, 12, 3
@@ -57,9 +58,11 @@ class Application:
 
 
 APPLICATIONS = {
-    "chat": Application("chat:app", UVICORN, callers.chat, callers.stored_chat),
-    "documents": Application("documents:create_app()", GUNICORN, callers.edit, callers.stored_document),
-    "jobs": Application("jobs:app", UVICORN, callers.submit, changes_min=10_000),
+    "chat": Application("tests.applications.chat:app", UVICORN, callers.chat, callers.stored_chat),
+    "documents": Application(
+        "tests.applications.documents:create_app()", GUNICORN, callers.edit, callers.stored_document
+    ),
+    "jobs": Application("harness.benchmarks.jobs:app", UVICORN, callers.submit, changes_min=10_000),
 }
 
 
@@ -169,7 +172,7 @@ async def one_run(name: str, directory: Path, rounds: int, bug: str) -> tuple[Se
         database = stack.enter_context(PostgresServer())
         database.sql(jobs.TABLE)
         cluster = await stack.enter_async_context(Cluster(1, directory=directory / name))
-        environment = {"APPLICATION": f"{__package__}.{application.target}", "BUG": bug}
+        environment = {"APPLICATION": application.target, "BUG": bug}
         environment |= {"DATABASE_URL": database.dsn("postgres"), "CALLBOARD_ADDRESS": cluster.addresses[0]}
         server = application.server.format(port=lease.ports[0], patience=60).split()
         command = [sys.executable, "-m", *server, f"--workers={WORKERS}", f"{__package__}.worker:app"]

@@ -9,11 +9,11 @@ import pytest
 
 from callboard.host import OutcomeUnknownError, PostgresStore
 from callboard.testing import ActorTestCluster
+from harness.benchmarks.jobs import TABLE, Job
 from harness.cluster.postgres import PostgresServer
 from tests.applications.callers import ANSWERED, REFUSED, UNKNOWN, Seen
 from tests.applications.chat import WORDS, Chat, Exchange
 from tests.applications.documents import Document, Edit, Text
-from tests.applications.jobs import TABLE, Job
 
 
 async def test_an_answer_goes_on_without_its_reader_and_its_host_until_it_is_stopped() -> None:

@@ -1,4 +1,4 @@
-"""How often hosts renew, and how long silence lasts. tests/properties/reference/test_models.py has the deadlines of leases."""
+"""Renewal intervals and silence timeouts. Lease deadlines are tested against the reference model."""
 
 from __future__ import annotations
 

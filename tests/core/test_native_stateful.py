@@ -1,6 +1,7 @@
 """Random walks of leaders and hosts without a model: that they meet something, and what has no model.
 
-Walks of policy `exclusive` are in tests/properties/reference/exclusive_machine.py, with their model and the bugs that they find.
+Walks of policy `exclusive` are in tests/properties/reference/exclusive_machine.py, with their model and the bugs that
+they find.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ Every replica works the tables out for itself when it applies a command, and wor
 starts. So `assign` has to come to the same table in every release, on every version of Python. From the first release
 on, a changed assignment would make replicas of two releases disagree while a cluster is upgraded: it has to wait for a
 new feature level (`KNOWN_FEATURE_LEVEL`), below which the old assignment goes on; then this file stays, and the new
-assignment gets one of its own. Balance and movement are compared with the model in tests/properties/reference/table_machine.py.
+assignment gets one of its own. Balance and movement are compared with the model in
+tests/properties/reference/table_machine.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Simulated sidecars are as unforgiving as real ones, and independent of the server that they check.
 
-The simulator and tests/server/dapr/test_real_replicas.py show that they get on with a server that keeps to the protocol.
+The simulator and tests/server/dapr/test_real_replicas.py show that they get on with a server that keeps to the
+protocol.
 """
 
 from __future__ import annotations

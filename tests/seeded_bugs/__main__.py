@@ -1,6 +1,6 @@
 """Put seeded bugs into callboard, one at a time, and let finders look for each.
 
-python -m harness.seeded_bugs --finder simulator --seeds 50 grant_ignores_pending
+python -m tests.seeded_bugs --finder simulator --seeds 50 grant_ignores_pending
 """
 
 from __future__ import annotations
@@ -40,4 +40,4 @@ def main(names: Sequence[str], finders: Sequence[str], examples: int, seeds: int
 
 
 if __name__ == "__main__":
-    main(prog_name="python -m harness.seeded_bugs")
+    main(prog_name="python -m tests.seeded_bugs")

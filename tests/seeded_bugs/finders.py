@@ -48,7 +48,7 @@ MACHINES = {
     "actors": ("actor_machine", "ActorMachine"),
     "stores": ("store_machine", "StoreMachine"),
 }
-"""Which machine of tests/model runs which part beside its model."""
+"""Which machine of tests/properties/reference runs which part beside its model."""
 TRACED = {
     "membership": ("Membership",),
     "barrier": ("BarrierDissemination",),
@@ -105,7 +105,8 @@ NOT_ITS_BUSINESS = Finding(None)
 
 
 def has_machine(bug: Bug) -> bool:
-    """Return whether a machine of tests/model looks at what the bug breaks. The other policy has walks only."""
+    """Return whether a machine of tests/properties/reference looks at what the bug breaks. The other policy has walks
+    only."""
     return bug.part in MACHINES and bug.policy is Policy.EXCLUSIVE and bug.needs is Needs.PART
 
 

@@ -1,6 +1,7 @@
 """A law for all who drive the leaders of core without a server: a log entry takes every command that a leader proposes.
 
-Whole replicas need no such check: `server/leader/proposer.py` logs an error, and no test or simulation may end with one.
+Whole replicas need no such check: `server/leader/proposer.py` logs an error, and no test or simulation may end with
+one.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""`python -m harness.runbooks.drill`: injects a fault into a real cluster, and shows only what an operator would see."""
+"""`make drill`: injects a fault into a real cluster, and shows only what an operator would see."""

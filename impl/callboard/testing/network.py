@@ -1,7 +1,7 @@
 """`Wire` in memory: connects processes of one event loop by a simulated network, whose faults a test chooses.
 
-Callers observe what `callboard.transport.over_grpc` would show them. Time passes by the running event loop alone, and chance
-comes from one generator: on a loop with virtual time, one seed gives one run.
+Callers observe what `callboard.transport.over_grpc` would show them. Time passes by the running event loop alone, and
+chance comes from one generator: on a loop with virtual time, one seed gives one run.
 
 Each connection has a client's and a server's end, and each call a client's and a server's side. Everything of an end or
 side runs in the context (`contextvars`) in which its process dialled or bound its server, never in the other's.

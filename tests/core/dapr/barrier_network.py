@@ -65,7 +65,7 @@ class Order:
 class Sidecar:
     """A sidecar process. `heartbeats` makes it one of 1.16 (counts locks and sends its report), else one of 1.18.
 
-    Those of harness/sidecars take every order as Dapr's do, on real streams. To these an order out of turn is a
+    Those of harness/dapr take every order as Dapr's do, on real streams. To these an order out of turn is a
     violation.
     """
 

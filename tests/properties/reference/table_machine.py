@@ -15,7 +15,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule
 
-from callboard.core.hosts.tables import TableDelta, TableFeed, patch
+from callboard.core.hosts import tables
+from callboard.core.hosts.tables import TableDelta, TableFeed
 from callboard.core.state import membership, snapshot
 from callboard.core.state.commands import (
     CommitNativeBatch,
@@ -311,7 +312,7 @@ class TableMachine(SideBySide):
     def _install(self, holder: Holder, delta: TableDelta) -> None:
         before = facts_of_view(holder.view)
         try:
-            after = patch(holder.view, delta)
+            after = tables.patch(holder.view, delta)
         except TableError:
             holder.told = 0  # it asks for a snapshot
             return
@@ -341,7 +342,7 @@ class TableMachine(SideBySide):
                 before, after = self.committed[delta.from_version], self.committed[delta.to_version]
                 agree("PatchOfDiff", PatchOfDiff(before, after), True)
                 try:
-                    holder.view = patch(holder.view, delta)
+                    holder.view = tables.patch(holder.view, delta)
                 except TableError as error:
                     raise Disagreement("Convergence", f"{delta} does not fit: {error}") from None
             agree("Convergence", facts_of_view(holder.view), newest)

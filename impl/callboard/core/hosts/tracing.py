@@ -1,4 +1,4 @@
-"""Translates effects of hosts and leaders into steps of the specification, for traces (callboard.core.state.tracing)."""
+"""Translates effects of hosts and leaders into specification steps, for `callboard.core.state.tracing`."""
 
 from __future__ import annotations
 

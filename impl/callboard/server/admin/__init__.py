@@ -1,0 +1,1 @@
+"""The admin API: queries, changes and restores that operators request."""

@@ -1,1 +1,1 @@
-"""The placement service for Dapr sidecars: all that callboard has for Dapr, from the rounds of a table to Sentry."""
+"""The I/O layer of the protocol in `core.dapr`: Dapr's gRPC placement service and the Sentry client."""

@@ -27,7 +27,7 @@ class Job(Actor):
         if not self.done:
             await self.context.remind("run", due_ms=due_ms)
 
-    async def on_reminder(self, name: str, payload: bytes) -> None:
+    async def on_reminder(self, name: str, payload: bytes) -> None:  # noqa: ARG002
         """Write the result, save the state and end the reminder, in one transaction."""
         async with self.pool.acquire() as connection, connection.transaction():
             await connection.execute("INSERT INTO result VALUES ($1)", self.context.actor_id)
