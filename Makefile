@@ -1,7 +1,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 
-.PHONY: help setup demo rehearsal drill serve test lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
+.PHONY: help setup demo rehearsal drill serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
 
 define HELP
 Try it
@@ -64,6 +64,9 @@ serve: setup-product
 
 test: setup-test
 	@$(PYTHON) -m harness.tools.stages
+
+test-slow: setup-test
+	@$(PYTHON) -m pytest -q -n 4 --dist=worksteal -m slow
 
 lint: setup-lint
 	@$(PYTHON) -m harness.tools.stages --only style,types,layers,protos

@@ -1,8 +1,4 @@
-"""Hypothesis profiles of the whole suite: `usual`, and `nightly` where HYPOTHESIS_PROFILE says so.
-
-`mutants` is for `harness.checking.mutation`: the same examples each time, and a failure ends the test at once.
-With `fixed` Hypothesis draws nothing.
-"""
+"""Hooks and fixtures of the whole suite. HYPOTHESIS_PROFILE=nightly draws 100 times as many examples."""
 
 from __future__ import annotations
 
@@ -13,27 +9,26 @@ import logging
 import os
 import signal
 import traceback
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Phase, Verbosity, settings
+from hypothesis import HealthCheck, Verbosity, settings
 
+from callboard.testing.virtual_time import VirtualLoop
+from harness.cluster.postgres import PostgresServer
 from harness.cluster.programs import MissingError
-from tests.samples import sample
 from tests.support import leaks as leftovers
-
-if TYPE_CHECKING:
-    from harness.cluster.postgres import PostgresServer
 
 # Shells have their background jobs ignore Ctrl-C, and the processes of tests would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+_EXCLUDED = pytest.StashKey[int]()
 _SLOW = [HealthCheck.too_slow, HealthCheck.data_too_large]
 
 pytest_plugins = ["harness.faults.pytest_plugin"]
 
-# Where CI is set, Hypothesis would always draw the same examples. Ours follow --hypothesis-seed, one for each commit.
+# Where CI is set, Hypothesis would always draw the same examples. Ours are random without --hypothesis-seed.
 settings.register_profile(
     "usual", deadline=None, max_examples=50, derandomize=False, print_blob=True, suppress_health_check=_SLOW
 )
@@ -46,17 +41,6 @@ settings.register_profile(
     verbosity=Verbosity.normal,
     suppress_health_check=_SLOW,
 )
-settings.register_profile(
-    "mutants",
-    deadline=None,
-    max_examples=50,
-    derandomize=True,
-    database=None,
-    phases=[Phase.explicit, Phase.generate],
-    report_multiple_bugs=False,
-    suppress_health_check=list(HealthCheck),
-)
-settings.register_profile("fixed", settings.get_profile("mutants"), phases=[Phase.explicit])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
 
 
@@ -76,16 +60,23 @@ def _format_without_parsing(record: logging.LogRecord) -> bool:
 logging.getLogger("asyncio").addFilter(_format_without_parsing)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--sample", type=int, metavar="NUMBER", help="chooses a quarter of the tests marked `sampled`")
+def pytest_deselected(items: Sequence[pytest.Item]) -> None:
+    """Count the slow tests that this session excludes."""
+    for item in items:
+        if item.get_closest_marker("slow"):
+            count = item.config.stash[_EXCLUDED] = item.config.stash.get(_EXCLUDED, 0) + 1
+            getattr(item.config, "workeroutput", {})["slow_excluded"] = count
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests with the marker `sampled` that `--sample` does not choose."""
-    marked = [item for item in items if item.get_closest_marker("sampled")]
-    left_out = set(marked) - set(sample(marked, config))
-    config.hook.pytest_deselected(items=list(left_out))
-    items[:] = [item for item in items if item not in left_out]
+def pytest_testnodedown(node: Any) -> None:
+    """Take the count from a pytest-xdist worker: only workers collect tests, and each collects all of them."""
+    if count := getattr(node, "workeroutput", {}).get("slow_excluded"):
+        node.config.stash[_EXCLUDED] = count
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if "not slow" in config.option.markexpr:
+        terminalreporter.write_line(f"Slow tests excluded: {config.stash.get(_EXCLUDED, 0)}. Run them: make test-slow")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -99,13 +90,10 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.hookimpl(optionalhook=True)  # sessions that judge mutants run without the plugin for asyncio
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Tests with the marker `virtual_time` need no real time."""
     if item.get_closest_marker("virtual_time") is None:
         return {"real": asyncio.new_event_loop}
-    from callboard.testing.virtual_time import VirtualLoop  # not in sessions that judge mutants of what it imports
-
     return {"virtual": VirtualLoop}
 
 
@@ -124,8 +112,6 @@ def pytest_runtest_makereport(
 @pytest.fixture(scope="session")
 def database_server() -> Iterator[PostgresServer]:
     """PostgreSQL for all tests of this process. A test that stops it starts it again."""
-    from harness.cluster.postgres import PostgresServer  # not in sessions that judge mutants of what it imports
-
     with PostgresServer() as server:
         yield server
 

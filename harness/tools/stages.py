@@ -38,17 +38,6 @@ class Stage:
     commands: tuple[tuple[str, ...], ...]
 
 
-def commit() -> str:
-    """The commit of this checkout; empty if it is no repository of git."""
-    command = ["git", "rev-parse", "HEAD"]
-    return subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False).stdout.strip()
-
-
-def seed() -> int:
-    """A seed that changes with each commit, so that CI explores new examples and samples, and can replay them."""
-    return int(commit()[:8] or "0", 16)
-
-
 def rounds() -> list[list[Stage]]:
     """All stages. Those of one round run at once, so that no core is idle; a round needs the one before to pass.
 
@@ -58,7 +47,7 @@ def rounds() -> list[list[Stage]]:
     # Four workers for two cores: many tests wait for processes.
     pytest = (python, "-m", "pytest", "-q", "-n", "4", "--dist=worksteal")
     collect = (python, "-m", "pytest", "-qq", "--collect-only", "-k", "test_stages")  # -k only shortens the output
-    chosen = (f"--hypothesis-seed={seed()}", f"--sample={seed()}")
+    chosen = ("--hypothesis-seed=0", "-m", "not slow and not live and not control")
     return [
         [
             Stage("style", "ruff", 2, ((ruff, "check", "."), (ruff, "format", "--check", "."))),

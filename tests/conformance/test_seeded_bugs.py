@@ -19,7 +19,7 @@ from tests.seeded_bugs.finders import Limits, traces
         "ranges_are_lost",
     ],
 )
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
     """One bug for each trace specification. `make seeded-bugs` has traces look for all bugs that they have to find."""
     assert traces(BUGS[name], Limits()).found

@@ -15,7 +15,6 @@ from harness.conformance.traces import NEVER, actions_of, lines_taken, looks_of,
 from harness.demo import tour as demo
 from harness.demo.tour import Tour, show, tour_of
 from harness.modelcheck.traces import Trace, diagnose, judge
-from tests.samples import sample
 
 RUNS = 2
 """`make conformance` has 200."""
@@ -24,11 +23,17 @@ SLOW = ("ExclusiveHandoff", "Leases")
 """The specifications whose rare actions take many seeds to find."""
 
 
-@pytest.mark.parametrize("name", SUBJECTS)
-def test_traces_are_accepted(name: str, pytestconfig: pytest.Config) -> None:
+@pytest.mark.parametrize(
+    ("name", "whole"),
+    [
+        *((name, name not in SLOW) for name in SUBJECTS),
+        *(pytest.param(name, True, marks=pytest.mark.slow) for name in SLOW),
+    ],
+)
+def test_traces_are_accepted(name: str, whole: bool) -> None:
     """Each change of the code changes which seeds have the rare actions. So the test searches further seeds for them,
-    and has TLC judge those of their traces that add an action. The slow searches are sampled."""
-    subject, whole = SUBJECTS[name], name not in SLOW or name in sample(SLOW, pytestconfig)
+    and has TLC judge those of their traces that add an action. Without `whole` it skips that search."""
+    subject = SUBJECTS[name]
     gathered = subject.simulate(range(RUNS), 3)
     missing = {*actions_of(subject), *looks_of(subject)} - NEVER.get(name, {}).keys() - counts(gathered.traces).keys()
     further = (trace for seed in range(RUNS, SEEDS_MAX) for trace in subject.simulate([seed], 3).traces)
@@ -54,7 +59,7 @@ def test_actions_at_zero_need_a_reason_that_holds() -> None:
     assert zeros(["Act"], seen, {"Act": "why"}) == ["Act is seen, so this is wrong: why"]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_rejected_trace_is_explained() -> None:
     subject = SUBJECTS["ExclusiveHandoff"]
     (trace,) = subject.simulate([2], 1).traces
@@ -66,14 +71,14 @@ def test_a_rejected_trace_is_explained() -> None:
     assert "FALSE" in stuck.before["lease"]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_slot_may_have_no_owner_while_a_host_lives() -> None:
     cordoned = (SUBJECTS["ExclusiveHandoff"].simulate([seed], 1) for seed in range(1, SEEDS_MAX, 4))
     gathered = next(it for it in cordoned if any(line.get("o") == 0 and line.get("m") for line in it.traces[0].lines))
     assert run("ExclusiveHandoff", gathered, whole=False).stuck == []
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_an_access_to_the_store_that_has_not_passed_the_gate_is_rejected() -> None:
     subject, records, gathered = SUBJECTS["ExclusiveHandoff"], runs.exclusive(2).records, Gathered()
     without_gate = [each for each in records if each["event"] != "Effect"]
@@ -93,7 +98,7 @@ def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
 
 
 @pytest.mark.process
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_the_tour_holds_and_its_traces_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo, "PACE_S", 0.25)  # fewer calls than people are shown
     tour, figures = asyncio.run(tour_of(tmp_path, Console(), Tour))

@@ -30,7 +30,6 @@ from callboard.host import Host
 from harness.cluster.processes import REPOSITORY, Cluster
 from harness.tools.docs import NAME, blocks, make, navigation
 from harness.tools.public_api import LIST, public_names
-from tests.samples import sample
 from tests.support.browser import PHONE, hard_to_read, page_of
 
 GUIDE = REPOSITORY / "spec" / "guide"
@@ -133,8 +132,9 @@ def test_every_page_is_in_the_navigation_once(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize("pages", ["first-steps.md", pytest.param("*.md", marks=pytest.mark.slow)])
 async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_dark(
-    tmp_path: Path, pytestconfig: pytest.Config
+    tmp_path: Path, pages: str
 ) -> None:
     site = make(GUIDE, tmp_path / "guide")
     async with page_of(site.as_uri()) as page:
@@ -146,7 +146,7 @@ async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_
         await page.get_by_text(re.compile(r"\d+ results")).wait_for()
         assert [url for url in requests if not url.startswith(("file:", "data:", "blob:"))] == []
     async with page_of(site.as_uri(), java_script_enabled=False, reduced_motion="reduce", **PHONE) as page:
-        for name in sample(sorted(path.stem for path in GUIDE.glob("*.md")), pytestconfig):
+        for name in sorted(path.stem for path in GUIDE.glob(pages)):
             await page.goto(site.with_name(f"{name}.html").as_uri())
             for scheme in ("default", "slate"):  # the theme's names of light and dark
                 await page.evaluate("(scheme) => (document.body.dataset.mdColorScheme = scheme)", scheme)

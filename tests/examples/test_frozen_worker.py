@@ -12,7 +12,7 @@ from harness.tools.docs import GUIDE
 
 @pytest.mark.process
 @pytest.mark.parametrize(("application", "kept"), [("lock", "book"), ("actors", "pen")])
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_a_frozen_worker_overwrites_a_cart_under_a_lock_and_not_an_actor(
     application: str, kept: str, tmp_path: Path
 ) -> None:

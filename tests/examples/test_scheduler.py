@@ -78,7 +78,7 @@ async def test_a_job_goes_on(
 
 
 @pytest.mark.process
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_its_commands_work(tmp_path: Path) -> None:
     ports = PortLease(1)
     async with serving(memory_settings()) as replica:

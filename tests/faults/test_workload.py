@@ -36,7 +36,7 @@ from harness.faults.workload_host import Journal, State, Trace, TracedHost, real
 
 
 @pytest.mark.process
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_the_first_actors_of_a_run_are_dealt_to_all_hosts(tmp_path: Path) -> None:
     """Else an early fault may freeze a host that has no actor, and the run passes without a zombie."""
     async with FaultCluster(tmp_path, Schedule("dealt", 1, 1, (), replicas=1, hosts=2)) as cluster:
@@ -55,7 +55,7 @@ async def test_the_first_actors_of_a_run_are_dealt_to_all_hosts(tmp_path: Path) 
 
 
 @pytest.mark.process
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_a_killed_host_that_is_still_a_member_does_not_count_as_its_successor(tmp_path: Path) -> None:
     """Else a run counts as settled before the successor takes its actors back, and `exactly_one` sees two places."""
     async with FaultCluster(tmp_path, Schedule("short", 1, 1, (), replicas=1, hosts=1)) as cluster:

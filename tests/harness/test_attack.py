@@ -9,7 +9,7 @@ from harness.benchmarks import hostile_clients as attack
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_an_attack_is_made_and_newcomers_are_served(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

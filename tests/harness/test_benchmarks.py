@@ -15,12 +15,12 @@ from harness.benchmarks import slots as bench_slots
 from harness.cluster.processes import Cluster
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_calls(tmp_path: Path) -> None:
     assert [table.row_count for table in await bench_calls.measure(tmp_path, 0.1)] == [2, 2]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_what_hosts_cost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench_hosts, "SETTLE_S", 0)
     monkeypatch.setattr(bench_hosts, "REST_S", 0.1)

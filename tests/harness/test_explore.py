@@ -13,7 +13,7 @@ DUPLICATE = "MCUpstreamBarrier_BadDoubleActivation"
 MOVE = "MCExclusiveHandoff_Small"
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 async def test_a_tour_leads_to_its_end_and_a_model_goes_both_ways(tmp_path: Path) -> None:
     target = tmp_path / "explore.html"
     content = pages({DUPLICATE: TOURS[DUPLICATE]}, {MOVE: GRAPHS[MOVE]})

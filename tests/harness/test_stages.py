@@ -1,17 +1,16 @@
-"""`make test` runs the stages of a round at once, and its samples together have all tests."""
+"""`make test` runs the stages of a round concurrently, and reports the tests that it excludes."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
+from harness.cluster.processes import ENVIRONMENT
 from harness.tools import stages
 from harness.tools.stages import Stage
-from tests.samples import SHARES, sample
-from tests.seeded_bugs.finders import missed
-from tests.simulation.test_seeded_bugs import SAMPLED
 
 
 def test_stages_run_at_once_and_print_in_order_and_a_failure_ends_the_rounds(
@@ -30,12 +29,9 @@ def test_stages_run_at_once_and_print_in_order_and_a_failure_ends_the_rounds(
     assert not (tmp_path / "ran").exists()
 
 
-def test_each_item_is_in_one_sample_and_plain_pytest_has_all() -> None:
-    def chosen(number: int | None) -> list[int]:
-        return list(sample(range(10), Mock(getoption=Mock(return_value=number))))
-
-    assert sorted(item for number in range(7, 7 + SHARES) for item in chosen(number)) == chosen(None) == [*range(10)]
-
-
-def test_the_record_fails_if_the_scenario_of_a_sampled_bug_misses_it() -> None:
-    assert all(missed(bug, {"scenarios": "no (1 scenario)"}) for bug in SAMPLED)
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_excluded_slow_tests_are_counted(tmp_path: Path, workers: int) -> None:
+    (tmp_path / "test_two.py").write_text("import pytest\ndef test_a(): ...\n@pytest.mark.slow\ndef test_b(): ...\n")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", f"-n{workers}", "-m", "not slow"]
+    ran = subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True, check=True)
+    assert "Slow tests excluded: 1. Run them: make test-slow" in ran.stdout

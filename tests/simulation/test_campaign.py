@@ -18,7 +18,7 @@ def test_goals_that_no_run_has_met_are_named() -> None:
     assert Goal.REJOINED in summary["never met"]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_run_whose_search_gives_up_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(judge, "SEARCH_S", float("inf"))
     decided = run_plan(draw(1))

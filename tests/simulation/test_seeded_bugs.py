@@ -259,7 +259,7 @@ CASES: dict[str, tuple[str, Plan]] = {
     "only_the_first_leader_starts_an_epoch": ("NoUnexpectedErrors: r. logs", evolve(IDLE, faults=ELECTIONS)),
     "a_replica_stops_without_its_watch": ("NoUnexpectedErrors: .* leaves 1 tasks behind", IDLE),
 }
-SAMPLED = {
+SLOW = {
     "hosts_that_are_out_keep_their_table",
     "the_silent_stay",
     "installed_tables_are_not_noted",
@@ -297,14 +297,14 @@ def seed_of(bug: str) -> int:
         return seed_that_shows(*CASES[bug], SEEDS.get(bug, 1))
 
 
-@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[pytest.mark.sampled] * (bug in SAMPLED)) for bug in CASES])
+@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[pytest.mark.slow] * (bug in SLOW)) for bug in CASES])
 def test_a_seeded_bug_is_found(bug: str) -> None:
     seed_of(bug)
 
 
 def test_each_property_has_a_bug_that_is_found_at_each_commit() -> None:
     shown = {bug: wanted.partition(":")[0] for bug, (wanted, _) in CASES.items()}
-    assert {shown[bug] for bug in SAMPLED} <= {shown[bug] for bug in CASES.keys() - SAMPLED}
+    assert {shown[bug] for bug in SLOW} <= {shown[bug] for bug in CASES.keys() - SLOW}
 
 
 def test_clocks_whose_rates_differ_by_more_than_the_bound_are_found() -> None:

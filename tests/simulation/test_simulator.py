@@ -67,7 +67,7 @@ def test_quiet_runs_notice_each_kind_of_waste() -> None:
     pytest.fail(f"not noticed: {unseen}")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_each_kind_of_perturbation_has_an_effect() -> None:
     plan, unseen = (
         evolve(SMALL, duration_ms=2000, think_ms=(5, 100), delay_ms=10, cancel_percent=30),
@@ -81,7 +81,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
     pytest.fail(f"without effect: {unseen}")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_the_effort_shows_that_pauses_do_not_grow() -> None:
     """This bug breaks no property."""
 
@@ -98,7 +98,7 @@ def test_the_effort_shows_that_pauses_do_not_grow() -> None:
 
 
 @pytest.mark.parametrize("first", range(RUNS))
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_each_kind_of_fault_has_an_effect(first: int) -> None:
     kinds = ALL_KINDS[first::RUNS]
     faults = tuple(
@@ -134,7 +134,7 @@ def digest(python: str) -> str | None:
     return ended.stdout.split()[1]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_one_seed_gives_one_run_in_every_process() -> None:
     """Sets of texts have another order in each process. Python 3.13 runs some tasks in another order: left out."""
     result = run_seed(3)

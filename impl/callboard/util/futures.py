@@ -38,7 +38,7 @@ class TimeLimit:
     """
 
     def __init__(self, limit_s: float | None) -> None:
-        self._timeout = asyncio.timeout(limit_s)
+        self._timeout = asyncio.timeout(limit_s)  # noqa: TID251 - this class is the replacement
 
     async def __aenter__(self) -> asyncio.Timeout:
         self._task = asyncio.current_task()

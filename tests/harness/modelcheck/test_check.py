@@ -63,7 +63,7 @@ def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
         ("CHECK_DEADLOCK TRUE \\* not CHECK_DEADLOCK FALSE\n(* nor\nCHECK_DEADLOCK FALSE\n*)", "Deadlock reached"),
     ],
 )
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str, said: str) -> None:
     write_model(
         tmp_path / "Own", "Init == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0", f"INIT Init NEXT Next\n{line}"
@@ -73,7 +73,7 @@ def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str
     assert output.endswith(f"--explain {tmp_path}/Own.tla\n")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
     write_model(tmp_path / "SIMOwn", "Init == x = TRUE\nNext == x' = ~x", "INIT Init NEXT Next")
     assert "at most 100 steps, not in all states" in check(tmp_path, "SIMOwn.tla").stdout
@@ -82,7 +82,7 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
     assert "on purpose" in check(tmp_path, "MCExclusiveTurns_ReachTurnOutlivesRight").stdout
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
     model = "Spec == x = TRUE /\\ [][x' = ~x]_x /\\ WF_x(x' = ~x)\nC == x\nP == <>[]~x"
     write_model(tmp_path / "SIMPLE", model, "SPECIFICATION Spec CONSTRAINT C PROPERTY P CHECK_DEADLOCK FALSE")
@@ -95,14 +95,14 @@ def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
     assert "make its condition an INVARIANT" in explain(tmp_path / "Own.tla")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_an_error_in_a_configuration_has_the_line_of_the_users_file(tmp_path: Path) -> None:
     config = "(* one\ntwo *) CHECK_DEADLOCK\nFALSE INIT Init NEXT Next \\* three\nINVARIANTT Init"
     write_model(tmp_path / "Own", "Init == x = 0\nNext == x' = x", config)
     assert "configuration file at line 4" in check(tmp_path, "Own.tla").stdout
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: Path) -> None:
     algorithm = "(* --algorithm Own\nvariables x = 0;\nbegin A: x := 1;\nend algorithm; *)"
     begin, end = f"\\* BEGIN TRANSLATION PCal-{'0' * 32}", f"\\* END TRANSLATION TLA-{'0' * 32}"
@@ -113,7 +113,7 @@ def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: 
     assert "differs from its translation" in explain(tmp_path / "Own.tla")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violation(tmp_path: Path) -> None:
     write_model(
         tmp_path / "Own", "Init == x = TRUE\nNext == x' = ~x\nEnds == <>[]x", "INIT Init NEXT Next PROPERTY Ends"
@@ -121,7 +121,7 @@ def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violatio
     assert "with 1 worker" in check(tmp_path, "Own.tla").stdout
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("config", ["INIT Empty", "INIT Init CONSTRAINT Empty"])
 def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> None:
     write_model(tmp_path / "Own", "Init == x = 0\nEmpty == x \\in {}\nNext == x' = x", f"{config} NEXT Next")
@@ -129,7 +129,7 @@ def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> N
     assert (done.returncode, "has no initial state" in done.stderr) == (1, True)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path) -> None:
     write_model(
         tmp_path / "Own", "Wait == 1\nInit == x = Wait\nNext == x' = x", "INIT Init NEXT Next CONSTANT wait = 0"
@@ -138,19 +138,19 @@ def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path) -> None:
     assert (done.returncode, "TLC ignores wait" in done.stderr) == (1, True)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_model_of_the_checkout_passes_without_a_complaint() -> None:
     done = check(CHECK.parents[1], "Connection")
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_path: Path) -> None:
     write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
     assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Path) -> None:
     root = CHECK.parents[1]
     for folder in ("tla", "harness"):
@@ -167,7 +167,7 @@ def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Pa
         assert "action Idle is not in" in done.stderr
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_the_readmes_model_of_three_hosts_passes(tmp_path: Path) -> None:
     readme = CHECK.with_name("README.md").read_text()
     for name, text in re.findall(r"`(Three\.\w+)`:\n\n```\n(.*?)```", readme, re.DOTALL):

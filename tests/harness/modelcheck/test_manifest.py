@@ -111,7 +111,7 @@ def test_what_a_model_checks_under_a_view_it_also_checks_without_one() -> None:
     assert checked[True] - checked[False] == set()
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_each_module_can_be_checked_alone() -> None:
     tla = Path(__file__).parents[3] / "tla"
     for manifest in tla.rglob("*.toml"):

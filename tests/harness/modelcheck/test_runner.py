@@ -57,14 +57,14 @@ def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
         tlc.check_syntax(module)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_module_with_an_unknown_name_is_refused_with_the_line_and_the_name(tmp_path: Path) -> None:
     (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nOne == misspelt\n====\n")
     with pytest.raises(TlaError, match=r"line 2, .*misspelt"):
         tlc.check_syntax(tmp_path / "Own.tla")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count' = count + 1", "count' = <<1>>[count + 1]")
     explained = run("--explain", "MCCounter")
@@ -73,7 +73,7 @@ def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run
     assert "has no manifest Cuonter.toml" in run("--module", "Counter", "--module", "Cuonter").output
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, specs: Path, tmp_path: Path) -> None:
     """One test, because TLC does not repeat the runs that the changes of the manifest leave as they were."""
     result = run("--tier", "all", "-o", "json")
@@ -111,7 +111,7 @@ def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, s
     assert set(surprises) == {"MCCounter", "MCCounter_ReachFull", "MCCounter_Live", "no_limit"}
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_property_that_needs_no_fairness_is_a_surprise(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Returns == []<>(count = 0)", "Returns == []<>(count <= 3)")
     result = run("--only", "MCCounter_Live*", "-o", "json")
@@ -120,7 +120,7 @@ def test_a_property_that_needs_no_fairness_is_a_surprise(run: Run, specs: Path) 
     assert surprising == ["MCCounter_Live without fairness"]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_deadlock_is_found_where_it_is_asked_for(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Restart == /\\ count = Limit", "Restart == /\\ FALSE")
     change(specs, "counter/Counter.toml", "coverage = true", "coverage = false")
@@ -147,7 +147,7 @@ def test_a_run_without_an_end_is_no_surprise_and_no_pass(run: Run, specs: Path) 
     assert "NOT FINISHED: Counter MCCounter (not within 1 s). Run again" in result.stdout
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_run_is_repeated_only_if_it_was_killed_or_its_specification_has_changed(
     run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,7 +165,7 @@ def test_a_run_is_repeated_only_if_it_was_killed_or_its_specification_has_change
     assert not takes_an_earlier_result()
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["_prepare", "_wait"])
 def test_a_result_is_kept_for_the_text_that_tlc_has_read(
     step: str, run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch
@@ -190,7 +190,7 @@ def test_a_lint_fault_stops_everything(run: Run, specs: Path, tmp_path: Path) ->
     assert not (tmp_path / "build").exists()
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_counts_are_written_on_request_only(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.toml", "distinct = 8\ngenerated = 9\ndepth = 8\n", "")
     change(specs, "counter/Counter.toml", 'name = "MCCounter"', "name='MCCounter'")
@@ -229,7 +229,7 @@ def test_a_glob_that_matches_nothing_is_an_error(run: Run) -> None:
     assert "matches 'Nothing*'" in result.stderr
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_change_of_the_text_that_a_mutant_quotes_stops_no_config(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count < Limit", "Limit > count")
     result = run("--only", "MCCounter", "--only", "no_limit", "-o", "json")
@@ -246,7 +246,7 @@ def test_a_misspelt_constant_stops_everything(run: Run, specs: Path, file: str, 
     assert (result.exit_code, "TLC ignores Limits" in result.stderr) == (2, True)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_file_that_is_in_no_manifest_is_explained_with_tlcs_numbers_of_states(run: Run, specs: Path) -> None:
     own = specs / "own" / "My_Own.tla"
     own.parent.mkdir()

@@ -193,7 +193,6 @@ def gaps_or_refusal(toy: Theory) -> list[str]:
         return [str(error)]
 
 
-@pytest.mark.sampled
 def test_claims_about_states_that_are_proved_hold_for_tlc(tmp_path: Path) -> None:
     names = [f"Claim{at}" for at in range(len(CLAIMS))]
     claims = "\n".join(f"{name} ==\n      {claim}" for name, claim in zip(names, CLAIMS, strict=True))

@@ -7,8 +7,6 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-import pytest
-
 from harness.modelcheck.graph import state_graph
 from harness.modelcheck.manifest import load_suite
 from harness.modelcheck.plan import config_task
@@ -34,7 +32,6 @@ def test_a_dropped_rule_is_noticed() -> None:
     assert "sat" in answers(text.replace(has_stopped, "true) (not (lease s h))"))
 
 
-@pytest.mark.sampled
 def test_the_proof_has_the_steps_of_the_page() -> None:
     """In every sixtieth state of a small model, z3 finds each step that TLC takes, and no other one."""
     graph = state_graph(config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)

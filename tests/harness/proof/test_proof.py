@@ -14,7 +14,6 @@ from harness.proof.states import model, successors
 from harness.proof.theorems import THEORIES, TLA, mutants_of
 
 
-@pytest.mark.sampled
 def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
     """In every fourth state of a small model."""
     config = load_suite(TLA, ["ExclusiveHandoff"]).config("MCExclusiveHandoff_Small")
@@ -36,7 +35,6 @@ def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
         ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendAnswer"),
     ],
 )
-@pytest.mark.sampled
 def test_a_dropped_rule_leaves_a_gap(module: str, mutant: str, gap: str) -> None:
     theory = THEORIES[module]()
     (dropped,) = (each for each in mutants_of(module, theory) if each.name == mutant)

@@ -25,12 +25,12 @@ __all__ = ["TestActors", "TestBarrier", "TestConnection", "TestExclusive", "Test
 
 
 def bugs() -> Iterator[object]:
-    """Yield the bugs of machines as parameters. A bug is sampled if the same machine shows each of its properties
+    """Yield the bugs of machines as parameters. A bug is marked slow if the same machine shows each of its properties
     with an earlier bug."""
     broken = set[tuple[type, str]]()
     for name in HAVE_TO_FIND["machines"]:
         breaks = {(machine_of(BUGS[name]), each) for each in BUGS[name].properties}
-        yield pytest.param(name, marks=[pytest.mark.sampled] * (breaks <= broken))
+        yield pytest.param(name, marks=[pytest.mark.slow] * (breaks <= broken))
         if len(breaks) == 1:  # of several properties, the machine may name any
             broken |= breaks
 

@@ -17,7 +17,7 @@ def test_what_a_bug_replaces_is_there(name: str) -> None:
         assert BUGS[name].what
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_the_command_finds_a_bug() -> None:
     ran = CliRunner().invoke(main, ["any_epoch_may_write", "--finder", "machines", "--finder", "TLC"])
     assert (ran.exit_code, ran.output.endswith("examples: LinearizableMembership\n")) == (0, True)
@@ -39,7 +39,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("finder", "name"), WRONG)
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_a_failure_about_another_property_does_not_count(finder: str, name: str) -> None:
     """The same bugs, said to break what they do not break."""
     limits = Limits(examples=20)
@@ -47,7 +47,7 @@ def test_a_failure_about_another_property_does_not_count(finder: str, name: str)
     assert FINDERS[finder](evolve(BUGS[name], properties=("Balance",)), limits).found is False
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 def test_the_simulator_finds_a_bug() -> None:
     found = FINDERS["simulator"](BUGS["grant_ignores_pending"], Limits(seeds=3))
     assert found.found

@@ -1,13 +1,10 @@
-"""Laws about the text of all code in impl/callboard, for slips that show only when something rare goes wrong."""
+"""Lint rules for impl/callboard that ruff lacks. They find mistakes that show only after a rare failure."""
 
 from __future__ import annotations
 
 import ast
-import asyncio
 import importlib
 import re
-import tomllib
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from pathlib import Path
@@ -16,14 +13,8 @@ from typing import Any
 import pytest
 from attrs import frozen
 
-from callboard.util.futures import TimeLimit
-from tests.host.lone_host import LoneHost
-from tests.support import leaks as leftovers
-from tests.support.cart import Cart
-
 PACKAGE = Path(__file__).resolve().parents[2] / "impl" / "callboard"
-WIDE_CATCHES = Path(__file__).with_name("wide_catches.toml")
-AT_ONCE = ["host.activation._write", "host.reminders._in_turn", "host.runtime.call"]
+IMMEDIATE_RETRIES = {"_write", "_in_turn", "call"}
 """These need no pause: the cause of their error is over, a late write or an activation that has ended."""
 BEGINS = re.compile(r"\b(ensure_future|create_task|call_later|call_at)$")
 
@@ -82,32 +73,6 @@ def _classes(function: Function, *caught: ast.expr | None) -> Iterator[type | st
             yield text
 
 
-def _is_wide(caught: type[object], *, looked_at: bool) -> bool:
-    if caught.__module__.startswith("callboard."):
-        return any(each.__module__.startswith("callboard.") for each in caught.__subclasses__())
-    return caught in (BaseException, Exception, asyncio.CancelledError) or (caught is OSError and not looked_at)
-
-
-def _raises_again(handler: ast.ExceptHandler) -> bool:
-    leaves = any(isinstance(each, ast.Return | ast.Continue | ast.Break) for each in _within(handler))
-    return ast.unparse(handler.body[-1]) == "raise" and not leaves
-
-
-def wide_catches(function: Function) -> Iterator[str]:
-    """Code that catches a whole family of errors raises the error again, or stands in wide_catches.toml. Families are
-    all exceptions, cancellations, callboard's errors that have subclasses, and OSError if nobody looks at it."""
-    for node in function.nodes:
-        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("suppress"):
-            caught, looked_at = list(_classes(function, *node.args)), False
-        elif isinstance(node, ast.ExceptHandler) and not _raises_again(node):
-            caught, looked_at = list(_classes(function, node.type)), _mentions(node.name, node.body)
-        else:
-            continue
-        for each in caught:
-            if isinstance(each, type) and _is_wide(each, looked_at=looked_at):
-                yield f"{function.name}: {each.__name__}"
-
-
 def hidden_clauses(function: Function) -> Iterator[str]:
     """No `except` takes the errors for which a later one was written."""
     for node in function.nodes:
@@ -161,79 +126,27 @@ def endless_powers(function: Function) -> Iterator[str]:
             yield function.name
 
 
-def noisy_shields(function: Function) -> Iterator[str]:
-    """Code uses `futures.shielded`: since Python 3.14, `asyncio.shield` logs errors that nobody waits for."""
-    if any(isinstance(node, ast.Attribute) and node.attr == "shield" for node in function.nodes):
-        yield function.name
+def broken(rule: Callable[[Function], Iterator[str]]) -> list[str]:
+    return [place for function in all_functions() for place in rule(function)]
 
 
-def fragile_timeouts(function: Function) -> Iterator[str]:
-    """Code uses `futures.TimeLimit`: before Python 3.11.3, `asyncio.timeout` fails in a task that was cancelled."""
-    calls = (ast.unparse(node.func) for node in function.nodes if isinstance(node, ast.Call))
-    if any(each.startswith("asyncio.timeout") for each in calls) and not function.name.startswith("futures."):
-        yield function.name
-
-
-def broken(law: Callable[[Function], Iterator[str]]) -> list[str]:
-    return [place for function in all_functions() for place in law(function)]
-
-
-def test_code_keeps_the_laws() -> None:
-    """One test for all laws, so that one worker reads the code."""
-    listed = Counter(each for entry in tomllib.loads(WIDE_CATCHES.read_text())["wide"] for each in entry["places"])
-    found = Counter(broken(wide_catches))
-    assert not found - listed, f"catch less, or say in {WIDE_CATCHES.name} why all these errors are treated alike"
-    assert not listed - found, f"{WIDE_CATCHES.name} has places that the code has not"
-    for law in (
-        hidden_clauses,
-        unowned_tasks,
-        retries_without_a_pause,
-        endless_powers,
-        noisy_shields,
-        fragile_timeouts,
-    ):
-        assert broken(law) == (AT_ONCE if law is retries_without_a_pause else []), law.__doc__
+def test_code_follows_the_rules() -> None:
+    """One test for all rules, so that only one worker parses the code."""
+    for rule in (hidden_clauses, unowned_tasks, endless_powers):
+        assert broken(rule) == [], rule.__doc__
+    retries = sorted(name.rpartition(".")[2] for name in broken(retries_without_a_pause))
+    assert retries == sorted(IMMEDIATE_RETRIES), retries_without_a_pause.__doc__
 
 
 @pytest.mark.parametrize(
-    ("law", "body"),
+    ("rule", "body"),
     [
-        (wide_catches, "try: await a()\n except Exception as error: raise ValueError from error"),
-        (wide_catches, "with suppress(OSError): a()"),
         (hidden_clauses, "try: a()\n except LookupError: b()\n except KeyError: c()"),
         (unowned_tasks, "task = asyncio.ensure_future(a())\n await b()\n task.cancel()"),
         (retries_without_a_pause, "while True:\n  try: return await a()\n  except KeyError: pass"),
         (endless_powers, "await asyncio.sleep(min(0.05 * 2**failures, 1))"),
-        (noisy_shields, "await asyncio.shield(a)"),
-        (fragile_timeouts, "async with asyncio.timeout(1): await a()"),
     ],
 )
-def test_a_law_finds_a_seeded_bug(law: Callable[[Function], Iterator[str]], body: str) -> None:
+def test_a_rule_finds_a_seeded_bug(rule: Callable[[Function], Iterator[str]], body: str) -> None:
     (function,) = _functions("module", f"async def function():\n {body}", {})
-    assert list(law(function))
-
-
-@pytest.mark.parametrize("cancelled_again", [False, True])
-async def test_a_time_limit_ends_a_wait_in_a_task_that_cleans_up(cancelled_again: bool) -> None:
-    task = asyncio.current_task()
-    assert task is not None
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await asyncio.Future()
-    if cancelled_again:
-        asyncio.get_running_loop().call_soon(task.cancel)
-    with pytest.raises(asyncio.CancelledError if cancelled_again else TimeoutError):
-        async with TimeLimit(0):
-            await asyncio.Future()
-    while task.uncancel():
-        pass
-
-
-@pytest.mark.virtual_time
-async def test_what_is_left_after_a_test_is_found() -> None:
-    """The seeded bug is a host that nobody has stopped."""
-    host = LoneHost(Cart)
-    host.give()
-    waiting = asyncio.ensure_future(host.stopped())
-    assert re.search(r"TickTimer\._fire.*Host\.stopped", str(await leftovers.left()))
-    waiting.cancel()
+    assert list(rule(function))

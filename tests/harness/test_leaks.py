@@ -1,0 +1,22 @@
+"""The leak check that follows each async test can fail."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+
+from tests.host.lone_host import LoneHost
+from tests.support import leaks
+from tests.support.cart import Cart
+
+
+@pytest.mark.virtual_time
+async def test_what_is_left_after_a_test_is_found() -> None:
+    """The seeded bug is a host that nobody has stopped."""
+    host = LoneHost(Cart)
+    host.give()
+    waiting = asyncio.ensure_future(host.stopped())
+    assert re.search(r"TickTimer\._fire.*Host\.stopped", str(await leaks.left()))
+    waiting.cancel()
