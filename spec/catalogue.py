@@ -250,10 +250,9 @@ def drift(text: str) -> list[str]:
 
 def _is_about(name: str, path: Path) -> bool:
     """Whether a file names the property, or has a checker of it."""
-    if path.parent == CHECKERS:
-        return any(
-            c.startswith(f"{path.stem}.") for entry in properties() if entry.name == name for c in entry.checkers
-        )
+    checkers = (checker for entry in properties() if entry.name == name for checker in entry.checkers)
+    if path.parent == CHECKERS and any(checker.startswith(f"{path.stem}.") for checker in checkers):
+        return True
     return path.is_dir() or (path.exists() and name in words_of(path))
 
 

@@ -30,7 +30,7 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import encode_state
 from callboard.host import Actor, method
 from callboard.protos.generated import actors_pb2, admin_pb2, console_pb2, host_pb2, relays_pb2
-from harness.cluster.processes import REPOSITORY
+from harness.tools.docs import REPOSITORY
 
 LIST = REPOSITORY / "spec" / "public.txt"
 PACKAGE = REPOSITORY / "impl" / "callboard"
