@@ -1,0 +1,37 @@
+name: verify
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  verify:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    container: # as root on Debian, make installs the programs that the checks need
+      image: python:3.11-bookworm
+      options: --init --shm-size=1g
+    env:
+      CALLBOARD_PYTHON: /usr/local/bin/python
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make verify
+      - if: always()
+        run: cat .build/verify/*/summary.md >> "$GITHUB_STEP_SUMMARY"
+      - if: always()
+        uses: actions/upload-artifact@v6
+        with:
+          name: verify
+          include-hidden-files: true
+          path: |
+            .build/verify
+            .build/faults/**/*.html
+            .build/faults/**/*.json
