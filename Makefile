@@ -4,41 +4,52 @@ PYTHON := .venv/bin/python
 .PHONY: help setup demo rehearsal drill serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
 
 define HELP
+Durations are estimates for two cores, after the first setup.
+
 Try it
-  make demo             calls go on while hosts and the leader are killed
-  make rehearsal        upgrades, lost disks and restores, on real processes
-  make drill            a fault by chance: find it from alerts, doctor and logs
-  make serve            one server on 127.0.0.1:50005, until Ctrl-C
-  make docs             the guide as a site, and where to open it
+  make demo                1 min  kill hosts and the leader under load
+  make rehearsal         minutes  upgrades, lost disks and restores
+  make drill                      diagnose a random fault from alerts and logs
+  make serve                      one server on 127.0.0.1:50005, until Ctrl-C
+  make docs              seconds  build the guide as a site
 
 Change it
-  make test             everything that must pass before a change lands
-  make lint             its first part: style, types, layers, generated code
-  make protos           generates the code of spec/protos anew
-  make setup            installs all that is missing; other targets install what they use
-  make clean            deletes .venv, and what commands have built
+  make test               10 min  everything that must pass before a merge
+  make test-slow           5 min  the tests that make test excludes
+  make lint                1 min  style, types, layers, generated code
+  make coverage           20 min  line and branch coverage: TESTS=
+  make mutants           minutes  mutmut: MODULE=core.dapr.ring TESTS=
+  make protos            seconds  regenerate code from spec/protos
+  make setup             minutes  install everything (targets do so on demand)
+  make clean             seconds  delete .venv and build output
+
+Run the long checks
+  make verify                2 h  all in sequence; summary in .build/verify
+                                  ONLY="slow traces" selects; ONLY=list lists
+                                  SIZE=smoke (7 min), SIZE=full (5 h), JOBS=2
+  make model-check           2 h  every TLC model; not a part of make verify
 
 Check the specification, and the code against it
-  make model-check      all of tla/ by TLC; model-check-quick: a part of it
-  make prove            safety for any number of hosts, rule by rule
-  make explore          a page that steps through counterexamples and models
-  make conformance      traces and mutants of the code
+  make model-check-quick   2 min  the TLC models that make test runs
+  make prove               6 min  safety proofs for any number of hosts
+  make explore           minutes  build a page to step through counterexamples
+  make conformance        30 min  validate traces, with and without seeded bugs
 
 Look for bugs
-  make simulate         clusters on virtual time: SEEDS=1-1000 JOBS=1
-  make faults           a real cluster under faults, and what callers saw
-                        ONLY=clock chooses scenarios; ONLY=list names them
-  make faults TIME=10m  many of them: JOBS=1 SEED= ONLY="etcd-engine and pause"
-  make fault-controls   seeded bugs that these faults have to show: JOBS=1 ONLY=
-  make seeded-bugs      all seeded bugs, and which checks find them: JOBS=1
-  make real-sidecars    Dapr's sidecars under faults: DAPRD=path/to/daprd
+  make simulate           35 min  clusters on virtual time: SEEDS=1-1000 JOBS=1
+  make faults              1 min  a real cluster under faults
+                                  ONLY=clock selects; ONLY=list lists
+  make faults TIME=10m    15 min  a campaign: JOBS=1 SEED= ONLY=
+  make fault-controls     14 min  seeded bugs under real faults: JOBS=1 ONLY=
+  make seeded-bugs           2 h  which checks find each seeded bug: JOBS=1
+  make real-sidecars      12 min  Dapr sidecars under faults: DAPRD=path
 
 Measure
-  make bench            tables, calls and large states
-  make bench-sidecars   beside Dapr's service: DAPR_PLACEMENT=path/to/placement
+  make bench               2 min  tables, calls and large states
+  make bench-sidecars     20 min  compare with Dapr: DAPR_PLACEMENT=path
 
 Release
-  make package          the wheel, in dist/
+  make package           seconds  build the wheel in dist/
 endef
 
 help:
@@ -67,6 +78,20 @@ test: setup-test
 
 test-slow: setup-test
 	@$(PYTHON) -m pytest -q -n 4 --dist=worksteal -m slow
+
+verify: setup-test
+	@$(PYTHON) -m harness.tools.verify $(ONLY) $(if $(SIZE),--size $(SIZE)) $(if $(JOBS),--jobs $(JOBS))
+
+coverage: setup-test setup-coverage
+	@$(PYTHON) -m coverage erase
+	@$(PYTHON) -m coverage run -m pytest -q -n $(or $(JOBS),4) --dist=worksteal --hypothesis-seed=0 \
+	-m "not slow and not live and not control" $(TESTS)
+	@$(PYTHON) -m coverage combine --quiet
+	@$(PYTHON) -m coverage report
+	@$(PYTHON) -m coverage html
+
+mutants: setup-lint setup-mutants
+	@$(PYTHON) -m harness.tools.mutants "$(MODULE)" $(TESTS)
 
 lint: setup-lint
 	@$(PYTHON) -m harness.tools.stages --only style,types,layers,protos

@@ -165,7 +165,7 @@ main() {
     for need; do
         case $need in
             product) packages callboard ;;
-            package | docs) packages "$need" ;;
+            package | docs | coverage | mutants) packages "$need" ;;
             proofs) packages_for_tlc proofs ;; # TLC's parser reads each module before the prover does
             model) packages_for_tlc ;;
             lint | pytest) packages callboard "$need" ;;

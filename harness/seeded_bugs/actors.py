@@ -22,6 +22,7 @@ from callboard.host.host import Host
 from callboard.host.runtime import reminders
 from callboard.host.runtime.activation import Activation, ActorContext
 from callboard.host.runtime.dispatcher import Runtime
+from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.reminders import Reminders
 from callboard.host.stores.base import StoreError
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
@@ -263,3 +264,18 @@ def periods_count_from_the_delivery(patched: pytest.MonkeyPatch) -> None:
 def only_the_first_owner_reminds(patched: pytest.MonkeyPatch) -> None:
     """A host does not look for the reminders that earlier owners of its slots have set."""
     patched.setattr(Reminders, "_scan_soon", lambda _reminders: None)
+
+
+@bug(needs=Needs.CLUSTER)
+def cancelled_early_calls_leak(patched: pytest.MonkeyPatch) -> None:
+    """A call that is cancelled while it waits for a grant still counts towards the limit of waiting calls."""
+    original = EarlyCalls.wait
+
+    async def wait(self: EarlyCalls, *arguments: Any) -> None:
+        try:
+            await original(self, *arguments)
+        except asyncio.CancelledError:
+            self.count += 1
+            raise
+
+    patched.setattr(EarlyCalls, "wait", wait)

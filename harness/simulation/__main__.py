@@ -5,12 +5,13 @@ python -m harness.simulation --seeds 1-1000 --jobs 2
 python -m harness.simulation --seed 17 --log
 
 Replicas share one log in memory, which is fast. With --embedded they have the embedded engine, on disks that fail.
-The exit code is 1 if a property broke, or the effort of a kind of fault is far from the record.
+The exit code is 1 if a property broke, or the effort of a kind of fault is far from the baseline.
 """
 
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 from contextlib import nullcontext
 from pathlib import Path
@@ -43,6 +44,7 @@ BASELINE = Path(__file__).with_name("effort_baseline.json")
 @click.option("--log", is_flag=True, help="With --seed: print everything that happens.")
 @click.option("--shrink", "shrinks", is_flag=True, help="With --seed: make a failing plan smaller first.")
 @click.option("--faults", help="With --seed: keep only the faults of these numbers, as in 0,3,4 (- for none).")
+@click.option("--update-baseline", is_flag=True, help="Store the effort of this campaign as the new baseline.")
 def main(  # noqa: PLR0917 - one parameter per option
     seeds: str,
     seed: int | None,
@@ -52,10 +54,13 @@ def main(  # noqa: PLR0917 - one parameter per option
     log: bool,
     shrinks: bool,
     faults: str | None,
+    update_baseline: bool,
 ) -> None:
     """Run the seeds that the command line names. Returns the exit code."""
     if bug and BUGS[bug].part == "engine" and not embedded:
         raise click.UsageError(f"{bug} is a bug of the embedded engine, which runs only with --embedded")
+    if update_baseline and (bug or seed is not None):
+        raise click.UsageError("--update-baseline cannot be combined with --bug or --seed")
     if seed is not None:
         with put_in(BUGS[bug]) if bug else nullcontext():
             result = _one(_reduced(draw(seed, embedded=embedded), faults), log=log, shrinks=shrinks)
@@ -67,14 +72,32 @@ def main(  # noqa: PLR0917 - one parameter per option
     summary = totals.summary()
     click.echo(_table({name: value for name, value in summary.items() if name != "effort"}))
     is_near = _show_effort(summary["effort"], embedded=embedded)
+    if update_baseline and not summary["violations"]:
+        _write_baseline(summary["effort"], embedded=embedded)
+        return
     sys.exit(bool(summary["violations"]) or not is_near)
 
 
+def _write_baseline(effort: Medians, *, embedded: bool) -> None:
+    """Replace the baseline of one engine, with one line per kind of fault so that the diff is readable."""
+    if not compared(effort, effort)[0]:
+        raise click.UsageError(f"--update-baseline needs more --seeds: no kind of fault occurred {FAULTS_MIN} times")
+    commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=BASELINE.parent, text=True).strip()
+    baselines = json.loads(BASELINE.read_text(encoding="utf-8"))
+    baselines["embedded" if embedded else "simulated"] = {"commit": commit, "medians": effort}
+    sections = []
+    for name, baseline in baselines.items():
+        rows = ",\n".join(f'  "{kind}": {json.dumps(row)}' for kind, row in baseline["medians"].items())
+        sections.append(f' "{name}": {{"commit": "{baseline["commit"]}", "medians": {{\n{rows}\n }}}}')
+    BASELINE.write_text("{\n" + ",\n".join(sections) + "\n}\n", encoding="utf-8")
+    click.echo(f"updated {BASELINE.name}")
+
+
 def _show_effort(effort: Medians, *, embedded: bool) -> bool:
-    """Print the medians of effort beside the recorded ones. Returns False if one is far from its record."""
+    """Print the medians of effort beside the baseline. Returns False if one is far from it."""
     baseline = json.loads(BASELINE.read_text(encoding="utf-8"))["embedded" if embedded else "simulated"]
     recorded = baseline["medians"]
-    click.echo("effort of a fault, median (recorded median):")
+    click.echo("effort of a fault, median (baseline):")
     for kind, *cells in [["", "calls again", "connections", "bytes", "ms for a table"], *effort_rows(effort, recorded)]:
         click.echo(f"  {kind:19}{cells[0]:>12}{cells[1]:>12}{cells[2]:>18}{cells[3]:>17}")
     count, far = compared(effort, recorded)
@@ -136,6 +159,8 @@ def _campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Totals:
     totals = Totals(embedded)
     for result in run_seeds(seeds, jobs=jobs, bug=bug, embedded=embedded):
         totals.results.append(result)
+        if len(totals.results) % 25 == 0:
+            click.echo(f"{len(totals.results)} of {len(seeds)} seeds done", err=True)
         if result.violated:
             options = f"{' --embedded' if embedded else ''}{f' --bug {bug}' if bug else ''}"
             click.echo(f"seed {result.seed}: {result.violated}: {result.text}", err=True)

@@ -1,7 +1,7 @@
-"""Measures what each fault costs a cluster, and compares the medians of a campaign with those of a recorded one.
+"""Measures what each fault costs a cluster, and compares the medians of a campaign with a baseline.
 
-Hosts, routers and replicas repair by themselves most of what a slip loses, so that no property breaks. Then only the
-effort shows the slip.
+Hosts, routers and replicas repair by themselves most of what a bug loses, so that no property breaks. Then only the
+effort shows the bug.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from math import sqrt
-from statistics import median_high, median_low
+from statistics import median_low
 from typing import TYPE_CHECKING, TypeAlias
 
 from attrs import define, field
@@ -79,21 +79,6 @@ def medians(efforts: Iterable[tuple[str, Effort]]) -> Medians:
     return {
         kind: {measure: (median_low(each), len(each)) for measure in SLACK if (each := values[kind, measure])}
         for kind in sorted({kind for kind, _ in values})
-    }
-
-
-def combined(blocks: Iterable[Medians]) -> Medians:
-    """Return the medians of the medians of several campaigns."""
-    values: defaultdict[str, defaultdict[str, list[tuple[int, int]]]] = defaultdict(lambda: defaultdict(list))
-    for kind, measures in (each for block in blocks for each in block.items()):
-        for measure, pair in measures.items():
-            values[kind][measure].append(pair)
-    return {
-        kind: {
-            measure: (median_high(median for median, _ in pairs), sum(count for _, count in pairs))
-            for measure, pairs in values[kind].items()
-        }
-        for kind in sorted(values)
     }
 
 

@@ -1,4 +1,4 @@
-"""Commands name the slips of operators: one that did nothing, or does not know, never says that all is well.
+"""Commands name the mistakes of operators: one that did nothing, or does not know, never says that all is well.
 Exit codes: 0 done, 1 refused, 2 wrong usage, 3 unknown.
 """
 

@@ -1,4 +1,4 @@
-"""`callboard serve --config FILE`: what a file may hold, and how slips in it are named."""
+"""`callboard serve --config FILE`: what a file may hold, and how mistakes in it are named."""
 
 from __future__ import annotations
 

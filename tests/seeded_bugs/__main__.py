@@ -15,7 +15,7 @@ import click
 
 from callboard.cli.dependent import end_with
 from harness.seeded_bugs import BUGS
-from tests.seeded_bugs.finders import FINDERS, Limits, look, missed
+from tests.seeded_bugs.finders import FINDERS, Limits, missed, run_finders
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
@@ -24,16 +24,17 @@ from tests.seeded_bugs.finders import FINDERS, Limits, look, missed
 @click.option("--examples", type=click.IntRange(1), default=2000, show_default=True, help="Of a machine, for each bug.")
 @click.option("--seeds", type=click.IntRange(1), default=20, show_default=True, help="Simulated runs, for each bug.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Processes.")
-def main(names: Sequence[str], finders: Sequence[str], examples: int, seeds: int, jobs: int) -> None:
+@click.option("--quick", is_flag=True, help="Skip searches that cannot change the exit code.")
+def main(*, names: Sequence[str], finders: Sequence[str], examples: int, seeds: int, jobs: int, quick: bool) -> None:
     """Exit code 1 if a finder does not find a bug that it has to find, or all look and some bug is found by nobody."""
-    rows: dict[str, dict[str, str]] = {name: {} for name in names or BUGS}
-    work = [(name, finder) for name in rows for finder in finders or FINDERS]
+    search = partial(run_finders, finders=finders or list(FINDERS), limits=Limits(examples, seeds), quick=quick)
+    wrong: list[str] = []
     with multiprocessing.get_context("spawn").Pool(jobs, end_with, (os.getpid(),)) as pool:
-        for name, finder, said in pool.imap_unordered(partial(look, Limits(examples, seeds)), work):
-            if said != "-":
-                click.echo(f"{name}: {finder}: {said}")
-            rows[name][finder] = said
-    wrong = [line for name, row in rows.items() for line in missed(name, row)]
+        for name, row in pool.imap_unordered(search, names or BUGS):
+            for finder, result in row.items():
+                if result != "-":
+                    click.echo(f"{name}: {finder}: {result}")
+            wrong += missed(name, row)
     for line in wrong:
         click.echo(line, err=True)
     sys.exit(bool(wrong))

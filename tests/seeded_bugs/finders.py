@@ -14,7 +14,7 @@ import signal
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from itertools import product
@@ -60,6 +60,7 @@ TRACED = {
 LIVENESS = {"EventuallyServed", "Convergence"}
 """What never happens shows in no finite trace."""
 OWN_TESTS = {
+    "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",
     "models_are_read_by_aliases": "tests/testing/test_drawn.py",
     "unknown_fields_are_dropped": "tests/testing/test_drawn.py",
@@ -278,7 +279,15 @@ def missed(name: str, row: Mapping[str, str]) -> list[str]:
     ] * nobody
 
 
-def look(limits: Limits, work: tuple[str, str]) -> tuple[str, str, str]:
-    """Have a finder look for a bug, both given by name. Returns the names, and what the finder says."""
-    name, finder = work
-    return name, finder, str(FINDERS[finder](BUGS[name], limits))
+def run_finders(name: str, finders: Sequence[str], limits: Limits, *, quick: bool) -> tuple[str, dict[str, str]]:
+    """Have finders look for a bug. Returns its name, and the result of each finder.
+
+    With `quick`, once the bug is found, only the finders that have to find it still run. That cannot change what
+    `missed` returns, and avoids most unsuccessful searches, which take the longest.
+    """
+    row = dict.fromkeys(finders, "-")
+    required = [finder for finder in finders if name in HAVE_TO_FIND.get(finder, ())]
+    for finder in dict.fromkeys([*required, *finders]):
+        if not quick or finder in required or not is_found(row, *row.keys() - {"TLC"}):
+            row[finder] = str(FINDERS[finder](BUGS[name], limits))
+    return name, row

@@ -50,6 +50,7 @@ from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Channel, Code, ServerCall, Status
 from callboard.util import log_throttle as lasting_trouble
 from callboard.util.log_throttle import Refusals
+from harness.seeded_bugs import BUGS, put_in
 from tests.host.lone_host import LoneHost
 from tests.server.support import ending, report_of, streamed
 from tests.support.cart import Cart
@@ -161,6 +162,11 @@ async def test_early_calls_are_bounded_and_give_their_place_back_however_they_en
         assert host.runtime._early.count == 0
     assert results == [1, 1]
     await host.runtime.close()
+
+
+async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
+    with put_in(BUGS["cancelled_early_calls_leak"]), pytest.raises(AssertionError, match="assert 2 == 0"):
+        await test_early_calls_are_bounded_and_give_their_place_back_however_they_end()
 
 
 async def test_a_caller_remembers_few_owners_beside_its_table_and_finds_all(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 from attrs import evolve
 from click.testing import CliRunner
 
 from harness.seeded_bugs import BUGS, put_in
 from tests.seeded_bugs.__main__ import main
-from tests.seeded_bugs.finders import FINDERS, Limits, missed
+from tests.seeded_bugs.finders import FINDERS, Finding, Limits, missed, run_finders
 
 
 @pytest.mark.parametrize("name", BUGS)
@@ -52,3 +54,12 @@ def test_the_simulator_finds_a_bug() -> None:
     found = FINDERS["simulator"](BUGS["grant_ignores_pending"], Limits(seeds=3))
     assert found.found
     assert found.named in {"SingleActivation", "FenceMonotonic"}
+
+
+def test_a_quick_search_reports_the_same_misses(monkeypatch: pytest.MonkeyPatch) -> None:
+    for results in product((False, True), repeat=len(FINDERS)):
+        for finder, found in zip(FINDERS, results, strict=True):
+            monkeypatch.setitem(FINDERS, finder, lambda *_, found=found: Finding(found, "1 run"))
+        for name in ("any_epoch_may_write", "floor_is_lost", "a_task_is_lost"):
+            quick, full = (missed(*run_finders(name, list(FINDERS), Limits(), quick=each)) for each in (True, False))
+            assert quick == full

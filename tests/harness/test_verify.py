@@ -1,0 +1,43 @@
+"""`make verify` reports every part truthfully, and its commands are valid at every size."""
+
+from __future__ import annotations
+
+import shlex
+from importlib import import_module
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from harness.tools.verify import REPOSITORY, SIZES, Part, main, plan_parts, run_parts
+
+
+def test_a_failure_is_reported_and_later_parts_still_run(tmp_path: Path) -> None:
+    parts = [
+        Part("bad", "a", 1, ["no_such_module", "this"]),
+        Part("absent", "b", 1, ["no_such_module"], needs="NO_SUCH_BINARY"),
+        Part("good", "c", 1, ["this"]),
+    ]
+    assert not run_parts(parts, "smoke", tmp_path)
+    summary = (tmp_path / "summary.md").read_text()
+    for text in ("bad | a | FAILED", "absent | b | not run: NO_SUCH_BINARY", "good | c | passed", "No module named"):
+        assert text in summary
+    assert run_parts(parts[1:], "smoke", tmp_path)
+
+
+def test_an_unknown_part_is_rejected() -> None:
+    result = CliRunner().invoke(main, ["slow,typo"])
+    assert result.exit_code == 2
+    assert "unknown part 'typo'" in result.output
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_each_command_accepts_its_arguments(size: str) -> None:
+    for name, *arguments in (shlex.split(command) for part in plan_parts(size, 2) for command in part.commands):
+        if name == "pytest":
+            assert all((REPOSITORY / each).exists() for each in arguments if each.startswith("tests/"))
+            continue
+        module = import_module(f"{name}.__main__" if hasattr(import_module(name), "__path__") else name)
+        (command,) = (each for each in vars(module).values() if isinstance(each, click.Command))
+        command.make_context(name, arguments)
