@@ -35,7 +35,7 @@ from callboard.core.hosts.host_events import Ended, EndReason
 from callboard.core.hosts.tables import changed_types, former_owners, patch
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, NativeHostRecord
 from callboard.core.state.versions import Policy
-from callboard.host.runtime.membership import HostRunner
+from callboard.host.runtime.driver import HostRunner
 from callboard.protos import convert
 from callboard.protos.convert import delta_record
 from callboard.protos.generated import host_pb2

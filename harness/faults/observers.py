@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from callboard.host.host import WATCH
+from callboard.host.router import WATCH
 from callboard.protos.convert import PROTOCOL_VERSION
 from callboard.protos.generated import host_pb2
 from callboard.transport import StatusError

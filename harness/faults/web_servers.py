@@ -14,7 +14,7 @@ import aiohttp
 import psutil
 
 from callboard.host import OutcomeUnknownError
-from callboard.host.client.client import failure_error
+from callboard.host.common.invocation import failure_error
 from callboard.protos.generated.actors_pb2 import Failure
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import Ended

@@ -20,7 +20,7 @@ from starlette.routing import Route
 
 from callboard.cli.dependent import end_with
 from callboard.host import CallError
-from callboard.host.client.client import failure_message
+from callboard.host.common.invocation import failure_message
 from harness.faults.web_servers import OPTIONS, SERVER_PID
 from harness.faults.workload_host import Journal, host_of
 
@@ -55,7 +55,9 @@ async def block(request: Request) -> Response:
     """Hold the event loop, as a handler does that calls a blocking library. Answers with this worker's name, and its
     host's incarnation and lease afterwards."""
     time.sleep(await request.json())  # noqa: ASYNC251
-    return JSONResponse([Journal.host.name, Journal.host.incarnation, Journal.host.runtime.lease_remaining_ms()])
+    return JSONResponse(
+        [Journal.host.name, Journal.host.incarnation, Journal.host.runtime.admission.lease_remaining_ms()]
+    )
 
 
 routes = [Route(f"/{each.__name__}", each, methods=["POST"]) for each in (call, block)]

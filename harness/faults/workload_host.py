@@ -18,7 +18,7 @@ from contextlib import closing
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from attrs import Factory, asdict, define
 
@@ -37,6 +37,7 @@ from callboard.host import (
     StoreError,
     method,
 )
+from callboard.host.runtime.context import ActivationContext
 from callboard.system import ComputerClock
 
 NAMESPACE = "actors"
@@ -273,7 +274,7 @@ class Journal(Actor):
         ended_ns = real_ns()
         left_ms = self.context.lease_remaining_ms()  # None: a seeded bug has given the lease no end
         in_force = (left_ms is None or left_ms > 0) and self.host.runner.protocol.incarnation == incarnation
-        right = self.context._activation.right  # noqa: SLF001 - what no application needs to know
+        right = cast("ActivationContext", self.context)._activation.right  # noqa: SLF001 - not public
         if in_force and (not cancelled or self.host.runner.protocol.gate_open(right, ComputerClock().now_ms())):
             self.host.trace.write(
                 "turn",

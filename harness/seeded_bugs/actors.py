@@ -12,19 +12,24 @@ from typing import Any, cast
 
 import pytest
 
-from callboard.host.actor.definition import Turn
 from callboard.host.actor.state import PersistentAttribute
-from callboard.host.client.client import Invocation
-from callboard.host.client.results import Results
+from callboard.host.actor.turn import Turn
 from callboard.host.client.stream import CallStream, ServedCalls
-from callboard.host.common.errors import NotServedError, OutcomeUnknownError
-from callboard.host.host import Host
-from callboard.host.runtime import reminders
-from callboard.host.runtime.activation import Activation, ActorContext
-from callboard.host.runtime.dispatcher import Runtime
+from callboard.host.common.errors import NotServedError, OutcomeUnknownError, StoreError
+from callboard.host.common.invocation import Invocation
+from callboard.host.common.results import Results
+from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.admission import Admission
+from callboard.host.runtime.context import ActivationContext
+from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.early_calls import EarlyCalls
-from callboard.host.runtime.reminders import Reminders
-from callboard.host.stores.base import StoreError
+from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.handoff import Handoff
+from callboard.host.runtime.reminders import delivery
+from callboard.host.runtime.reminders.scanner import ReminderScanner
+from callboard.host.runtime.reminders.service import Reminders
+from callboard.host.runtime.table import ActivationTable
+from callboard.host.service import ActorService
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
 
 BUGS: list[Bug] = []
@@ -58,56 +63,56 @@ def mailbox_is_a_stack(patched: pytest.MonkeyPatch) -> None:
 @bug("DefiniteOrUnknown")
 def late_turns_are_said_not_to_have_run(patched: pytest.MonkeyPatch) -> None:
     """A caller whose turn still runs at the deadline gets the error of calls that did not run."""
-    original = Runtime.call
+    original = Dispatcher.call
 
-    async def call(self: Runtime, invocation: Invocation) -> bytes:
+    async def call(self: Dispatcher, invocation: Invocation) -> bytes:
         try:
             return await original(self, invocation)
         except OutcomeUnknownError as error:
             raise NotServedError(str(error)) from None
 
-    patched.setattr(Runtime, "call", call)
+    patched.setattr(Dispatcher, "call", call)
 
 
 @bug("TurnBased", "DefiniteOrUnknown", origin="Dapr #9514: a busy actor goes on although it moved away")
 def turns_begin_after_the_slot_is_lost(patched: pytest.MonkeyPatch) -> None:
     """Calls that wait are run although their slot has another owner."""
-    patched.setattr(Runtime, "_may_begin", lambda _runtime, _activation: True)
-    patched.setattr(Runtime, "_refuse_waiting", lambda _runtime, _activation: None)
-    original = Runtime._release
+    patched.setattr(Admission, "may_begin", lambda _runtime, _activation: True)
+    patched.setattr(ActivationTable, "refuse_waiting", lambda _runtime, _activation: None)
+    original = TurnExecutor._release
 
-    def release(self: Runtime, activation: Activation) -> None:
+    def release(self: TurnExecutor, activation: Activation) -> None:
         reason = activation.closing
         activation.closing = None if activation.waiting else reason
         original(self, activation)
         activation.closing = reason
 
-    patched.setattr(Runtime, "_release", release)
+    patched.setattr(TurnExecutor, "_release", release)
 
 
 @bug("TurnBased", "DefiniteOrUnknown", "EventuallyServed")
 def cancelled_turns_are_not_given_back(patched: pytest.MonkeyPatch) -> None:
     """After a turn that was cancelled nobody gets the turn."""
-    original, original_cancel, cancelled = Runtime._turn_ended, Turn.cancel, set[Turn]()
+    original, original_cancel, cancelled = TurnExecutor._turn_ended, Turn.cancel, set[Turn]()
 
     def cancel(turn: Turn) -> None:
         cancelled.add(turn)
         original_cancel(turn)
 
-    def ended(runtime: Runtime, activation: Activation, turn: Turn) -> None:
+    def ended(runtime: TurnExecutor, activation: Activation, turn: Turn) -> None:
         if turn in cancelled:
             activation.turns.pop(turn, None)
         else:
             original(runtime, activation, turn)
 
     patched.setattr(Turn, "cancel", cancel)
-    patched.setattr(Runtime, "_turn_ended", ended)
+    patched.setattr(TurnExecutor, "_turn_ended", ended)
 
 
 @bug("TurnBased", "DefiniteOrUnknown")
 def early_calls_are_not_woken(patched: pytest.MonkeyPatch) -> None:
     """Calls that came before their slot was granted wait until their time is over."""
-    patched.setattr(Runtime, "wake_early_calls", lambda _runtime: None)
+    patched.setattr(EarlyCalls, "wake", lambda _runtime: None)
 
 
 @bug("SeenIsStored", needs=Needs.CLUSTER)
@@ -119,13 +124,13 @@ def results_leave_before_the_save(patched: pytest.MonkeyPatch) -> None:
 @bug("SeenIsStored", needs=Needs.CLUSTER)
 def saves_are_dropped(patched: pytest.MonkeyPatch) -> None:
     """Each tenth save returns without writing to the store."""
-    original, saves = ActorContext.save, count(1)
+    original, saves = ActivationContext.save, count(1)
 
-    async def save(self: ActorContext, value: bytes) -> None:
+    async def save(self: ActivationContext, value: bytes) -> None:
         if next(saves) % 10:
             await original(self, value)
 
-    patched.setattr(ActorContext, "save", save)
+    patched.setattr(ActivationContext, "save", save)
 
 
 @bug("SeenIsStored", needs=Needs.CLUSTER)
@@ -183,31 +188,31 @@ def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
 @bug("NoUnexpectedErrors", needs=Needs.CLUSTER)
 def loads_do_not_wait_for_saves(patched: pytest.MonkeyPatch) -> None:
     """A load beside a save takes the older version, so that the actor's next save is a conflict with itself."""
-    original = ActorContext.load
+    original = ActivationContext.load
 
-    async def load(self: ActorContext) -> bytes | None:
+    async def load(self: ActivationContext) -> bytes | None:
         unlocked = copy(self)
         unlocked._access = asyncio.Lock()
         value = await original(unlocked)
         self._version = unlocked._version
         return value
 
-    patched.setattr(ActorContext, "load", load)
+    patched.setattr(ActivationContext, "load", load)
 
 
 @bug(needs=Needs.CLUSTER)
 def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
     """A task dies of an exception that nobody takes."""
-    original = Runtime.granted
+    original = Handoff.granted
 
     async def fails() -> None:
         raise RuntimeError("seeded: nobody takes this")
 
-    def granted(self: Runtime, effect: Any) -> None:
+    def granted(self: Handoff, effect: Any) -> None:
         original(self, effect)
         asyncio.ensure_future(fails())  # noqa: RUF006 - that is the bug
 
-    patched.setattr(Runtime, "granted", granted)
+    patched.setattr(Handoff, "granted", granted)
 
 
 @bug(
@@ -219,17 +224,17 @@ def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
 )
 def the_runtime_asks_no_gate(patched: pytest.MonkeyPatch) -> None:
     """Turns begin, write and answer without a look at whether their host still has the slot."""
-    patched.setattr(Runtime, "_gate_open", lambda *_: True)
+    patched.setattr(Admission, "gate_open", lambda *_: True)
 
 
 @bug("EventuallyServed", needs=Needs.CLUSTER)
 def leaving_hosts_wait_for_ever(patched: pytest.MonkeyPatch) -> None:
     """A host that has left waits for callers with an older table, of whom none may come."""
 
-    async def linger(_host: Host) -> None:
+    async def linger(_service: ActorService) -> None:
         await asyncio.get_running_loop().create_future()
 
-    patched.setattr(Host, "_linger", linger)
+    patched.setattr(ActorService, "linger", linger)
 
 
 @bug("RemindersFire", needs=Needs.CLUSTER)
@@ -257,13 +262,15 @@ def cancelled_reminders_stay(patched: pytest.MonkeyPatch) -> None:
 @bug("RemindersFire", needs=Needs.CLUSTER)
 def periods_count_from_the_delivery(patched: pytest.MonkeyPatch) -> None:
     """A periodic reminder comes a little later each time, by the time that its delivery took."""
-    patched.setattr(reminders, "_next_ms", lambda reminder, now_ms: reminder.period_ms and now_ms + reminder.period_ms)
+    patched.setattr(
+        delivery, "compute_next_ms", lambda reminder, now_ms: reminder.period_ms and now_ms + reminder.period_ms
+    )
 
 
 @bug("RemindersFire", needs=Needs.CLUSTER)
 def only_the_first_owner_reminds(patched: pytest.MonkeyPatch) -> None:
     """A host does not look for the reminders that earlier owners of its slots have set."""
-    patched.setattr(Reminders, "_scan_soon", lambda _reminders: None)
+    patched.setattr(ReminderScanner, "_scan_soon", lambda _reminders: None)
 
 
 @bug(needs=Needs.CLUSTER)

@@ -9,9 +9,11 @@ from attrs import evolve
 
 from callboard.core.hosts.tables import TableDelta, patch
 from callboard.core.state.table_view import empty_view
-from callboard.host.client.client import Client, Invocation
+from callboard.host.client.client import Client
 from callboard.host.common.errors import NotServedError, OutcomeUnknownError
-from callboard.host.host import Host, TableWatch
+from callboard.host.common.invocation import Invocation
+from callboard.host.membership import Membership
+from callboard.host.router import TableWatch
 from callboard.transport import over_grpc
 from callboard.transport.over_grpc import GrpcChannel
 from harness.seeded_bugs.registry import Bug, Needs, Registrar
@@ -49,7 +51,7 @@ def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
 @bug("Convergence", origin="callboard: a web worker refused half of its users", needs=Needs.CLUSTER)
 def hosts_that_are_out_keep_their_table(patched: pytest.MonkeyPatch) -> None:
     """The client of a host that is no member any more goes by the host's last table."""
-    patched.setattr(Host, "_is_member", lambda self: True)
+    patched.setattr(Membership, "_is_member", lambda self: True)
 
 
 @bug("TableMonotonic", origin="etcd #15271: a watcher travels back in time")

@@ -7,9 +7,10 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from types import TracebackType
-from typing import ClassVar, Self
+from typing import ClassVar, Self, cast
 
 from callboard.host import Actor, CallError, DeactivationReason, method, persistent
+from callboard.host.runtime.context import ActivationContext
 from callboard.testing.virtual_time import current_process
 from harness.simulation.hosts import HostProcess
 
@@ -36,7 +37,7 @@ class RecordedTurn:
         self._process = process = _process()
         self._actor = f"{actor.context.actor_type}/{actor.context.actor_id}"
         self._fence = actor.context.fence
-        self._right = actor.context._activation.right  # noqa: SLF001 - what no application needs to know
+        self._right = cast("ActivationContext", actor.context)._activation.right  # noqa: SLF001 - not public
         self._incarnation = process.incarnation
         self._fields = {"method": what, "token": token, "chain": chain}
         self._begun_ns = self._ended_ns = process.recorder.now_ns()

@@ -14,7 +14,7 @@ from attrs import define, field
 
 from callboard.host import ActorKey, CallError
 from callboard.host.client.client import CLOSED, Client
-from callboard.host.client.results import AHEAD_MAX
+from callboard.host.common.results import AHEAD_MAX
 from harness.checkers.history import Outcome
 from harness.simulation.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, ticket
 from harness.simulation.perturbations import Perturbation

@@ -15,7 +15,7 @@ from attrs import define, field
 from callboard.core.state.slot_records import WEIGHT_DEFAULT
 from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, MemoryStore
-from callboard.host.actor.definition import PAYLOAD_BYTES_MAX
+from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process

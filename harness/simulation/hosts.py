@@ -6,19 +6,19 @@ import asyncio
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from callboard.core.hosts.connection import ConnectionEffect, ConnectionEvent
+from callboard.core.hosts.connection import ConnectionEffect
 from callboard.core.hosts.host import NativeHost
 from callboard.core.hosts.host_events import Ended, EndReason, Granted, NotAdmitted, Right, TableInstalled
 from callboard.core.hosts.messages import Held, SlotRun
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.host import Host
+from callboard.host.runtime.admission import Placement
 from callboard.testing.virtual_time import Process, call_outside
 from harness.checkers.history import Recorder
 from harness.simulation.goals import Goal
 
 if TYPE_CHECKING:
-    from callboard.host.runtime.membership import HostRunner
     from harness.simulation.world import World
 
 
@@ -31,6 +31,7 @@ class SimulatedHost(Host):
     def __init__(self, process: HostProcess, **options: Any) -> None:
         super().__init__(**options)
         self.process = process
+        self.runtime.admission._placement = cast("Placement", self)  # noqa: SLF001 - admission uses only `protocol`
         self._held: dict[tuple[str, int], int] = {}
         """Fences of the slots that the host may serve, by actor type and slot."""
         self._installed = (0, 0)
@@ -40,7 +41,6 @@ class SimulatedHost(Host):
 
     def carry_out(self, effect: ConnectionEffect) -> None:
         """Record what the host's protocol decides about tables and slots, and carry it out."""
-        self.runtime.runner = cast("HostRunner", self)  # before the first right, and so before the first turn
         if isinstance(effect, Granted):
             self._granted(effect)
         super().carry_out(effect)
@@ -82,12 +82,6 @@ class SimulatedHost(Host):
     def protocol(self) -> SimulatedHost:
         """Checks what the state machine answers."""
         return self
-
-    connection = host = protocol  # on the way of each call, the runtime finds the state machine as `connection.host`
-
-    def handle(self, event: ConnectionEvent) -> None:
-        """See `HostRunner`."""
-        self.runner.handle(event)
 
     def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> Right | NotAdmitted:
         """See `NativeHost`."""
@@ -175,7 +169,7 @@ class HostProcess(Process):
     def protocol(self) -> NativeHost | None:
         """The state machine that decides what the host may do; None before the host begins to join."""
         host = getattr(self, "host", None)
-        return None if host is None or host._runner is None else host.runner.protocol  # noqa: SLF001
+        return None if host is None or not host.membership.has_started else host.runner.protocol
 
     @property
     def incarnation(self) -> int:

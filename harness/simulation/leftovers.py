@@ -13,13 +13,14 @@ from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from callboard.host.actor.definition import ActorType, Turn
-from callboard.host.client.results import Sink
+from callboard.host.actor.definition import ActorType
+from callboard.host.actor.turn import Turn
 from callboard.host.client.stream import CallStream, ServedCalls
+from callboard.host.common.results import Sink
 from callboard.host.common.stats import TypeFigures
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.early_calls import EarlyCalls
-from callboard.host.runtime.reminders import Reminders
+from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.server.hosts import relay as relay_call
 from callboard.server.leader.proposer import Proposer
 from callboard.util.byte_window import ByteWindow
@@ -104,7 +105,7 @@ def _taken(each: object, now_ms: int) -> str:
             return f"{len(each._waiting)} calls to another host"
         case ServedCalls() if each._running or each._argument_bytes or each._unread_bytes:
             return "calls of another process, or their bytes"
-        case Reminders() if any(each.running()):
+        case ReminderDelivery() if any(each.running()):
             return "deliveries of reminders"
         case Proposer() if each._unanswered:
             return f"{len(each._unanswered)} proposals"

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from attrs import define, field
 
-from callboard.host.actor.definition import Turn, turn_of_task
+from callboard.host.actor.turn import Turn, turn_of_task
 from callboard.testing.virtual_time import Process, VirtualLoop, current_process
 
 Result = TypeVar("Result")

@@ -15,7 +15,7 @@ from callboard.core.hosts.host_events import Right
 from callboard.core.hosts.leases import patience_ms
 from callboard.core.state.slot_records import PARTS_PER_MILLION, NativeNamespace
 from callboard.core.state.versions import Policy
-from callboard.host.host import WATCH_SILENCE_S
+from callboard.host.router import WATCH_SILENCE_S
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.sidecars import NAMESPACE, SERVICE, SETTINGS
 

@@ -15,7 +15,7 @@ from attrs import define, field
 
 from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
 from callboard.core.state.versions import Policy
-from callboard.host.runtime.membership import HostRunner
+from callboard.host.runtime.driver import HostRunner
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.system import System

@@ -15,14 +15,8 @@ from attrs import define, field
 
 from callboard.core.state.slot_records import StoreFloor
 from callboard.host import ActorKey, ActorQuery, MemoryStore, Stored
-from callboard.host.stores.base import (
-    Reminder,
-    ReminderQuery,
-    StaleFenceError,
-    StoreTakenError,
-    StoreUnavailableError,
-    VersionConflictError,
-)
+from callboard.host.common.errors import StaleFenceError, StoreTakenError, StoreUnavailableError, VersionConflictError
+from callboard.host.stores.base import Reminder, ReminderQuery
 from callboard.testing.virtual_time import call_outside
 from harness.checkers.history import Recorder
 from harness.simulation.goals import Goal

@@ -19,7 +19,7 @@ from callboard.core.state.slot_records import NativeMember, NativeNamespace, Tom
 from callboard.core.state.table_view import TableView
 from callboard.core.state.versions import Policy
 from callboard.host import HostRefusedError, HostSettings, Router, StoreError
-from callboard.host.client.client import CallSettings
+from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
@@ -58,7 +58,7 @@ CLOCK_STEP_S = 0.002
 """Hosts read their clocks in whole milliseconds, so a moment that is reckoned from two readings may be so far off."""
 REMINDERS = ReminderSettings(scan_ms=3000, retry_ms=200, retry_max_ms=2000)
 MISDIRECTED = {Goal.EARLY_CALL, Goal.LATE_CALL, Goal.GATE_SHUT, Goal.LEASE_OVER, Goal.STALE_FENCE}
-TURN = "coro=<Runtime._steps()"
+TURN = "coro=<TurnExecutor._steps()"
 """In the description of a task that runs a turn of an actor."""
 
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterator
 from enum import Enum
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, get_type_hints, is_typeddict
 
 import click
 from click.testing import CliRunner
@@ -60,6 +60,9 @@ def _python() -> Iterator[str]:
         described = resolve_name(path)
         if not inspect.isclass(described):
             yield _member(path, described)
+            continue
+        if is_typeddict(described):
+            yield from (f"{path}.{name}: {hint}" for name, hint in get_type_hints(described).items())
             continue
         if issubclass(described, Enum):
             yield f"{path}: {', '.join(f'{each.name} = {each.value!r}' for each in described)}"

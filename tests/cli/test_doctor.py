@@ -569,7 +569,7 @@ async def test_a_database_that_is_down_while_nobody_calls(
                 raise ConnectionError("no connection")
             return await super().floor(namespace)
 
-    monkeypatch.setattr("callboard.host.runtime.membership.FAILOVER_CHECK_S", 0.01)
+    monkeypatch.setattr("callboard.host.runtime.driver.FAILOVER_CHECK_S", 0.01)
     store = Database()
     async with serving() as replica, host_of(replica, "h", Cart, store=store):
         store.is_down = True

@@ -90,7 +90,7 @@ def test_no_farewell_begins_while_anything_of_a_host_runs_or_before_its_requests
     replicas = [socket.create_server(("127.0.0.1", 0)) for _ in SURVIVORS]
     hosts = []
     for replica, survivor in zip(replicas, SURVIVORS, strict=True):
-        membership = parent.Membership("shop", "h", hello, (f"127.0.0.1:{replica.getsockname()[1]}",))
+        membership = parent.HostRegistration("shop", "h", hello, (f"127.0.0.1:{replica.getsockname()[1]}",))
         hosts.append(shlex.join([sys.executable, "-ISc", HOST + survivor, msgspec.msgpack.encode(membership).hex()]))
     command = [*RUN[:-2], "200ms", "--", "sh", "-c", "; ".join([*hosts, "read end"])]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as running:

@@ -199,7 +199,8 @@ def test_a_right_ends_under_the_incarnation_that_had_it(monkeypatch: pytest.Monk
     monkeypatch.setattr(Host, "carry_out", lambda *_: None)
     host: Any = object.__new__(TracedHost)
     monkeypatch.setattr(Host, "runner", SimpleNamespace(protocol=SimpleNamespace(incarnation=3)))
-    host.name, host.trace = "h1", Mock()
+    monkeypatch.setattr(Host, "name", "h1")
+    host.trace = Mock()
     spans: Any = (SimpleNamespace(first=7, count=1, fence=1, without=()),)
     host.carry_out(Granted(spans))
     host.runner.protocol.incarnation = 0

@@ -24,7 +24,7 @@ from callboard.core.state.table_view import HostEntry, make_view
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, CallSettings, Host, HostSettings, MemoryStore, StateStore
 from callboard.host.common.limits import RuntimeLimits
-from callboard.host.runtime.membership import HostRunner
+from callboard.host.runtime.driver import HostRunner
 from callboard.system import System
 from callboard.testing.network import Network
 from callboard.testing.virtual_time import settle, virtual_time_of_running_loop
@@ -85,7 +85,7 @@ class LoneHost(Host):
         """The time from which the lease counts."""
         self.calls: list[asyncio.Task[Any]] = []
         record = NativeHostRecord("me", "me:1", tuple(sorted(self._kinds)), "p")
-        self._runner = self.runtime.runner = runner = LoneRunner(
+        self.membership._runner = runner = LoneRunner(
             cluster=self._cluster,
             namespace=NAMESPACE,
             policy=Policy.EXCLUSIVE,

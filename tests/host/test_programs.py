@@ -81,7 +81,7 @@ with host().in_thread() as router:
         """
 import logging
 signal.signal(signal.SIGTERM, lambda *_: print("noted"))
-logging.getLogger("callboard.host.runtime.membership").addFilter(lambda _: os.kill(os.getpid(), signal.SIGTERM))
+logging.getLogger("callboard.host.runtime.driver").addFilter(lambda _: os.kill(os.getpid(), signal.SIGTERM))
 host(cluster="127.0.0.1:1").in_thread().start()
 """,
         r"noted\nexit 0",
@@ -89,12 +89,12 @@ host(cluster="127.0.0.1:1").in_thread().start()
     "a host that can never join again ends the block": (
         """
 def fault():
-    del faulty.runtime.wake_early_calls
+    del faulty.runtime.early.wake
     raise AttributeError
 
 faulty = host()
 with faulty.in_thread():
-    faulty.runtime.wake_early_calls = fault  # at the next renewal of the lease
+    faulty.runtime.early.wake = fault  # at the next renewal of the lease
     threading.Event().wait()
 """,
         r".*ends its process by SIGTERM.*HostStoppedError: host .* has stopped.*exit 1",

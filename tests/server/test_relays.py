@@ -126,7 +126,7 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
         assert len(service._host_streams) == 1
         cart = cluster.client.actor(Cart, "ada")
         assert await cart.add(1) == 1
-        assert all(host._contact()[0] for host in cluster.hosts.values()), "all are connected"
+        assert all(host.membership.get_contact()[0] for host in cluster.hosts.values()), "all are connected"
         monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 0)
         service._settings = evolve(service._settings, streams_max=len(service._sent_on))
         cluster.processes[cluster.log.leader or ""].call(service._send_hosts_on)

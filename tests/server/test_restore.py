@@ -240,7 +240,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
         host = host_of(target, "h1", Cart, store=MemoryStore(), namespace="carts")
         stack.push_async_callback(host.kill)
         joining = asyncio.ensure_future(host.start())
-        await until(lambda: host._runner is not None, "the host dials")
+        await until(lambda: host.membership.has_started, "the host dials")
         awaited = f"waits for a restore: run or repeat {RESTORE_COMMAND}"
         await nobody_is_let_in(target, host, awaited)
         assert target.state.is_new

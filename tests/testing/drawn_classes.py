@@ -20,7 +20,8 @@ import msgspec
 import pydantic
 from hypothesis import strategies as st
 
-from callboard.host.actor.definition import Actor, method
+from callboard.host.actor.base import Actor
+from callboard.host.actor.definition import method
 from callboard.host.actor.state import persistent
 
 

@@ -28,9 +28,11 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.client import client
+from callboard.host.client.pool import GONE_MS
+from callboard.host.client.settings import PAYLOAD_BYTES_LIMIT
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
-from callboard.host.runtime import dispatcher as runtime
-from callboard.host.runtime import membership as runner
+from callboard.host.runtime import driver as runner
+from callboard.host.runtime import executor, handoff
 from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, DOUBT_MS, SteadyClock
 from callboard.protos.generated import admin_pb2, relays_pb2
 from callboard.server import failing_work
@@ -159,7 +161,7 @@ async def test_early_calls_are_bounded_and_give_their_place_back_however_they_en
         if end == "grant":
             host.grant()
         results = await asyncio.gather(*calls, return_exceptions=True)
-        assert host.runtime._early.count == 0
+        assert host.runtime.early.count == 0
     assert results == [1, 1]
     await host.runtime.close()
 
@@ -191,19 +193,19 @@ async def test_a_call_does_not_wait_for_long_for_a_host_that_left_the_table() ->
         await cluster.until(lambda: tables.view is not None and len(tables.view.hosts) == 1)
         await cluster.advance(HandoffSettings().leave_ms)
         assert not call.done()
-        await cluster.advance(client.GONE_MS + 10)
+        await cluster.advance(GONE_MS + 10)
         assert isinstance(call.exception(), OutcomeUnknownError)
         await cluster.kill(owner)
 
 
 async def test_turns_of_moved_actors_end_at_last_and_the_longest_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runtime, "MOVED_NAMED_MAX", 2)
+    monkeypatch.setattr(handoff, "MOVED_NAMED_MAX", 2)
     async with ActorTestCluster([Endless], hosts=1, limits=RuntimeLimits(retain_ms=20_000)) as cluster:
         calls = [await working(cluster, name) for name in "abc"]
         await cluster.add_host()
         await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", draining=True))
         await cluster.advance(10_000)
-        assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.moved_turns()] == ["a", "b"]
+        assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.handoff.moved_turns()] == ["a", "b"]
         assert not any(call.done() for call in calls)
         await cluster.advance(11_000)
         assert all(isinstance(call.exception(), OutcomeUnknownError) for call in calls)
@@ -342,7 +344,7 @@ def test_settings_have_upper_bounds() -> None:
     assert "above the longest" in (HandoffSettings(lease_ms=LEASE_MS_MAX + 1).problem() or "")
     assert ReminderSettings().lost_pause_ms(4) == ReminderSettings().lost_pause_ms(1000) == HOUR_MS
     with pytest.raises(ValueError, match="payload_bytes_max: 1073741825 is above"):
-        CallSettings(payload_bytes_max=client.PAYLOAD_BYTES_LIMIT + 1)
+        CallSettings(payload_bytes_max=PAYLOAD_BYTES_LIMIT + 1)
 
 
 @pytest.mark.parametrize(("steady_ms", "ignored_ms"), [(HOUR_MS, DOUBT_MS), (60_000, 60_000)])
@@ -392,7 +394,7 @@ class Tally(Actor):
 async def test_a_burst_of_calls_to_inactive_actors_ends_as_many_calls_as_the_store_allows(
     loads_max: int, ended: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runtime, "LOADS_MAX", loads_max)
+    monkeypatch.setattr(executor, "LOADS_MAX", loads_max)
     async with ActorTestCluster(actors=[Tally], hosts=1, store=SlowStore()) as cluster:
         calls = (cluster.client.actor(Tally, str(number)).add() for number in range(300))
         assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) in ended

@@ -184,7 +184,7 @@ async def test_an_isolated_host_stops_by_itself_and_its_late_writes_are_refused(
         await cluster.isolate(owner)
         assert await cart.add() == 2, "its lease still runs"
         await cluster.advance(HANDOFF.lease_ms)
-        assert old.runtime.activation_count() == 0
+        assert len(old.runtime.table) == 0
         assert old.runtime.figures.deactivations == {"lease": 1}
         assert await cart.add() == 3
         assert cluster.owner(Cart, "alice") != owner

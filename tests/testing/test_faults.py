@@ -11,7 +11,7 @@ import pytest
 from callboard.core.state.commands import CommitNativeBatch
 from callboard.core.state.slot_records import HandoffSettings, HostMark, NativeHostRecord
 from callboard.host import NotServedError, OutcomeUnknownError
-from callboard.host.host import TableWatch
+from callboard.host.router import TableWatch
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle

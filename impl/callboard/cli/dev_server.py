@@ -25,7 +25,7 @@ from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.hosts.messages import Hello
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings
-from callboard.host.runtime.membership import say_farewell
+from callboard.host.runtime.driver import say_farewell
 from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings, ServerSettings

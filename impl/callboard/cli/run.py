@@ -25,8 +25,8 @@ import msgspec
 
 from callboard.cli.dependent import CANNOT_RUN, dependent
 from callboard.cli.types import DurationMs
-from callboard.host.runtime.membership import say_farewell
-from callboard.host.supervisor import MESSAGE_BYTES_MAX, VARIABLE, Membership
+from callboard.host.runtime.driver import say_farewell
+from callboard.host.supervisor import MESSAGE_BYTES_MAX, VARIABLE, HostRegistration
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.transport.tls import RenewedCertificates, TlsFiles
@@ -123,11 +123,11 @@ class Parent:
 
     async def _speak_for(self, process: int, connection: socket.socket) -> None:
         """Hear of the hosts in a process, and say their farewells when nothing is left of it."""
-        hosts: dict[tuple[str, str], Membership] = {}
+        hosts: dict[tuple[str, str], HostRegistration] = {}
         with connection:
             while message := await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES_MAX):
                 with suppress(msgspec.DecodeError):
-                    membership = msgspec.msgpack.decode(message, type=Membership)
+                    membership = msgspec.msgpack.decode(message, type=HostRegistration)
                     hosts[membership.namespace, membership.name] = membership
         pause_s = 0.01
         while _runs(process) or set(_children()) - {self._child}:
@@ -140,7 +140,7 @@ class Parent:
             await asyncio.gather(*(_farewell(each, died) for each in dead))
 
 
-async def _farewell(dead: Membership, died: float) -> None:
+async def _farewell(dead: HostRegistration, died: float) -> None:
     """Say farewell for one host, and print whether a leader heard it."""
     try:
         hello = convert.hello_record(host_pb2.Hello.FromString(dead.hello))

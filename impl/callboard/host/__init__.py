@@ -6,41 +6,42 @@ class Cart(Actor):
 
 async with Host(listen="127.0.0.1:7301", actors=[Cart]) as host:
     count = await host.client.actor(Cart, "alice").add("sku-1", quantity=2)
+
+The top-level modules are the process-level parts: `Host`, `Router`, their settings, membership, RPC server and
+monitoring. Below them, each layer imports only later ones: `runtime`, `client`, `actor`, `stores` and `serialization`,
+`common`.
 """
 
 from callboard.core.state.slot_records import StoreFloor
 from callboard.core.state.versions import Policy
-from callboard.host.actor.definition import Actor, DeactivationReason, method
+from callboard.host.actor.base import Actor, ActorContext, DeactivationReason
+from callboard.host.actor.definition import method
 from callboard.host.actor.state import StateError, persistent
-from callboard.host.client.client import CallSettings, Client
+from callboard.host.client.client import Client
+from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import (
     ActivationFailedError,
     ActorFailedError,
     BadCallError,
     BusyError,
     CallError,
+    HostStoppedError,
     NotServedError,
     OutcomeUnknownError,
     ReentrancyError,
-)
-from callboard.host.common.limits import ReminderSettings, RuntimeLimits
-from callboard.host.host import Host, HostSettings, HostStoppedError, HostTls, Router, Watched, run
-from callboard.host.runtime.activation import ActorContext
-from callboard.host.runtime.membership import HostRefusedError
-from callboard.host.stores.base import (
-    ActorKey,
-    ActorQuery,
-    MemoryStore,
-    Reminder,
-    ReminderQuery,
     StaleFenceError,
-    StateStore,
-    Stored,
     StoreError,
     StoreTakenError,
     StoreUnavailableError,
     VersionConflictError,
 )
+from callboard.host.common.invocation import CallOptions
+from callboard.host.common.limits import ReminderSettings, RuntimeLimits
+from callboard.host.host import Host, run
+from callboard.host.router import Router, Watched
+from callboard.host.runtime.driver import HostRefusedError
+from callboard.host.settings import HostSettings, HostTls
+from callboard.host.stores.base import ActorKey, ActorQuery, MemoryStore, Reminder, ReminderQuery, StateStore, Stored
 from callboard.host.stores.postgres import PostgresStore
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.host.sync import SyncRouter
@@ -55,6 +56,7 @@ __all__ = [
     "BadCallError",
     "BusyError",
     "CallError",
+    "CallOptions",
     "CallSettings",
     "Client",
     "DeactivationReason",

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import TYPE_CHECKING
 
-from callboard.host.runtime.stalls import Stalls, recent_stalls
+from callboard.host.client.pool import ConnectionPool
+from callboard.host.common.limits import Figures
+from callboard.host.membership import Membership
+from callboard.host.runtime.stalls import Stalls, recent_stalls, stalls_of_loop
+from callboard.host.settings import Endpoint
 from callboard.protos.generated import actors_pb2
+from callboard.system import Clock
 from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import TlsFiles, examined
-
-if TYPE_CHECKING:
-    from callboard.host.host import Host
-    from callboard.system import Clock
 
 RECENT_MS = 60_000
 """The report counts the turns and failed calls of this time."""
@@ -22,42 +22,60 @@ SAMPLE_MS = 10_000
 class Health:
     """Makes the reports of one host."""
 
-    def __init__(self, host: Host, tls: TlsFiles | None, clock: Clock) -> None:
-        self._host = host
+    def __init__(
+        self,
+        *,
+        namespace: str,
+        endpoint: Endpoint,
+        tls: TlsFiles | None,
+        clock: Clock,
+        membership: Membership,
+        figures: Figures,
+        pool: ConnectionPool,
+    ) -> None:
+        self._namespace = namespace
+        self._endpoint = endpoint
         self._tls = tls
         self._clock = clock
+        self._membership = membership
+        self._figures = figures
+        self._pool = pool
         self._samples = deque([(clock.now_ms(), 0, Counter[str]())], maxlen=RECENT_MS // SAMPLE_MS)
         """Times, with the host's turns and failed calls until then."""
         self.stalls = Stalls()
         """Of the host's event loop, once the host has started. Metrics read them from any thread."""
 
+    def bind_loop(self) -> None:
+        """Report the stalls of the running event loop."""
+        self.stalls = stalls_of_loop()
+
     def sample(self, turns: int) -> None:
         """Remember the host's counts now and then, so that a report can leave out what is older than RECENT_MS."""
         now_ms = self._clock.now_ms()
         if now_ms - self._samples[-1][0] >= SAMPLE_MS:
-            self._samples.append((now_ms, turns, self._host.runtime.figures.failed_calls.copy()))
+            self._samples.append((now_ms, turns, self._figures.failed_calls.copy()))
 
     def certificate(self) -> tuple[int, list[str]]:
         """When the host's certificate expires, in seconds since 1970 (0 without one), and a sentence for each of its
         problems."""
         if self._tls is None:
             return 0, []
-        identity = HostIdentity(self._host.namespace, self._host.name)
+        identity = HostIdentity(self._namespace, self._endpoint.name)
         not_after_s, problems = examined(self._tls, self._clock.wall_ms() / 1000, identity)
         return not_after_s, [f"the certificate of {identity}, {self._tls.certificate}, {each}" for each in problems]
 
     def report(self) -> actors_pb2.HostHealth:
         """The answer to `callboard doctor`."""
-        host, figures, now_ms = self._host, self._host.runtime.figures, self._clock.now_ms()
+        figures, now_ms = self._figures, self._clock.now_ms()
         # Samples come with renewals, which are rare with long leases and stop without a replica.
         _, turns, failed = next((each for each in self._samples if now_ms - each[0] <= RECENT_MS), self._samples[-1])
         failed_ms, store_trouble = figures.store_trouble
         return actors_pb2.HostHealth(
-            namespace=host.namespace,
-            name=host.name,
+            namespace=self._namespace,
+            name=self._endpoint.name,
             wall_ms=self._clock.wall_ms(),
-            has_lease=host.runtime.lease_remaining_ms() != 0,
-            no_contact=host.runner.no_contact,
+            has_lease=self._membership.protocol.lease_remaining_ms(now_ms) != 0,
+            no_contact=self._membership.runner.no_contact,
             certificate_problems=self.certificate()[1],
             stalls=[
                 actors_pb2.Stall(
@@ -74,6 +92,7 @@ class Health:
                 actors_pb2.FailedCalls(reason=reason, count=count, last=figures.last_failed[reason])
                 for reason, count in (figures.failed_calls - failed).most_common()
             ],
-            store_trouble=host.runner.store_trouble or (store_trouble if now_ms - failed_ms < RECENT_MS else ""),
-            unreached=host.client.unreached(),
+            store_trouble=self._membership.runner.store_trouble
+            or (store_trouble if now_ms - failed_ms < RECENT_MS else ""),
+            unreached=self._pool.unreached(),
         )

@@ -10,8 +10,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.host.client.client import CallFigures
 from callboard.host.common.limits import Figures
+from callboard.host.common.stats import CallFigures
 from callboard.host.health import Health
 from callboard.transport.http import PROBES, HttpPort
 from callboard.transport.tls import RenewedCertificates
@@ -25,7 +25,7 @@ Contact: TypeAlias = Callable[[], tuple[bool, int | None]]
 ever)."""
 
 Deliveries: TypeAlias = Callable[[], tuple[int, int]]
-"""See `Reminders.running`."""
+"""See `ReminderDelivery.running`."""
 
 
 class HostMetrics(Collector):

@@ -27,7 +27,7 @@ MESSAGE_BYTES_MAX = 128 * 1024
 """More than the longest hello takes, and less than a socket of Linux accepts at once."""
 
 
-class Membership(msgspec.Struct, frozen=True, array_like=True):
+class HostRegistration(msgspec.Struct, frozen=True, array_like=True):
     """One host's newest incarnation. `hello`: its hello to replicas, encoded; empty after its own farewell.
 
     `cluster`: addresses of replicas. `tls`: paths of the files ca, certificate and key, or nothing.
@@ -72,8 +72,8 @@ def tell(namespace: str, name: str, hello: Hello | None, cluster: tuple[str, ...
         return
     message = b"" if hello is None else convert.hello_message(hello).SerializeToString()
     files = () if tls is None else tuple(str(Path(each).absolute()) for each in (tls.ca, tls.certificate, tls.key))
-    membership = Membership(namespace, name, message, cluster, files)
+    registration = HostRegistration(namespace, name, message, cluster, files)
     try:
-        to_parent.send(msgspec.msgpack.encode(membership), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        to_parent.send(msgspec.msgpack.encode(registration), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
     except OSError as error:  # the parent is dead or does not read: the lease decides, as without it
         log.warning("callboard run will not speak for this host", host=name, reason=str(error))

@@ -10,14 +10,17 @@ import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar, Unpack
 
-from callboard.host.actor.definition import Actor
+from callboard.host.actor.base import Actor
 from callboard.host.actor.notebooks import is_notebook
-from callboard.host.client.client import CLOSED, CallSettings
-from callboard.host.common.errors import NotServedError, OutcomeUnknownError
+from callboard.host.client.client import CLOSED, Client
+from callboard.host.client.settings import CallSettings
+from callboard.host.common.errors import HostStoppedError, NotServedError, OutcomeUnknownError
+from callboard.host.common.invocation import CallOptions
 from callboard.host.common.validation import SettingError
-from callboard.host.host import Host, HostStoppedError, HostTls, Router
+from callboard.host.router import Router
+from callboard.host.settings import HostTls
 from callboard.util.forks import grpc_begins, is_forked
 from callboard.util.signals import Terminated, exit_at_sigterm, interrupted_by_sigterm
 
@@ -28,6 +31,16 @@ HOSTING_PROCESS = "_CALLBOARD_HOSTING_PROCESS"
 """By this variable a process that runs a host in a thread passes its id on to the processes that it starts."""
 RELOADED = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")
 """The variables that the reloaders of Flask and Django set for the process that answers requests."""
+
+
+class ClientOwner(Protocol):
+    """A `Host` or `Router`: an async context manager within which `client` can make calls."""
+
+    client: Client
+
+    async def __aenter__(self) -> object: ...
+
+    async def __aexit__(self, kind: type[BaseException] | None, /, *_: object) -> None: ...
 
 
 class SyncRouter:
@@ -52,7 +65,7 @@ class SyncRouter:
     ) -> None:
         self._prepare(Router(cluster=cluster, namespace=namespace, tls=tls, calls=calls))
 
-    def _prepare(self, inner: Router | Host) -> None:
+    def _prepare(self, inner: ClientOwner) -> None:
         self._inner = inner
         self._lock = threading.RLock()  # a handler of a signal may close the router in the middle of a call
         self._thread: threading.Thread | None = None
@@ -88,9 +101,9 @@ class SyncRouter:
             raise
         self._raise_failure()
 
-    def actor(self, actor_class: type[A], actor_id: str, *, timeout_ms: int | None = None) -> A:
+    def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
         """A reference to an actor, whose calls `run` and `stream` make. See `Client.actor`."""
-        return self._inner.client.actor(actor_class, actor_id, timeout_ms=timeout_ms)
+        return self._inner.client.actor(actor_class, actor_id, **options)
 
     def run(self, call: Coroutine[Any, Any, Result]) -> Result:
         """Make a call and return its result.
@@ -207,7 +220,7 @@ class SyncRouter:
 class HostInThread(SyncRouter):
     """The `SyncRouter` that `Host.in_thread` returns."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ClientOwner) -> None:
         self._prepare(host)
 
     def _tie_to_process(self) -> None:

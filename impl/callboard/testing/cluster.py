@@ -19,11 +19,16 @@ from callboard.core.state.commands import RaiseGeneration, RemoveTombstones
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings, NativeNamespace, StoreFloor
 from callboard.core.state.versions import COUNTER_BITS, Policy
-from callboard.host.actor.definition import Actor, actor_types, type_name
-from callboard.host.client.client import CallSettings, Client
+from callboard.host.actor.base import Actor
+from callboard.host.actor.definition import actor_types, type_name
+from callboard.host.client.client import Client
+from callboard.host.client.settings import CallSettings
+from callboard.host.common.errors import StoreError
 from callboard.host.common.limits import RuntimeLimits
-from callboard.host.host import Host, HostSettings, Router
-from callboard.host.stores.base import MemoryStore, StateStore, StoreError, check_store
+from callboard.host.host import Host
+from callboard.host.router import Router
+from callboard.host.settings import HostSettings
+from callboard.host.stores.base import MemoryStore, StateStore, check_store
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
@@ -292,7 +297,7 @@ class ActorTestCluster:
 
     def activations(self) -> dict[str, int]:
         """How many actors are active, by host."""
-        return {name: host.runtime.activation_count() for name, host in self.hosts.items()}
+        return {name: len(host.runtime.table) for name, host in self.hosts.items()}
 
     def settled(self) -> bool:
         """Whether the host that the newest table names serves every slot of every actor type, each host that reaches

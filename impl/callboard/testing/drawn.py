@@ -26,7 +26,8 @@ from uuid import UUID
 
 import msgspec
 
-from callboard.host.actor.definition import Actor, ActorType
+from callboard.host.actor.base import Actor
+from callboard.host.actor.definition import ActorType
 from callboard.host.actor.state import Persistent
 from callboard.host.serialization.encoding import has_pydantic_rules, text_about
 from callboard.host.serialization.round_trip import Codec, difference

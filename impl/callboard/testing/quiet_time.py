@@ -16,8 +16,8 @@ from attrs import define, evolve
 
 from callboard.core.hosts.connection import Connection, ConnectionEffect, ConnectionEvent
 from callboard.core.hosts.host_events import CancelTurns, Right
-from callboard.host.runtime.membership import HostRunner
-from callboard.host.runtime.reminders import Reminders
+from callboard.host.runtime.driver import HostRunner
+from callboard.host.runtime.reminders.queue import ReminderQueue
 from callboard.testing.virtual_time import Process, advance, virtual_time_of_running_loop
 
 if TYPE_CHECKING:
@@ -55,24 +55,24 @@ def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
     owners = (getattr(timer.callback, "__self__", None) for _, _, timer in loop._timers)
     timed += [each for each in owners if type(each).__module__ in {"asyncpg.connection", "asyncpg.pool"}]
     for process, host in hosts.items():
-        process.call(_wait_for_reminder, host.runtime.reminders)
+        process.call(_wait_for_reminder, host.runtime.reminders._queue)
     left_s, next_process = loop.next_timer_but(replicas, timed)
     skipped_s = 0 if left_s == math.inf else int(max(0, left_s if next_process in hosts else left_s - settling_s))
     if skipped_s:
         loop.skip(skipped_s, replicas, timed)
     for process, host in hosts.items():
-        process.call(host.runtime.reminders._arm)
+        process.call(host.runtime.reminders._queue._arm)
         if skipped_s:
             _hide(host.runner, 1000 * skipped_s)
     return left_s - skipped_s if next_process in hosts else None
 
 
-def _wait_for_reminder(reminders: Reminders) -> None:
+def _wait_for_reminder(queue: ReminderQueue) -> None:
     """Set the timer for the time of the next reminder. A host wakes every few seconds before, to compare its clocks."""
-    if reminders._timer is not None and reminders._queue:
-        reminders._timer.cancel()
-        delay_ms = reminders._queue[0][0] - reminders._clock.wall_ms()
-        reminders._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, reminders._due)
+    if queue._timer is not None and queue._heap:
+        queue._timer.cancel()
+        delay_ms = queue._heap[0][0] - queue._clock.wall_ms()
+        queue._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, queue._due)
 
 
 def _situation(cluster: ActorTestCluster) -> object:

@@ -22,7 +22,7 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.client.results import AHEAD_MAX
+from callboard.host.common.results import AHEAD_MAX
 from callboard.testing import ActorTestCluster
 
 
@@ -222,11 +222,17 @@ async def _count(client: Client) -> int:
 async def test_a_host_names_its_own_limit_before_the_method_runs() -> None:
     Session.ended = []
     async with ActorTestCluster(actors=[Session], calls=CallSettings(payload_bytes_max=2_000)) as cluster:
-        cluster.client.settings = CallSettings(payload_bytes_max=10_000)
+        cluster.client.settings = cluster.client.pool._settings = CallSettings(payload_bytes_max=10_000)
         with pytest.raises(BadCallError, match="the host accepts arguments of 2000"):
             await cluster.client.actor(Session, "a").size("x" * 5_000, 0)
         assert Session.ended == []
         assert len(await cluster.client.actor(Session, "a").size("x", 5_000)) == 5_000
+
+
+async def test_a_misspelled_call_option_is_rejected() -> None:
+    async with ActorTestCluster(actors=[Session]) as cluster:
+        with pytest.raises(TypeError, match="unknown call option 'timeout'; expected"):
+            cluster.client.actor(Session, "a", timeout=1)  # type: ignore[call-arg]
 
 
 class Lobby(Actor):

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 import pytest
 
 from callboard.host.client import stream as call_stream
-from callboard.host.client.results import AHEAD_MAX, Results, Sink
 from callboard.host.client.stream import DEPTHS_MAX, REPLY_BYTES_MAX, UNREAD_MS, ReplySize, ReplySizes, ServedCalls
+from callboard.host.common.results import AHEAD_MAX, Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance
 from callboard.transport import Code, Status, StatusError

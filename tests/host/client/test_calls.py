@@ -13,9 +13,9 @@ from attrs import evolve
 from callboard.cli.dev_server import listens
 from callboard.core.state.slot_records import slot_of
 from callboard.host import Actor, CallSettings, Client, MemoryStore, NotServedError, Router, method
-from callboard.host import host as app
 from callboard.host.client import stream as call_stream
 from callboard.host.client.stream import EXCHANGE
+from callboard.host.settings import HostSettings
 from callboard.protos.generated import actors_pb2
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
@@ -34,7 +34,7 @@ async def replica() -> AsyncIterator[Replica]:
 
 async def test_a_host_listens_no_longer_than_its_program_runs(replica: Replica) -> None:
     """The event loop ends while the host leaves, because another task of the program has failed."""
-    settings = app.HostSettings(linger_ms=10**6, leave_timeout_ms=10**6, stop_grace_ms=1)
+    settings = HostSettings(linger_ms=10**6, leave_timeout_ms=10**6, stop_grace_ms=1)
     host = host_of(replica, "h1", Cart, store=MemoryStore(), settings=settings)
     await host.start()
     leaving = asyncio.ensure_future(host.__aexit__(None))
@@ -72,7 +72,7 @@ async def test_a_router_follows_a_new_namespace_that_no_host_has_joined(replica:
 
 async def test_a_router_follows_a_cluster_that_has_lost_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
     """It had tables of higher versions. Without this, its calls would fail until it is started again."""
-    monkeypatch.setattr(app, "OLDER_TABLES_S", 0.2)
+    monkeypatch.setattr("callboard.host.router.OLDER_TABLES_S", 0.2)
     settings = evolve(memory_settings(), native=NativeSettings(slot_bits=5, handoff=PATIENT))
     async with AsyncExitStack() as stack:
         async with serving(settings) as replica:

@@ -39,7 +39,7 @@ async def test_a_host_without_a_table_is_asked_again(tmp_path: Path) -> None:
     host = Host(
         listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Lamp], name="h1", store=SqliteStore(tmp_path / "state.db")
     )
-    await host._start_server()
+    await host._service.start()
     client = Client("default", OneTable(host.address), settings=CallSettings(timeout_ms=60_000))
     call = asyncio.ensure_future(client.actor(Lamp, "l1").glow())
 

@@ -15,9 +15,9 @@ from attrs import evolve
 
 from callboard.core.hosts.messages import Held
 from callboard.host import Actor, ActorFailedError, ActorKey, MemoryStore, Reminder, ReminderQuery, method
+from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.host.runtime.cron import next_time_ms
-from callboard.host.stores.base import StoreUnavailableError
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, virtual_time_of_running_loop
 from tests.host.lone_host import NAMESPACE, LoneHost
@@ -164,8 +164,8 @@ async def test_reminders_beyond_the_bounds_of_a_host_wait_in_the_store(hosts: Ho
         await hosts.store.save_reminder(Reminder(key, "wait", now_ms() + 1000, None, b"", "t"), fence=0)
     reminders = hosts.add(page=1, loaded_max=6, deliveries_max=1, waiting_max=2).runtime.reminders
     await advance(2 * MINUTE_MS)
-    assert sum(reminders.running()) == 3
-    assert len(reminders._entries) <= 6
+    assert sum(reminders.delivery.running()) == 3
+    assert len(reminders._queue.entries) <= 6
     Stuck.ended.set()
     await advance(2 * MINUTE_MS)
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck", 0, 1 << 16, 1 << 60)) == ()
@@ -175,7 +175,7 @@ async def test_a_refused_reminder_leaves_nothing_in_the_host(hosts: Hosts) -> No
     host = hosts.add()
     with pytest.raises(ActorFailedError, match="StoreError"):
         await host.actor(Sleeper).remind("x" * 10_000, 1000)
-    assert not host.runtime.reminders._entries
+    assert not host.runtime.reminders._queue.entries
 
 
 async def test_times_that_passed_come_once(hosts: Hosts) -> None:
@@ -215,21 +215,21 @@ async def test_a_reminder_that_ends_its_host_each_time_costs_few_hosts(
     host = hosts.add()
     await advance(1)
     for pause_ms in (1000, 16_000, 256_000):
-        assert host.runtime.reminders.running() == (1, 0)
+        assert host.runtime.reminders.delivery.running() == (1, 0)
         caplog.clear()
         await host.runtime.close()  # while the handler runs
         host = hosts.add()
         await advance(pause_ms - 1)
-        assert host.runtime.reminders.running() == (0, 0)
+        assert host.runtime.reminders.delivery.running() == (0, 0)
         named = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-        assert len(named) == len(host.runtime.reminders.troubles()) == (pause_ms > 16_000)
+        assert len(named) == len(host.runtime.reminders.delivery.troubles()) == (pause_ms > 16_000)
         assert all("default/Stuck/a" in text and "reminder='wake'" in text for text in named)
         await advance(1)
     assert "next_ms=256000" in named[0]
     Stuck.ended.set()
     await settle()
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck")) == ()
-    assert host.runtime.reminders.troubles() == []
+    assert host.runtime.reminders.delivery.troubles() == []
 
 
 async def test_the_seeded_bug_of_uncounted_lost_attempts_is_noticed(
@@ -381,12 +381,12 @@ async def test_handlers_that_hang_stop_no_others(
     host.give()
     await advance(60_000)
     assert [actor_id for actor_id, *_ in Sleeper.woken] == ["z"]
-    assert host.runtime.reminders.running() == (0, 30)
+    assert host.runtime.reminders.delivery.running() == (0, 30)
     named = [record.getMessage() for record in caplog.records]
     assert len(named) == 3
     assert all("Stuck/" in text and "run for long" in text for text in named)
     await advance(10 * MINUTE_MS)
-    assert host.runtime.reminders.running() == (0, 30), "none is delivered again while its handler runs"
+    assert host.runtime.reminders.delivery.running() == (0, 30), "none is delivered again while its handler runs"
 
 
 @pytest.mark.parametrize("mishap", ["none", "it raises", "its host dies", "another `remind` fails"])
@@ -485,10 +485,10 @@ async def test_a_delivery_counts_against_the_limit_while_it_runs_but_not_while_i
     await host.actor(Sleeper).remind("again", 1000)  # its handler takes a second
     work = await host.begin(host.actor(Sleeper).work(2000))
     await advance(1500)
-    assert host.runtime.reminders.running() == (0, 1)
+    assert host.runtime.reminders.delivery.running() == (0, 1)
     await work
     await advance(500)
-    assert host.runtime.reminders.running() == (1, 0)
+    assert host.runtime.reminders.delivery.running() == (1, 0)
 
 
 async def test_a_busy_actor_is_no_failure_and_delays_no_other(hosts: Hosts) -> None:
@@ -582,7 +582,7 @@ async def test_slots_that_come_again_and_again_do_not_put_off_the_scan_of_the_ot
     await host.actor(Sleeper).remind("far", 5 * MINUTE_MS)
     for _ in range(11):
         await advance(MINUTE_MS / 2)
-        host.runtime.reminders.granted([Held("Stuck", 0, 1, host.version, host.fence)])
+        host.runtime.reminders.scanner.add_spans([Held("Stuck", 0, 1, host.version, host.fence)])
     assert Sleeper.woken == [("a", "far", b"")]
 
 
@@ -593,7 +593,7 @@ async def test_a_reminder_that_waits_for_a_place_outlasts_a_small_step_back_of_t
     await host.actor(Sleeper, "a").remind("again", 1000)  # its handler takes a second
     await host.actor(Sleeper, "b").remind("waits", 1500)
     await advance(1600)
-    clock = type(host.runtime.clock)
+    clock = type(host.clock)
     right = clock.wall_ms
     monkeypatch.setattr(clock, "wall_ms", lambda self: right(self) - 1000)
     await advance(2000)
@@ -605,7 +605,7 @@ async def test_former_times_of_a_reminder_do_not_pile_up(hosts: Hosts) -> None:
     await host.actor(Sleeper).remind("first", 1000)
     for number in range(50):
         await host.actor(Sleeper).remind("put off", 2000 + number)
-    assert len(host.runtime.reminders._queue) <= 4
+    assert len(host.runtime.reminders._queue._heap) <= 4
     await advance(2049)
     assert [name for _, name, _ in Sleeper.woken] == ["first", "put off"]
 

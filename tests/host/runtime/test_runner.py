@@ -17,7 +17,7 @@ from callboard.core.hosts.messages import NO_INCARNATION, Welcome
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, MemoryStore, StoreFloor, StoreUnavailableError
-from callboard.host.runtime.dispatcher import Runtime
+from callboard.host.runtime.handoff import Handoff
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.hosts.service import SERVICE
@@ -91,19 +91,19 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
 async def test_renewals_leave_in_their_order_also_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """The runtime answers `StopAdmitting` while the host still has other effects of the same event to carry out."""
     renewals: dict[int, list[int]] = defaultdict(list)
-    encode, stop_admitting = convert.host_message, Runtime.stop_admitting
+    encode, stop_admitting = convert.host_message, Handoff.stop_admitting
 
     def host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
         if isinstance(effect, SendRenewal):
             renewals[effect.renewal.incarnation].append(effect.renewal.number)
         return encode(effect)
 
-    def take_long(runtime: Runtime, effect: StopAdmitting) -> None:
+    def take_long(handoff: Handoff, effect: StopAdmitting) -> None:
         compute(100)
-        stop_admitting(runtime, effect)
+        stop_admitting(handoff, effect)
 
     monkeypatch.setattr(convert, "host_message", host_message)
-    monkeypatch.setattr(Runtime, "stop_admitting", take_long)
+    monkeypatch.setattr(Handoff, "stop_admitting", take_long)
     async with ActorTestCluster([Cart], hosts=4) as cluster:
         for _ in range(12):
             await cluster.add_host()
@@ -232,7 +232,7 @@ async def test_a_host_does_not_blame_the_replica_for_a_fault_of_its_own(monkeypa
     def faulty(*_: object) -> None:
         raise ValueError("its own")
 
-    monkeypatch.setattr("callboard.host.runtime.membership.HostRunner._take_floor", faulty)
+    monkeypatch.setattr("callboard.host.runtime.driver.HostRunner._take_floor", faulty)
     welcome = convert.server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
     async with host_at(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
         with pytest.raises(HostRefusedError, match=r"a fault in callboard: ValueError\('its own'\)"):

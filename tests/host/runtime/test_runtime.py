@@ -19,10 +19,10 @@ from callboard.host import (
     ReentrancyError,
     method,
 )
-from callboard.host.actor.definition import Chain
-from callboard.host.client.client import Invocation
+from callboard.host.common.invocation import Chain, Invocation
 from callboard.host.common.limits import RuntimeLimits
-from callboard.host.runtime.dispatcher import CHAIN_MAX, HOOK_MS, OVERDUE_MS
+from callboard.host.runtime.dispatcher import CHAIN_MAX
+from callboard.host.runtime.executor import HOOK_MS, OVERDUE_MS
 from callboard.host.stores.base import ID_BYTES_MAX
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, compute
@@ -185,7 +185,7 @@ async def test_calls_with_endless_chains_or_ids_are_refused() -> None:
 
     def call(actor_id: str, chain: Chain) -> Coroutine[Any, Any, bytes]:
         deadline_ms = host.clock.now_ms() + 5000
-        return host.runtime.call(Invocation("Straight", actor_id, "quick", b"\x80", deadline_ms, chain))
+        return host.runtime.dispatcher.call(Invocation("Straight", actor_id, "quick", b"\x80", deadline_ms, chain))
 
     longest = ("Straight/b",) * CHAIN_MAX
     assert await call("a" * ID_BYTES_MAX, Chain("c", 1, longest))
@@ -432,7 +432,7 @@ async def test_a_task_factory_runs_no_turn_within_another_one() -> None:
     began: list[bool] = []
 
     def factory(loop: asyncio.AbstractEventLoop, steps: Any, **options: Any) -> asyncio.Task[Any]:
-        if steps.__qualname__ == "Runtime._steps":
+        if steps.__qualname__ == "TurnExecutor._steps":
             steps.send(None)
             began.append(steps.cr_frame is None or steps.cr_frame.f_locals["turn"].task is not None)
         return asyncio.Task(steps, loop=loop, **options)

@@ -25,8 +25,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
-from callboard.host.actor.definition import Turn
 from callboard.host.actor.state import Persistent
+from callboard.host.actor.turn import Turn
 from callboard.host.serialization.encoding import decode_plain, encode
 from callboard.host.serialization.unknown_fields import TRIALS_MAX, unknown_fields, with_unknown
 from callboard.testing import ActorTestCluster

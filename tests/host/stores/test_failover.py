@@ -20,7 +20,7 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.stores.base import StoreNotYetError
+from callboard.host.common.errors import StoreNotYetError
 from callboard.testing import ActorTestCluster
 from harness.cluster.postgres import PostgresServer, Standby
 from harness.cluster.processes import wait_until

@@ -14,7 +14,6 @@ import pytest
 
 from callboard.host import (
     Actor,
-    ActorContext,
     ActorFailedError,
     CallError,
     PostgresStore,
@@ -24,7 +23,8 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.runtime.reminders import Reminders
+from callboard.host.runtime.activation import Delivery
+from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.testing import ActorTestCluster
 
 HOUR_MS = 3_600_000
@@ -272,13 +272,13 @@ async def test_each_job_counts_once(cluster: ActorTestCluster, period_ms: int | 
 @pytest.mark.parametrize("bug", ["the host does not ask what is stored", "the host believes in each commit"])
 async def test_seeded_bugs_are_noticed(cluster: ActorTestCluster, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if "ask" in bug:
-        monkeypatch.setattr(ActorContext, "_finishing", False)
+        monkeypatch.setattr(Delivery, "is_finishing", False)
     else:
-        load = Reminders._load
+        load = ReminderDelivery.load
 
-        async def nothing_left(reminders: Reminders, activation: Any, name: str) -> Any:
+        async def nothing_left(reminders: ReminderDelivery, activation: Any, name: str) -> Any:
             return None if activation.delivery else await load(reminders, activation, name)
 
-        monkeypatch.setattr(Reminders, "_load", nothing_left)
+        monkeypatch.setattr(ReminderDelivery, "load", nothing_left)
     with pytest.raises(AssertionError):
         await each_job_counts_once(cluster, None)

@@ -17,7 +17,7 @@ from attrs import define, evolve, field
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import Applied, Engine, Leadership, NotApplied, OutcomeUnknown, ReadFailed
 from callboard.host import MemoryStore
-from callboard.host.stores.base import StoreUnavailableError
+from callboard.host.common.errors import StoreUnavailableError
 from callboard.transport import ServerCall, Service, Status, StreamMethod, Wire
 from callboard.util.futures import shielded
 

@@ -12,11 +12,12 @@ import pytest
 from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.host import CallError, CallSettings, Client
-from callboard.host.client.client import Changes, failure_message
-from callboard.host.client.results import Results, Sink
 from callboard.host.client.stream import ServedCalls
+from callboard.host.common.changes import Changes
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
+from callboard.host.common.invocation import failure_message
 from callboard.host.common.limits import ANSWER_MS
+from callboard.host.common.results import Results, Sink
 from callboard.protos.generated.actors_pb2 import InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance, compute, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status

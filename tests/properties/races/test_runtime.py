@@ -12,12 +12,12 @@ import msgspec
 import pytest
 
 from callboard.host import Actor, ActorKey, CallError, StateStore, method, persistent
-from callboard.host.actor.definition import DeactivationReason, Turn, turn_of_task
+from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.state import MARK, PersistentAttribute
+from callboard.host.actor.turn import Turn, turn_of_task
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
 from callboard.host.common.limits import ANSWER_MS, RuntimeLimits
-from callboard.host.runtime.activation import ActorContext
-from callboard.host.runtime.dispatcher import CLOSE_GRACE_MS
+from callboard.host.runtime.executor import CLOSE_GRACE_MS
 from callboard.testing.virtual_time import advance, run, settle
 from tests.host.lone_host import NAMESPACE, SETTINGS, LoneHost
 from tests.properties.races.held import Event, HeldStore, nothing
@@ -403,7 +403,7 @@ class Turns(OneHost):
 
     def check_at_rest(self) -> None:
         assert not self.open_calls(), "a call does not get its turn"
-        assert self.host.runtime.activation_count() == len(self.used_ms), "an actor ended without on_deactivate"
+        assert len(self.host.runtime.table) == len(self.used_ms), "an actor ended without on_deactivate"
         idle_ms = self.loop.now_ms() - min(self.used_ms.values(), default=self.loop.now_ms())
         assert idle_ms <= IDLE_MS + IDLE_CHECK_MS + 1, "an idle actor stays"
 

@@ -16,8 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
 
 from callboard.host import Actor, CallError, method
-from callboard.host.actor.definition import Chain
-from callboard.host.client.client import Invocation
+from callboard.host.common.invocation import Chain, Invocation
 from callboard.host.common.limits import RuntimeLimits
 from callboard.testing.virtual_time import VirtualLoop, advance, settle
 from spec.model import leases
@@ -105,7 +104,7 @@ class ActorMachine(SideBySide):
 
         def begin() -> None:
             call = Invocation(kind, actor_id, "work", payload, deadline, chain)
-            self.tasks[number] = self.loop.create_task(self.host.runtime.call(call))
+            self.tasks[number] = self.loop.create_task(self.host.runtime.dispatcher.call(call))
 
         self._do(begin)
         self.model.call(Call(number, actor, deadline, chain.chain_id))

@@ -30,7 +30,8 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import FORMER_LIFE, NativeHostRecord, NativeNamespace
 from callboard.core.state.store_owners import FAILOVER, floor_of
 from callboard.core.state.versions import Policy
-from callboard.host.stores.base import ActorKey, MemoryStore, StaleFenceError, StoreTakenError
+from callboard.host.common.errors import StaleFenceError, StoreTakenError
+from callboard.host.stores.base import ActorKey, MemoryStore
 from spec.model.stores import Cluster, Store, StoreHasOneCluster
 from tests.properties.reference.support import SideBySide, agree
 

@@ -1,128 +1,32 @@
-"""Actors as applications write them: classes with methods, one instance for each id, one turn at a time.
-
-    class Cart(Actor):
-        async def on_activate(self) -> None:
-            stored = await self.context.load()
-            self.items = json.loads(stored) if stored else {}
-
-        @method
-        async def add(self, sku: str, quantity: int = 1) -> int: ...
-
-Arguments and results travel as msgpack by their annotations (everything that msgspec converts, and pydantic's models),
-also within one process: what a caller passes is always a copy.
-"""
+"""The `method` decorator, and the inspection of actor classes into `ActorType` and `Method`."""
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
 import functools
 import inspect
 import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
-from contextlib import suppress
-from enum import StrEnum
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast, get_args, get_origin, get_type_hints, overload
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints, overload
 
 import msgspec
 from attrs import define, field, frozen
 
-from callboard.host.actor import notebooks
-from callboard.host.actor.state import TOO_EARLY, Persistent, PersistentAttribute
+from callboard.host.actor.base import HOOKS, Actor
+from callboard.host.actor.state import Persistent
+from callboard.host.actor.turn import turn_of_task
 from callboard.host.common.errors import BadCallError, ResultError
+from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
 from callboard.host.common.validation import name_problem, number_problem
 from callboard.host.serialization.encoding import encode, encode_message, text_about
 from callboard.host.serialization.round_trip import Codec, can_encode, encoding_problem
 from callboard.host.serialization.type_checks import check_plain_defaults, checked_codec
 from callboard.host.serialization.type_hints import bare_type, is_a, substituted, type_arguments, type_parameters
-from callboard.host.serialization.unknown_fields import UnknownFields, unknown_fields, with_unknown
-from callboard.host.stores.base import ActorKey
-
-if TYPE_CHECKING:
-    from callboard.host.runtime.activation import ActorContext  # which imports this module
-
-RECEIVED_MAX = 1_000
-"""Arguments and results with unknown fields that a turn remembers, the last ones."""
-PAYLOAD_BYTES_MAX = 1024 * 1024
-"""The size of the encoded arguments of one call, and of its encoded result, unless `CallSettings` say otherwise."""
+from callboard.host.serialization.unknown_fields import with_unknown
 
 _decode_parts = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 """Takes encoded arguments apart."""
 
-_HOOKS = {"on_activate": ("self",), "on_deactivate": ("self", "reason"), "on_reminder": ("self", "name", "payload")}
-"""The methods that hosts call, with their parameters."""
-
 Function = TypeVar("Function", bound=Callable[..., Coroutine[Any, Any, Any] | AsyncIterator[Any]])
-
-
-class DeactivationReason(StrEnum):
-    """Why an activation ends."""
-
-    IDLE = "idle"
-    """The actor had no turn for its idle timeout."""
-    MOVED = "moved"
-    """The cluster has given the actor to another host."""
-    LEASE = "lease"
-    """No leader has renewed the host's lease. Only metrics have this reason: the host skips `on_deactivate`."""
-    LEAVING = "leaving"
-    """The host leaves the cluster."""
-    STORE = "store"
-    """An access to the store or the undoing of a turn failed, so that the actor's memory may differ from the store."""
-    REQUESTED = "requested"
-    """The actor asked for it, or deleted its state."""
-
-
-class _MissingContext:
-    """Stands for `Actor.context` until the host sets it, and says why it is missing."""
-
-    def __get__(self, instance: object | None, owner: type) -> Any:
-        if instance is None:
-            return self
-        raise AttributeError(f"{owner.__name__}.context is not set yet: {TOO_EARLY}")
-
-
-class Actor:
-    """Base of all actor classes. The host creates the instances, without arguments."""
-
-    type_name: ClassVar[str] = ""
-    """The name of the actor type, under which its state is stored; by default that of the class. Subclasses do not
-    inherit it."""
-    reentrant: ClassVar[bool] = False
-    """Whether a call that comes back to this actor may run within the turn that waits for it. Else it fails."""
-    reentrancy_depth_max: ClassVar[int] = 32
-    """A chain of more calls than this cannot come back to a reentrant actor: it raises ReentrancyError."""
-    idle_timeout_ms: ClassVar[int] = 600_000
-    """The host deactivates an actor that has had no call or reminder for this time."""
-    mailbox_max: ClassVar[int] = 1000
-    """How many calls may wait for their turn, and how many interleaving ones may run. Further ones raise BusyError."""
-    context: ActorContext = cast("ActorContext", _MissingContext())
-
-    async def on_activate(self) -> None:
-        """Called before the first method. If it raises, the activation ends and the call fails.
-
-        Each turn of the activation begins with the context variables that this hook has set.
-        """
-
-    async def on_deactivate(self, reason: DeactivationReason) -> None:
-        """Called as the last turn, unless the host has lost its lease: another host may serve the actor by then.
-
-        `context.save` raises StoreError here if the last access to the stored state failed: the actor's memory may
-        differ from the store, and must not replace it.
-        """
-
-    async def on_reminder(self, name: str, payload: bytes) -> None:
-        """Called as a turn when a reminder is due. If it raises, it is called again after a pause.
-
-        `self.context.due` is the time for which the reminder comes, `self.context.attempt` the number of this attempt.
-        """
-        raise NotImplementedError(f"{type(self).__name__} has no on_reminder")
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        for name in _HOOKS:
-            if not inspect.iscoroutinefunction(getattr(cls, name)):
-                raise TypeError(f"{cls.__qualname__}.{name} is not async: methods of actors are")
-        notebooks.class_defined(cls)
 
 
 @frozen
@@ -402,7 +306,7 @@ def _check_class(actor_class: object) -> None:
         problems.append(number_problem(f"{name}.{attribute}", getattr(actor_class, attribute), least))
     for problem in filter(None, problems):
         raise TypeError(problem)
-    for hook, parameters in _HOOKS.items():
+    for hook, parameters in HOOKS.items():
         try:
             _signature(getattr(actor_class, hook)).bind(*parameters)
         except TypeError:
@@ -448,143 +352,3 @@ def _passed_on(value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is
         if is_result and stored.may_inherit(value, payload) and (unsaved := turn.attribute.unsaved_unknown()):
             found.append(unsaved)
     return encode(with_unknown(value, payload, found, decode, is_state=False)) if found else payload
-
-
-@frozen
-class Chain:
-    """The calls that led to a call: each was made in the turn of the one before."""
-
-    chain_id: str = ""
-    depth: int = 0
-    path: tuple[str, ...] = ()
-    """"type/id" of the actors whose turns wait for this call, outermost first."""
-
-
-NO_CHAIN = Chain()
-
-
-SAVE_GRACE_MS = 1_000
-"""How long the save at the end of a turn goes on when its caller waits no more. A cancelled save makes the next one
-slower: under steady load each waiting call would then be cancelled in its save, for as long as the load lasts."""
-
-
-@define(eq=False)
-class Turn:
-    """One turn of an actor, for a call, timer or reminder. Calls made in it continue its chain and end at its deadline.
-
-    `method`: its name, or "timer", or "reminder". `chain`: to which the turn's call belongs.
-    `deadline_ms`: of that call, on the host's clock; None for timers, reminders, and cancelled turns.
-    """
-
-    key: ActorKey
-    method: str
-    chain: Chain = NO_CHAIN
-    deadline_ms: int | None = None
-    trace_context: Mapping[str, str] | None = None
-    """By which the turn continues the trace of its call."""
-    which: str = ""
-    """A space and the name of the timer or reminder. Metrics leave this name out."""
-    since_ms: int = 0
-    """When the turn began."""
-    stepped_ms: int = 0
-    """When the turn last ended or began to wait."""
-    reply: asyncio.Future[Any] = field(init=False)
-    """What the caller awaits, from when the turn's task is made until it ends."""
-    result: Any = b""
-    """What the caller gets if the turn succeeds."""
-    task: asyncio.Task[None] | None = None
-    """Runs the turn."""
-    began: bool = False
-    """The method may have run."""
-    is_late: bool = False
-    """The method interleaves, and began when its actor had moved and only other interleaving methods still ran."""
-    cancelled: bool = False
-    """The host has cancelled the turn. Code of the actor may cancel the turn's task too, which counts as a failure."""
-    lease_ends: bool = False
-    """The host has cancelled all turns, because its lease is about to end or it stops."""
-    over: bool = False
-    """The turn has ended, or its caller gave up before the method began: then the method must not begin."""
-    handled: bool = False
-    """`on_reminder` or a method that streams has returned, and the turn only stores the outcome."""
-    timer: asyncio.TimerHandle | None = None
-    """Ends the caller's wait at the deadline, or logs the long turn of an actor's timer."""
-    attribute: PersistentAttribute | None = None
-    received: list[UnknownFields] = field(factory=list)
-    """Fields that this release does not know, in the arguments and in results of calls."""
-
-    @property
-    def name(self) -> str:
-        """Of actor and method, for messages."""
-        return f"{self.key}.{self.what}"
-
-    @property
-    def what(self) -> str:
-        """The method, or the timer or reminder with its name, for messages."""
-        return self.method + self.which
-
-    @property
-    def is_timer(self) -> bool:
-        """Whether the turn runs the callback of a timer."""
-        return self.method == "timer" and bool(self.which)
-
-    @property
-    def is_saving(self) -> bool:
-        """Whether the method has returned, and the turn only saves its change."""
-        return self.began and self.attribute is not None and self.task in self.attribute.ending
-
-    def chain_of_calls(self, token: Callable[[], str]) -> Chain:
-        """The chain to which the calls of this turn belong. `token` names a new one."""
-        if not self.chain.chain_id:
-            self.chain = Chain(token())
-        path = (*self.chain.path, f"{self.key.actor_type}/{self.key.actor_id}")
-        return Chain(self.chain.chain_id, self.chain.depth + 1, path)
-
-    def receive(self, value: Any, payload: bytes, decode: Callable[[bytes], Any]) -> None:
-        """Remember the unknown fields in arguments or in a result: the turn may store them or pass them on."""
-        with suppress(ValueError):  # of a Struct that is sent as an array, what is unknown has no name
-            unknown = unknown_fields(value, payload, decode, is_state=False)
-            if unknown is not None:
-                self.received.append(unknown)
-                del self.received[:-RECEIVED_MAX]
-
-    def cancel(self) -> None:
-        """Cancel the turn. Calls by which it cleans up have deadlines of their own."""
-        self.deadline_ms, self.cancelled = None, True
-        if self.task is not None:
-            self.task.cancel()
-        else:
-            self.over = True  # asyncio would drop a task that has not run yet, and the turn would never end
-
-    def give_up(self) -> None:
-        """The caller waits no more: cancel the method, or do not begin it. `on_activate` goes on, since the actor's
-        next call needs it as well. The save after the method has SAVE_GRACE_MS more."""
-        if not self.began:
-            self.over = True
-        elif self.is_saving:
-            self.stop_timer()
-            self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
-        elif not self.cancelled:  # a second cancellation would break off the method's `finally`
-            self.cancel()
-
-    def extend(self, deadline_ms: int) -> bool:
-        """Move the deadline, when the turn streams a result. Returns whether the caller still waits."""
-        if self.reply.done():
-            return False
-        self.deadline_ms = deadline_ms
-        self.stop_timer()
-        return True
-
-    def stop_timer(self) -> None:
-        """Cancel the timer. The next wait of the turn starts another one, if the turn has a deadline."""
-        if self.timer is not None:
-            self.timer.cancel()
-            self.timer = None
-
-
-_current_turn: contextvars.ContextVar[Turn | None] = contextvars.ContextVar("callboard_turn", default=None)
-
-
-enter_turn = _current_turn.set
-"""Notes that this task, and the tasks that it starts, run for a turn."""
-turn_of_task = _current_turn.get
-"""Returns the turn that this task runs for, or that started it. None outside of actors."""

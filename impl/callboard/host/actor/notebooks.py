@@ -9,17 +9,26 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from callboard.host.common.logs import library_logger
 
-if TYPE_CHECKING:
-    from callboard.host.host import Host  # which imports this module
-
 log = library_logger(__name__)
 
-_running: dict[Host, tuple[asyncio.AbstractEventLoop, Sequence[type]]] = {}
-"""The hosts of this notebook with their event loops and actor classes. Empty in other programs."""
+
+class NotebookHost(Protocol):
+    """What is needed to identify an outdated host and stop it."""
+
+    namespace: str
+
+    @property
+    def name(self) -> str: ...
+
+    async def leave(self) -> bool: ...
+
+
+_running: dict[NotebookHost, tuple[asyncio.AbstractEventLoop, Sequence[type], int]] = {}
+"""The hosts of this notebook with their event loops, actor classes and leave timeouts. Empty in other programs."""
 
 
 def is_notebook() -> bool:
@@ -34,7 +43,7 @@ def class_defined(actor_class: type) -> None:
         log.warning(text, host=host.name, actor_class=actor_class.__qualname__)
 
 
-async def host_starts(host: Host, classes: Sequence[type]) -> None:
+async def host_starts(host: NotebookHost, classes: Sequence[type], leave_timeout_ms: int) -> None:
     """Have the hosts of the same namespace leave that run former definitions of these classes, and wait for them."""
     if not is_notebook():
         return
@@ -42,20 +51,20 @@ async def host_starts(host: Host, classes: Sequence[type]) -> None:
         if former.namespace == host.namespace and (found := _running.pop(former, None)) and not found[0].is_closed():
             leaving = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(former.leave(), found[0]))
             # The present cell may block the former host's event loop.
-            await asyncio.wait([leaving], timeout=former.settings.leave_timeout_ms / 1000)
-    _running[host] = asyncio.get_running_loop(), classes
+            await asyncio.wait([leaving], timeout=found[2] / 1000)
+    _running[host] = asyncio.get_running_loop(), classes, leave_timeout_ms
 
 
-def host_stopped(host: Host) -> None:
+def host_stopped(host: NotebookHost) -> None:
     """Forget a host. Idempotent."""
     _running.pop(host, None)
 
 
-def _outdated(classes: Iterable[type]) -> list[Host]:
+def _outdated(classes: Iterable[type]) -> list[NotebookHost]:
     """Return the hosts that run other classes of the same names."""
     newest = {(each.__module__, each.__qualname__): each for each in classes}
     return [
         host
-        for host, (_, runs) in _running.copy().items()
+        for host, (_, runs, _) in _running.copy().items()
         if any(newest.get((each.__module__, each.__qualname__), each) is not each for each in runs)
     ]

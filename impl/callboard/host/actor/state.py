@@ -22,20 +22,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, cast
+from typing import Any, Protocol, TypeGuard, TypeVar, cast
 
 import msgspec
 from attrs import define, field
 
+from callboard.host.common.errors import StoreError
 from callboard.host.serialization.encoding import decode_plain, encode, text_about
 from callboard.host.serialization.round_trip import encoding_problem, stray_attribute, takes_any_attribute
 from callboard.host.serialization.type_checks import checked_codec
 from callboard.host.serialization.type_hints import computed_fields, substituted
 from callboard.host.serialization.unknown_fields import UnknownFields, unknown_fields, with_unknown
-from callboard.host.stores.base import ActorKey, StoreError
-
-if TYPE_CHECKING:
-    from callboard.host.runtime.activation import ActorContext  # which imports this module
+from callboard.host.stores.base import ActorKey
 
 T = TypeVar("T")
 Result = TypeVar("Result")
@@ -201,6 +199,27 @@ class Persistent:
             raise ValueError(f"in the result of `upgrade` of version {version}: {error}") from error
 
 
+class StateAccess(Protocol):
+    """What a persistent attribute needs from its actor's context. Underscores hide members from actors."""
+
+    @property
+    def _deleted(self) -> bool: ...
+
+    @property
+    def _finishing(self) -> bool: ...
+
+    @property
+    def _in_doubt(self) -> bool: ...
+
+    async def _load(self) -> bytes | None: ...
+
+    async def save(self, value: bytes) -> None: ...
+
+    async def _learn_finish(self) -> None: ...
+
+    def _end_outdated(self) -> None: ...
+
+
 @define(eq=False)
 class PersistentAttribute:
     """The persistent attribute of one activation."""
@@ -208,7 +227,7 @@ class PersistentAttribute:
     declared: Persistent
     actor: object
     key: ActorKey
-    context: ActorContext
+    context: StateAccess
     shared: Callable[[], bool]
     """Whether other turns than the present one run in the activation."""
     undone: int = field(init=False, default=0)

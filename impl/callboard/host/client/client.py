@@ -5,60 +5,36 @@ from __future__ import annotations
 import asyncio
 import functools
 from asyncio import _get_running_loop  # None where no loop runs
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from operator import attrgetter
-from typing import Any, Protocol, TypeVar, cast
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Protocol, TypeVar, Unpack, cast
 
 from attrs import define, field, frozen
 
-from callboard.core.hosts.leases import stood_still
 from callboard.core.state.slot_records import slot_of
 from callboard.core.state.table_view import HostEntry, TableView
-from callboard.host.actor.definition import (
-    NO_CHAIN,
-    PAYLOAD_BYTES_MAX,
-    Actor,
-    ActorType,
-    Chain,
-    Method,
-    turn_of_task,
-    type_name,
-)
+from callboard.host.actor.base import Actor
+from callboard.host.actor.definition import ActorType, type_name
+from callboard.host.actor.turn import turn_of_task
 from callboard.host.client import tracing as spans
-from callboard.host.client.results import Results, Sink
-from callboard.host.client.stream import CallStream, message_bytes_max
-from callboard.host.common.errors import (
-    ActivationFailedError,
-    ActorFailedError,
-    BadCallError,
-    BusyError,
-    CallError,
-    NotOwnerError,
-    NotServedError,
-    OutcomeUnknownError,
-    ReentrancyError,
-    ResultError,
-)
+from callboard.host.client.pool import ConnectionPool
+from callboard.host.client.proxy import ActorProxy
+from callboard.host.client.settings import CallSettings
+from callboard.host.common.errors import BadCallError, NotOwnerError, NotServedError, StoreError
+from callboard.host.common.invocation import NO_CHAIN, CallOptions, Invocation, check_options
 from callboard.host.common.limits import answer_ms
 from callboard.host.common.logs import library_logger
-from callboard.host.common.remote_errors import Raised
-from callboard.host.common.validation import check_numbers, check_texts
-from callboard.host.stores.base import ActorKey, StoreError, check_key
-from callboard.protos.generated import actors_pb2
-from callboard.protos.generated.actors_pb2 import InvokeRequest
+from callboard.host.common.results import Results
+from callboard.host.common.stats import CallFigures
+from callboard.host.stores.base import ActorKey, check_key
 from callboard.system import System
-from callboard.transport import Code, StatusError
-from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import RenewedCertificates
 from callboard.util.forks import check_not_forked
-from callboard.util.futures import TimeLimit
-from callboard.util.log_throttle import LastingTrouble, Refusals
+from callboard.util.log_throttle import Refusals
+
+log = library_logger(__name__)
 
 # A client that remembers so many redirections forgets them all: hosts redirect its calls again.
 HINTS_MAX = 10_000
-UNREACHED_S = 3.0
-PAYLOAD_BYTES_LIMIT = 1024 * 1024 * 1024
-"""The largest `CallSettings.payload_bytes_max`: gRPC has 32 bits for the size of a message."""
 CLOSED = "this process calls no actors any more: its host or router is closed"
 NOT_STARTED = "this process has not started its host or router: use `async with`"
 OTHER_LOOP = (
@@ -66,14 +42,8 @@ OTHER_LOOP = (
     "actors be used: from here use `router.run(call)` of `in_thread` or SyncRouter, or "
     "`asyncio.run_coroutine_threadsafe(call, loop)`"
 )
-GONE_MS = 500
-"""After a host has left, a call waits this much longer for its answer; then the call fails as "may have run"."""
 NOBODY_MS = 1000
 """After so long a client logs that a call waits because no host has the type of its actor."""
-REFUSALS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED})
-"""The codes with which a host refuses a call before it looks for the actor."""
-
-log = library_logger(__name__)
 
 A = TypeVar("A", bound=Actor)
 
@@ -82,7 +52,7 @@ _slot_of_called = functools.lru_cache(maxsize=1024)(slot_of)
 
 
 class Tables(Protocol):
-    """Has the tables by which a client finds actors: a `Host`, or the `TableWatch` of a router."""
+    """Has the tables by which a client finds actors: a host's `Membership`, or the `TableWatch` of a router."""
 
     @property
     def view(self) -> TableView | None:
@@ -98,97 +68,6 @@ class Tables(Protocol):
 
     async def changed(self, timeout_s: float) -> None:
         """Return when another table is installed, or the time is over."""
-
-
-@define(eq=False)
-class Invocation:
-    """One call of an actor's method, from its caller to the turn that runs it.
-
-    `arguments`: encoded. `deadline_ms`: on the clock of the process that has this record. `chain`: to which the call
-    belongs. `result_bytes_max`: the largest result that the caller accepts. `results`: takes the results of a method
-    that streams them. `trace_context`: by which the turn continues the caller's trace (`callboard.host.client.tracing`).
-    `clock_error_ms`: how much earlier `deadline_ms` is than the caller's, so that a caller with a fast clock gets a
-    refusal in time. A method that has begun by then may run this much longer.
-    """
-
-    actor_type: str
-    actor_id: str
-    method: str
-    arguments: bytes
-    deadline_ms: int
-    chain: Chain = NO_CHAIN
-    result_bytes_max: int = PAYLOAD_BYTES_MAX
-    results: Sink | None = None
-    trace_context: Mapping[str, str] | None = None
-    clock_error_ms: int = 0
-
-    @classmethod
-    def received(
-        cls, request: InvokeRequest, deadline_ms: int, clock_error_ms: int, result_bytes_max: int, results: Sink | None
-    ) -> Invocation:
-        """Make the record of a call from another process, whose deadline is converted to this process's clock."""
-        chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
-        return cls(
-            request.actor_type,
-            request.actor_id,
-            request.method,
-            request.arguments,
-            deadline_ms,
-            chain,
-            result_bytes_max,
-            results,
-            dict(request.trace_context),
-            clock_error_ms,
-        )
-
-    def request(self) -> InvokeRequest:
-        """The call on its way to another process."""
-        return InvokeRequest(
-            actor_type=self.actor_type,
-            actor_id=self.actor_id,
-            method=self.method,
-            arguments=self.arguments,
-            chain_id=self.chain.chain_id,
-            depth=self.chain.depth,
-            path=self.chain.path,
-            trace_context=self.trace_context,
-        )
-
-
-@frozen
-class CallSettings:
-    """How a process calls actors.
-
-    `timeout_ms`: of a call whose reference has none. `pause_ms`: before the client retries a call that no host
-    served; doubled up to `pause_max_ms`. `payload_bytes_max`: of the arguments of a call that this process sends or
-    accepts, and of a result that it accepts. `dial`: by a host's address in the tables, another one to dial it at
-    (proxies, address translation).
-    """
-
-    timeout_ms: int = 10_000
-    pause_ms: int = 20
-    pause_max_ms: int = 500
-    payload_bytes_max: int = PAYLOAD_BYTES_MAX
-    dial: Mapping[str, str] = field(factory=dict)
-
-    def __attrs_post_init__(self) -> None:
-        check_numbers(self, above_0=("timeout_ms", "pause_ms", "pause_max_ms", "payload_bytes_max"))
-        if self.payload_bytes_max > PAYLOAD_BYTES_LIMIT:
-            raise ValueError(f"payload_bytes_max: {self.payload_bytes_max} is above {PAYLOAD_BYTES_LIMIT}")
-        check_texts("dial", self.dial)
-
-
-@define
-class CallFigures:
-    """Counts of one client since its start. `healed`: calls that a host redirected to the owner, because the table here
-    was older."""
-
-    local: int = 0
-    remote: int = 0
-    retried: int = 0
-    healed: int = 0
-    unanswered: int = 0
-    """Calls that failed because no host served them until their deadline, or because their host's reply never came."""
 
 
 @frozen
@@ -216,40 +95,49 @@ class Client:
     """Whether this is the client of a host under `callboard dev`. A breakpoint may move a turn's deadline there, so
     the turn's calls do not inherit that deadline; they are cancelled with the turn."""
     _traced: bool = field(init=False, factory=spans.are_wanted)
-    _streams: dict[HostEntry, CallStream] = field(factory=dict)
-    """For each host the stream that takes new calls."""
-    _open: dict[CallStream, HostEntry] = field(factory=dict)
-    """All streams, also those that only wait for the replies of their last calls."""
-    _gone: dict[HostEntry, asyncio.TimerHandle] = field(factory=dict)
-    _unreached: dict[HostEntry, tuple[LastingTrouble, str]] = field(factory=dict)
     other_loop: str = field(init=False, default=OTHER_LOOP)
     """The error for a call in another event loop. A test cluster has other advice."""
     _warned: Refusals = field(init=False, factory=Refusals)
     _closed: bool = field(init=False, default=False)
-    _references: dict[type[Actor], type[_Reference]] = field(factory=dict)
+    _references: dict[type[Actor], type[ActorProxy]] = field(factory=dict)
     _hints: dict[tuple[str, int], _Hint] = field(factory=dict)
     _followed: int = 0
     """The version of the last table."""
+    pool: ConnectionPool = field(init=False)
 
-    def actor(self, actor_class: type[A], actor_id: str, *, timeout_ms: int | None = None) -> A:
+    def __attrs_post_init__(self) -> None:
+        self.pool = ConnectionPool(
+            namespace=self.namespace,
+            system=self.system,
+            settings=self.settings,
+            certificates=self.certificates,
+            figures=self.figures,
+        )
+
+    def bind_loop(self) -> None:
+        """Restrict this client to the running event loop."""
+        self.loop = asyncio.get_running_loop()
+
+    def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
         """A reference to one actor, to be used like the actor itself: its methods are calls.
 
         Raises:
             BadCallError: an id that no store can keep: empty, too long, or no valid text; or a `timeout_ms` that is no
                 whole number.
-            TypeError: a class that no host can run.
+            TypeError: a class that no host can run, or an option that is not in `CallOptions`.
         """
         made = self._references.get(actor_class)
         if made is None:
-            made = self._references[actor_class] = type("_Reference", (_Reference,), {}, kind=ActorType.of(actor_class))
+            made = self._references[actor_class] = type("ActorProxy", (ActorProxy,), {}, kind=ActorType.of(actor_class))
         try:
             check_key(ActorKey(self.namespace, type_name(actor_class), actor_id))
         except StoreError as error:
             raise BadCallError(str(error)) from None
-        if timeout_ms is not None and not isinstance(timeout_ms, int):
-            raise BadCallError(f"timeout_ms: {timeout_ms!r:.80} is not a whole number")
+        check_options(options)
+        if options.get("timeout_ms") is None:
+            options["timeout_ms"] = self.settings.timeout_ms
         # A member of an enum becomes a plain str, as it does on its way to another host.
-        return cast("A", made(self, str.__str__(actor_id), timeout_ms))
+        return cast("A", made(self._invoke, str.__str__(actor_id), options))
 
     def owner(self, actor_type: str, actor_id: str) -> HostEntry | None:
         """The actor's owner by the local table; None if it has none. Raises TypeError unless both arguments are str."""
@@ -269,9 +157,9 @@ class Client:
         actor_id: str,
         method: str,
         arguments: bytes,
-        timeout_ms: int | None = None,
         *,
         results: Results | None = None,
+        **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, bytes]:
         """Make one call with encoded arguments, and return the encoded result. `results`: for a method that streams
         them.
@@ -283,19 +171,32 @@ class Client:
             CallError: its class says whether the method may have run.
             RuntimeError: as `check_loop`.
         """
+        check_options(options)
+        return self._invoke(actor_type, actor_id, method, arguments, options, results)
+
+    def _invoke(  # noqa: PLR0917  # has the signature `Invoke`
+        self,
+        actor_type: str,
+        actor_id: str,
+        method: str,
+        arguments: bytes,
+        options: CallOptions,
+        results: Results | None,
+    ) -> Coroutine[Any, Any, bytes]:
         if _get_running_loop() is not self.loop:
             self.check_loop()
         limit = self.settings.payload_bytes_max
         if len(arguments) > limit:
             raise BadCallError(f"arguments of {actor_type}.{method}: {len(arguments)} bytes; the limit is {limit}")
         now_ms = self.system.clock.now_ms()
+        timeout_ms = options.get("timeout_ms")
         deadline_ms = now_ms + (self.settings.timeout_ms if timeout_ms is None else timeout_ms)
         turn, chain = turn_of_task(), NO_CHAIN
         if turn is not None and not (turn.over or turn.is_saving or turn.handled):  # a task may outlive its method
             chain = turn.chain_of_calls(self.system.token)
             if turn.began and turn.deadline_ms is not None and not self.is_debugged:  # not in `on_activate`
                 deadline_ms = min(deadline_ms, turn.deadline_ms)
-        call = Invocation(actor_type, actor_id, method, arguments, deadline_ms, chain, limit, results)
+        call = Invocation(actor_type, actor_id, method, arguments, deadline_ms, chain, limit, results, options)
         if self._traced:
             return spans.in_call(call, functools.partial(self._call, call, now_ms))
         return self._call(call, now_ms)
@@ -403,263 +304,22 @@ class Client:
             self.figures.local += 1
             return self.local_call(call)
         self.figures.remote += 1
-        return self._sent(owner, call)
+        return self.pool.send(owner, call)
 
-    async def _sent(self, owner: HostEntry, call: Invocation) -> bytes:
-        timeout_ms = call.deadline_ms - self.system.clock.now_ms()
-        try:
-            reply = await self._stream(owner).call(call.request(), timeout_ms, cast("Results | None", call.results))
-        except StatusError as error:
-            self.figures.unanswered += error.sent
-            if not error.sent and error.code not in REFUSALS:
-                self._note_unreached(owner, error.text)
-            raise _failed(error, owner) from None
-        if self._unreached:
-            self._unreached.pop(owner, None)
-        if reply.HasField("failure"):
-            raise failure_error(reply.failure)
-        return reply.result
-
-    def _note_unreached(self, owner: HostEntry, reason: str) -> None:
-        trouble, _ = self._unreached.get(owner) or (LastingTrouble(UNREACHED_S), "")
-        trouble.failed(self.system.clock.now_ms() / 1000)
-        self._unreached[owner] = trouble, reason
-
-    def unreached(self) -> dict[str, str]:
-        """By name, the hosts that calls have not reached for UNREACHED_S, and why."""
-        now_s = self.system.clock.now_ms() / 1000
-        return {owner.name: reason for owner, (trouble, reason) in self._unreached.items() if trouble.lasts(now_s)}
-
-    def _stream(self, owner: HostEntry) -> CallStream:
-        """The stream for new calls to a host; another one after the last has ended or the TLS files were renewed."""
-        stream = self._streams.get(owner)
-        certificates = self.certificates.current() if self.certificates is not None else None
-        if stream is not None and not stream.over and stream.certificates is certificates:
-            return stream
-        if stream is not None:
-            stream.retire()
-        limit = self.settings.payload_bytes_max
-        channel = self.system.wire.dial(
-            self.settings.dial.get(owner.address, owner.address),
-            message_bytes=message_bytes_max(limit),
-            certificates=self.certificates,
-            expects=HostIdentity(self.namespace, owner.name),
-        )
-        stream = CallStream(channel, self.namespace, limit, certificates, self._ended)
-        self._streams[owner] = stream
-        self._open[stream] = owner
-        return stream
-
-    def _ended(self, stream: CallStream) -> None:
-        owner = self._open.pop(stream)
-        if self._streams.get(owner) is stream:
-            del self._streams[owner]
-
-    def follow(self, view: TableView, leave_ms: int) -> None:
+    def follow(self, view: TableView, leave_ms: int, *, is_debugged: bool = False) -> None:
         """Give up calls to hosts that are not in the new table, once their last turns must have ended.
 
         `leave_ms`: how long turns may go on in a host that leaves. A host that was removed because it was silent may be
         frozen: without this, its callers would wait until their deadline.
         """
+        self.is_debugged = is_debugged
         if view.version < self._followed:  # it is another cluster's, and so are the hints
             self._hints.clear()
         self._followed = view.version
         self._hints = {key: hint for key, hint in self._hints.items() if hint.version > view.version}
-        # With the name, because a cluster that begins anew gives the same incarnations to other hosts.
-        member = attrgetter("incarnation", "name")
-        stay = {member(each) for each in (*view.hosts.values(), *(hint.owner for hint in self._hints.values()))}
-        self._unreached = {owner: why for owner, why in self._unreached.items() if member(owner) in stay}
-        for owner in self._open.values():  # in this order, and not in a set's: a simulation is the same in each process
-            if member(owner) not in stay and owner not in self._gone:
-                self._give_up_in(leave_ms + GONE_MS, owner)
-
-    def _give_up_in(self, patience_ms: int, owner: HostEntry) -> None:
-        due_ms = self.system.clock.now_ms() + patience_ms
-        self._gone[owner] = asyncio.get_running_loop().call_later(patience_ms / 1000, self._give_up, owner, due_ms)
-
-    def _give_up(self, owner: HostEntry, due_ms: int) -> None:
-        if stood_still(due_ms, self.system.clock.now_ms()):
-            self._give_up_in(GONE_MS, owner)
-            return
-        self._gone.pop(owner, None)
-        for stream in [each for each, to in self._open.items() if to == owner]:
-            stream.give_up()
+        self.pool.keep_only((*view.hosts.values(), *(hint.owner for hint in self._hints.values())), leave_ms)
 
     async def close(self, grace_ms: int = 0) -> None:
         """Refuse new calls, wait for `grace_ms` at most for those that run, and give up the rest. Idempotent."""
         self._closed = True
-        for timer in self._gone.values():
-            timer.cancel()
-        self._gone.clear()
-        await asyncio.gather(*(stream.close(grace_ms) for stream in list(self._open)))
-
-
-class _Reference:
-    """Stands for an actor. `Client.actor` makes a subclass for each actor type, whose methods make calls.
-
-    Its own attributes begin with two underscores: Python gives them names that no method of an actor has.
-    """
-
-    __kind: ActorType
-    __target: tuple[Client, str, str, int]
-
-    def __init_subclass__(cls, kind: ActorType) -> None:
-        """Give the class a method for each of the actor's. It has the name of that one, by which Python warns if an
-        `await` was forgotten."""
-        cls.__kind = kind
-        for name, called in kind.methods.items():
-            makes_call = cls.__streaming(called) if called.streams else cls.__returning(called)
-            setattr(cls, name, functools.wraps(called.function)(makes_call))
-
-    def __init__(self, client: Client, actor_id: str, timeout_ms: int | None) -> None:
-        timeout_ms = client.settings.timeout_ms if timeout_ms is None else timeout_ms
-        self.__dict__["_Reference__target"] = client, self.__kind.name, actor_id, timeout_ms  # without `__setattr__`
-
-    def __setattr__(self, name: str, value: object) -> None:
-        """Refuse an assignment, which would not reach the actor. A test may replace a method."""
-        if name not in self.__kind.methods:
-            raise AttributeError(f"a reference cannot set {self.__kind.name}.{name}: callers need a @method for that")
-        super().__setattr__(name, value)
-
-    def __getattr__(self, name: str) -> Any:
-        """Say what is wrong with a name that is no method of the actor."""
-        if name.startswith("__"):  # modules such as copy look for them, also before there are other attributes
-            raise AttributeError(name)
-        if hasattr(self.__kind.actor_class, name):
-            if not callable(getattr(self.__kind.actor_class, name)):
-                raise AttributeError(f"{self.__kind.name}.{name} is no method: callers need a @method that returns it")
-            is_hidden = getattr(getattr(self.__kind.actor_class, name), "__name__", name) != name
-            why = "its decorator needs functools.wraps" if is_hidden else "only the actor itself can use it"
-            raise AttributeError(f"{self.__kind.name}.{name} has no @method: {why}")
-        raise AttributeError(f"actor type {self.__kind.name} has no method {name!r}")
-
-    def __deepcopy__(self, _memo: object) -> _Reference:
-        """The same reference: it does not change, and `dataclasses.asdict` copies what it finds."""
-        return self
-
-    def __dir__(self) -> list[str]:
-        """The actor's methods: Python completes names by them, and says which one was meant by a wrong one."""
-        return list(self.__kind.methods)
-
-    @staticmethod
-    def __returning(called: Method) -> Callable[..., Any]:
-        async def call(self: _Reference, /, *arguments: Any, **keywords: Any) -> Any:
-            payload = called.encode_arguments(arguments, keywords)
-            client, actor_type, actor_id, timeout_ms = self.__target
-            return _decoded(called, await client.call(actor_type, actor_id, called.name, payload, timeout_ms))
-
-        return call
-
-    @staticmethod
-    def __streaming(called: Method) -> Callable[..., Any]:
-        """The call ends with the last result, or when the reader stops."""
-
-        async def call(self: _Reference, /, *arguments: Any, **keywords: Any) -> AsyncIterator[Any]:
-            payload = called.encode_arguments(arguments, keywords)
-            client, actor_type, actor_id, timeout_ms = self.__target
-            results = Results(timeout_ms)
-            call = asyncio.ensure_future(
-                client.call(actor_type, actor_id, called.name, payload, timeout_ms, results=results)
-            )
-            call.add_done_callback(lambda _: results.end())
-            try:
-                while (result := await results.take()) is not None:
-                    yield _decoded(called, result)
-                await call
-            finally:
-                call.cancel()
-                await asyncio.gather(call, return_exceptions=True)
-
-        return call
-
-    def __repr__(self) -> str:
-        _, actor_type, actor_id, _ = self.__target
-        return f"<reference to actor {actor_type}/{actor_id}>"
-
-
-def _decoded(called: Method, result: bytes) -> Any:
-    """Raises ActorFailedError if the result does not fit the annotation, which may be another one in the host."""
-    try:
-        value = called.decode_result(result)
-    except ResultError as error:
-        raise ActorFailedError(type(error).__name__, str(error)) from error
-    if called.result.has_objects and (turn := turn_of_task()) is not None:
-        turn.receive(value, result, called.result.decode)
-    return value
-
-
-def _failed(error: StatusError, owner: HostEntry) -> CallError:
-    """Return the error for a call that ended with a gRPC status instead of the host's reply."""
-    host = f"host {owner.name} at {owner.address}"
-    if error.code in REFUSALS:
-        return BadCallError(f"{host} refuses the call: {error.text}")
-    if error.sent:
-        lost = f"the connection to {host} broke" if error.code is Code.UNAVAILABLE else f"{host}: {error.text}"
-        return OutcomeUnknownError(f"{lost}. Whether the method has run is not known")
-    return NotServedError(f"{host} cannot be reached: {error.text}")
-
-
-_ERRORS: dict[int, type[CallError]] = {
-    actors_pb2.Failure.NOT_SERVED: NotServedError,
-    actors_pb2.Failure.BUSY: BusyError,
-    actors_pb2.Failure.BAD_CALL: BadCallError,
-    actors_pb2.Failure.REENTRANCY: ReentrancyError,
-}
-
-
-def failure_error(failure: actors_pb2.Failure) -> CallError:
-    """The error that a failure on the wire stands for."""
-    if failure.kind == actors_pb2.Failure.NOT_OWNER:
-        owner = HostEntry(failure.owner, failure.owner_name, failure.owner_address) if failure.owner else None
-        return NotOwnerError(failure.text, failure.version, owner, at_turn=failure.at_turn)
-    if failure.kind in {actors_pb2.Failure.ACTOR_FAILED, actors_pb2.Failure.ACTIVATION_FAILED}:
-        before = failure.kind == actors_pb2.Failure.ACTIVATION_FAILED
-        raised = Raised(failure.error_class, failure.error_state, failure.traceback)
-        return (ActivationFailedError if before else ActorFailedError)(failure.error_type, failure.text, raised)
-    return _ERRORS.get(failure.kind, OutcomeUnknownError)(failure.text)
-
-
-def failure_message(error: CallError) -> actors_pb2.Failure:
-    """The inverse of `failure_error`."""
-    if isinstance(error, NotOwnerError):
-        failure = actors_pb2.Failure(kind=actors_pb2.Failure.NOT_OWNER, text=str(error), version=error.version)
-        if error.owner is not None:
-            failure.owner, failure.owner_name = error.owner.incarnation, error.owner.name
-            failure.owner_address, failure.at_turn = error.owner.address, error.at_turn
-        return failure
-    if isinstance(error, ActorFailedError):
-        before = isinstance(error, ActivationFailedError)
-        kind = actors_pb2.Failure.ACTIVATION_FAILED if before else actors_pb2.Failure.ACTOR_FAILED
-        return actors_pb2.Failure(
-            kind=kind,
-            text=error.text,
-            error_type=error.error_type,
-            error_class=error.raised.class_name,
-            error_state=error.raised.state,
-            traceback=error.raised.traceback,
-        )
-    for number, error_class in _ERRORS.items():
-        if isinstance(error, error_class):
-            return actors_pb2.Failure(kind=cast("Any", number), text=str(error))
-    return actors_pb2.Failure(kind=actors_pb2.Failure.UNKNOWN_OUTCOME, text=str(error))
-
-
-class Changes:
-    """Wakes the tasks that wait for a change."""
-
-    def __init__(self) -> None:
-        self._event = asyncio.Event()
-
-    def notify(self) -> None:
-        """Wake all who wait."""
-        self._event.set()
-        self._event = asyncio.Event()
-
-    async def wait(self, timeout_s: float | None = None) -> None:
-        """Return at the next `notify`, or when the time is over."""
-        event = self._event
-        try:
-            async with TimeLimit(timeout_s):
-                await event.wait()
-        except TimeoutError:
-            pass
+        await self.pool.close(grace_ms)

@@ -18,9 +18,9 @@ from typing import TypeAlias
 from attrs import define
 from google.protobuf.message import DecodeError
 
-from callboard.host.client.results import Results, Sink
 from callboard.host.common.limits import answer_ms
 from callboard.host.common.logs import library_logger
+from callboard.host.common.results import Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, StreamCall
 from callboard.transport.tls import Certificates

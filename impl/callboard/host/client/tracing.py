@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import SpanKind
 
-    from callboard.host.actor.definition import Turn
-    from callboard.host.client.client import Invocation
+    from callboard.host.actor.turn import Turn
+    from callboard.host.common.invocation import Invocation
 
 Result = TypeVar("Result")
 

@@ -1,4 +1,4 @@
-"""Errors of calls to actors (`DefiniteOrUnknown`).
+"""Errors of hosts, of state stores, and of calls to actors (`DefiniteOrUnknown`).
 
 After a definite failure the method surely did not run: the call may be made again. The client does so by itself only if
 no host served the actor, until the call's deadline. After any other failure the method may have run, may still run, or
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from callboard.core.state.table_view import HostEntry
 from callboard.host.common.remote_errors import Raised, sendable
+from callboard.util.log_throttle import NotYetError
 
 
 class CallError(Exception):
@@ -115,3 +116,33 @@ class ActivationFailedError(ActorFailedError):
 class ResultError(Exception):
     """A method returned what does not fit its annotation, cannot be encoded, or is too large. Callers see an
     ActorFailedError of this type."""
+
+
+class HostStoppedError(Exception):
+    """The host stopped before the program asked for that. The message says why, for example because another process
+    took its name."""
+
+
+class StoreError(Exception):
+    """The state store refused an access, or could not do it."""
+
+
+class StaleFenceError(StoreError):
+    """Another host has used a higher fence for this actor: this one must not act for it any more."""
+
+
+class StoreTakenError(StaleFenceError):
+    """Another placement cluster has taken the store: no host of this one may use it any more."""
+
+
+class VersionConflictError(StoreError):
+    """The stored state has changed since it was read."""
+
+
+class StoreUnavailableError(StoreError):
+    """The store cannot be reached, is full, or is damaged; the message names it and the reason. A write may have been
+    done all the same."""
+
+
+class StoreNotYetError(NotYetError, StoreUnavailableError):
+    """The store cannot be opened yet, because its server does not answer. It may be later."""

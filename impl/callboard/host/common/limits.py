@@ -15,10 +15,10 @@ from callboard.host.common.errors import (
     CallError,
     OutcomeUnknownError,
     ReentrancyError,
+    StoreUnavailableError,
 )
 from callboard.host.common.stats import TypeFigures
 from callboard.host.common.validation import check_numbers
-from callboard.host.stores.base import StoreUnavailableError
 
 FAILURES: dict[type[Exception], str] = {
     ActorFailedError: "exception",

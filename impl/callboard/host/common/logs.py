@@ -10,9 +10,8 @@ from typing import Any
 
 from attrs import define, field
 
-from callboard.host.common.errors import RightLostError
+from callboard.host.common.errors import RightLostError, StaleFenceError, StoreUnavailableError
 from callboard.host.common.remote_errors import traceback_text
-from callboard.host.stores.base import StaleFenceError, StoreUnavailableError
 from callboard.util.log_throttle import Refusals
 
 WARNINGS_PER_MINUTE = 60

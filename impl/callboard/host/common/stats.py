@@ -46,3 +46,16 @@ class TypeFigures:
     waiting: int = 0
     waits: Durations = field(factory=Durations)
     methods: defaultdict[str, MethodFigures] = field(factory=lambda: defaultdict(MethodFigures))
+
+
+@define
+class CallFigures:
+    """Counts of one client since its start. `healed`: calls that a host redirected to the owner, because the table here
+    was older."""
+
+    local: int = 0
+    remote: int = 0
+    retried: int = 0
+    healed: int = 0
+    unanswered: int = 0
+    """Calls that failed because no host served them until their deadline, or because their host's reply never came."""

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 from attrs import define, field, frozen
 
 from callboard.core.hosts.leases import BLOCKED_MS
-from callboard.host.actor.definition import Turn
+from callboard.host.actor.turn import Turn
 from callboard.host.common.logs import library_logger
 from callboard.system import Clock, System
 from callboard.util.forks import end_forked

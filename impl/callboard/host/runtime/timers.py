@@ -22,7 +22,7 @@ AGAIN_MS = 200
 
 @define(eq=False)
 class Timers:
-    """Starts timers. `own_turn`: see `Runtime.own_turn`. `per_actor_max`: the most timers of one actor.
+    """Starts timers. `own_turn`: see `TurnExecutor.own_turn`. `per_actor_max`: the most timers of one actor.
 
     A periodic timer starts anew when its turn is over, so that its turns never pile up. If no turn may begin when the
     timer fires (the lease is nearly over), that turn is left out; a timer without a period tries again after AGAIN_MS.

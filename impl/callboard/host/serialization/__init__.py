@@ -1,0 +1,1 @@
+"""Encodes arguments, results and state by their type annotations, and checks that they survive a round trip."""

@@ -1,0 +1,1 @@
+"""The `StateStore` interface, its memory, SQLite and PostgreSQL implementations, and store ownership."""

@@ -17,18 +17,15 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, LiteralString, Protocol, TypeAlias, cast
+from typing import LiteralString, Protocol, TypeAlias, cast
 
 from attrs import evolve, frozen
 
 from callboard.core.state.slot_records import SLOT_BITS_MAX, StoreFloor, slot_of
 from callboard.core.state.store_owners import IN_MEMORY
 from callboard.core.state.versions import COUNTER_BITS
+from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, VersionConflictError
 from callboard.host.common.validation import number_problem
-from callboard.util.log_throttle import NotYetError
-
-if TYPE_CHECKING:
-    from callboard.host.runtime.activation import ActorContext  # which imports this module
 
 DELETED_KEPT_MS = 30 * 24 * 3600 * 1000
 """How long databases keep the fences of deleted actors at least, unless an application says otherwise."""
@@ -47,31 +44,6 @@ SCHEDULE_BYTES_MAX = 255
 TIME_MAX_MS = 1 << 62
 
 SqlValue: TypeAlias = str | bytes | int | None
-
-
-class StoreError(Exception):
-    """The state store refused an access, or could not do it."""
-
-
-class StaleFenceError(StoreError):
-    """Another host has used a higher fence for this actor: this one must not act for it any more."""
-
-
-class StoreTakenError(StaleFenceError):
-    """Another placement cluster has taken the store: no host of this one may use it any more."""
-
-
-class VersionConflictError(StoreError):
-    """The stored state has changed since it was read."""
-
-
-class StoreUnavailableError(StoreError):
-    """The store cannot be reached, is full, or is damaged; the message names it and the reason. A write may have been
-    done all the same."""
-
-
-class StoreNotYetError(NotYetError, StoreUnavailableError):
-    """The store cannot be opened yet, because its server does not answer. It may be later."""
 
 
 @frozen
@@ -140,6 +112,24 @@ class Finish:
     required: bool
     value: bytes | None
     expected_version: int
+
+
+class FencedActor(Protocol):
+    """What `fence_check` and `finish` need from an actor. Pass its `ActorContext`."""
+
+    @property
+    def namespace(self) -> str: ...
+
+    @property
+    def actor_type(self) -> str: ...
+
+    @property
+    def actor_id(self) -> str: ...
+
+    @property
+    def fence(self) -> int: ...
+
+    def _begin_finish(self) -> Finish: ...
 
 
 @frozen
@@ -320,13 +310,13 @@ async def reminders_of(store: StateStore, key: ActorKey) -> tuple[Reminder, ...]
         query = evolve(query, after=page[-1].place)
 
 
-def fence_arguments(actor: ActorContext) -> tuple[SqlValue, ...]:
+def fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     """What `fence_check` passes to the database: namespace, type, id and fence. Raises StoreError."""
     check_key(ActorKey(actor.namespace, actor.actor_type, actor.actor_id))
     return actor.namespace, actor.actor_type, actor.actor_id, actor.fence
 
 
-def finish_arguments(actor: ActorContext) -> tuple[SqlValue, ...]:
+def finish_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     """What `finish` passes to the database. Raises what `ActorContext._begin_finish` does."""
     finish = actor._begin_finish()  # noqa: SLF001
     reminder, following = finish.reminder, finish.following

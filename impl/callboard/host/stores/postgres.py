@@ -14,8 +14,8 @@ from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from callboard.core.state.slot_records import StoreFloor
 from callboard.core.state.store_owners import FAILOVER
+from callboard.host.common.errors import StaleFenceError, StoreNotYetError, StoreUnavailableError, VersionConflictError
 from callboard.host.common.validation import SettingError, number_problem
-from callboard.host.runtime.activation import ActorContext
 from callboard.host.stores.base import (
     DELETED_KEPT_MS,
     DELETED_VERSION_MIN,
@@ -23,14 +23,11 @@ from callboard.host.stores.base import (
     WAITING_MAX,
     ActorKey,
     ActorQuery,
+    FencedActor,
     Reminder,
     ReminderQuery,
-    StaleFenceError,
     StateStore,
     Stored,
-    StoreNotYetError,
-    StoreUnavailableError,
-    VersionConflictError,
     check_key,
     check_page,
     check_reminder,
@@ -284,7 +281,7 @@ class PostgresStore(StateStore):
         """When the database last answered an access to its end, by the event loop's clock."""
 
     @staticmethod
-    def fence_check(actor: ActorContext) -> LiteralString:
+    def fence_check(actor: FencedActor) -> LiteralString:
         """An SQL statement for a transaction of the application in the store's database, with any driver. `actor`: the
         context of an actor.
 
@@ -294,7 +291,7 @@ class PostgresStore(StateStore):
         return _sql("SELECT callboard_fence_check({})", fence_arguments(actor))
 
     @staticmethod
-    def finish(actor: ActorContext) -> LiteralString:
+    def finish(actor: FencedActor) -> LiteralString:
         """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
         database, with any driver. `actor`: the context of the actor.
 

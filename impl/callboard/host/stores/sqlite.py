@@ -15,7 +15,7 @@ from time import monotonic, sleep
 from typing import LiteralString, TypeVar
 
 from callboard.core.state.slot_records import StoreFloor
-from callboard.host.runtime.activation import ActorContext
+from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.stores.base import (
     DELETED_KEPT_MS,
     DELETED_VERSION_MIN,
@@ -23,11 +23,11 @@ from callboard.host.stores.base import (
     WAITING_MAX,
     ActorKey,
     ActorQuery,
+    FencedActor,
     Reminder,
     ReminderQuery,
     StateStore,
     Stored,
-    StoreUnavailableError,
     check_key,
     check_page,
     check_reminder,
@@ -124,7 +124,7 @@ class SqliteStore(StateStore):
         """The file that is open: its absolute path, and what identifies it."""
 
     @staticmethod
-    def fence_check(actor: ActorContext) -> LiteralString:
+    def fence_check(actor: FencedActor) -> LiteralString:
         """An SQL statement for a transaction of the application in the store's file. `actor`: the context of an actor.
 
         `PostgresStore.fence_check` says what the statement does.
@@ -132,7 +132,7 @@ class SqliteStore(StateStore):
         return _sql("INSERT INTO callboard_fence_check VALUES ({})", fence_arguments(actor))
 
     @staticmethod
-    def finish(actor: ActorContext) -> LiteralString:
+    def finish(actor: FencedActor) -> LiteralString:
         """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
         file. `PostgresStore.finish` says what the statement does, and what this method raises."""
         return _sql("INSERT INTO callboard_finish VALUES ({})", finish_arguments(actor))

@@ -48,7 +48,7 @@ from callboard.core.state.slot_records import NativeHostRecord
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
-from callboard.host.client.client import Changes
+from callboard.host.common.changes import Changes
 from callboard.host.common.logs import library_logger
 from callboard.host.runtime.stalls import LateTimers
 from callboard.host.stores.base import StateStore

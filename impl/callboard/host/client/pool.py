@@ -1,0 +1,145 @@
+"""Keeps one call stream for each remote host, and tracks which hosts are unreachable."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import cast
+
+from callboard.core.hosts.leases import stood_still
+from callboard.core.state.table_view import HostEntry
+from callboard.host.client.settings import CallSettings
+from callboard.host.client.stream import CallStream, message_bytes_max
+from callboard.host.common.errors import BadCallError, CallError, NotServedError, OutcomeUnknownError
+from callboard.host.common.invocation import Invocation, failure_error
+from callboard.host.common.results import Results
+from callboard.host.common.stats import CallFigures
+from callboard.system import System
+from callboard.transport import Code, StatusError
+from callboard.transport.identity import HostIdentity
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.log_throttle import LastingTrouble
+
+UNREACHED_S = 3.0
+GONE_MS = 500
+"""After a host has left, a call waits this much longer for its answer; then the call fails as "may have run"."""
+REFUSALS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED})
+"""The codes with which a host refuses a call before it looks for the actor."""
+
+_identify = attrgetter("incarnation", "name")
+"""Includes the name, because a recreated cluster gives the same incarnations to other hosts."""
+
+
+class ConnectionPool:
+    """Sends calls to other hosts. Dials on demand, and closes the streams to hosts that have left the table."""
+
+    def __init__(
+        self,
+        *,
+        namespace: str,
+        system: System,
+        settings: CallSettings,
+        certificates: RenewedCertificates | None,
+        figures: CallFigures,
+    ) -> None:
+        self._namespace = namespace
+        self._system = system
+        self._settings = settings
+        self._certificates = certificates
+        self._figures = figures
+        self._streams: dict[HostEntry, CallStream] = {}
+        """For each host the stream that takes new calls."""
+        self._open: dict[CallStream, HostEntry] = {}
+        """All streams, also those that only wait for the replies of their last calls."""
+        self._gone: dict[HostEntry, asyncio.TimerHandle] = {}
+        self._unreached: dict[HostEntry, tuple[LastingTrouble, str]] = {}
+
+    async def send(self, owner: HostEntry, call: Invocation) -> bytes:
+        """Make one attempt to run a call on `owner`, and return the encoded result. Raises CallError."""
+        timeout_ms = call.deadline_ms - self._system.clock.now_ms()
+        try:
+            reply = await self._stream(owner).call(call.request(), timeout_ms, cast("Results | None", call.results))
+        except StatusError as error:
+            self._figures.unanswered += error.sent
+            if not error.sent and error.code not in REFUSALS:
+                self._note_unreached(owner, error.text)
+            raise _failed(error, owner) from None
+        if self._unreached:
+            self._unreached.pop(owner, None)
+        if reply.HasField("failure"):
+            raise failure_error(reply.failure)
+        return reply.result
+
+    def _note_unreached(self, owner: HostEntry, reason: str) -> None:
+        trouble, _ = self._unreached.get(owner) or (LastingTrouble(UNREACHED_S), "")
+        trouble.failed(self._system.clock.now_ms() / 1000)
+        self._unreached[owner] = trouble, reason
+
+    def unreached(self) -> dict[str, str]:
+        """By name, the hosts that calls have not reached for UNREACHED_S, and why."""
+        now_s = self._system.clock.now_ms() / 1000
+        return {owner.name: reason for owner, (trouble, reason) in self._unreached.items() if trouble.lasts(now_s)}
+
+    def _stream(self, owner: HostEntry) -> CallStream:
+        """The stream for new calls to a host; another one after the last has ended or the TLS files were renewed."""
+        stream = self._streams.get(owner)
+        certificates = self._certificates.current() if self._certificates is not None else None
+        if stream is not None and not stream.over and stream.certificates is certificates:
+            return stream
+        if stream is not None:
+            stream.retire()
+        limit = self._settings.payload_bytes_max
+        channel = self._system.wire.dial(
+            self._settings.dial.get(owner.address, owner.address),
+            message_bytes=message_bytes_max(limit),
+            certificates=self._certificates,
+            expects=HostIdentity(self._namespace, owner.name),
+        )
+        stream = CallStream(channel, self._namespace, limit, certificates, self._ended)
+        self._streams[owner] = stream
+        self._open[stream] = owner
+        return stream
+
+    def _ended(self, stream: CallStream) -> None:
+        owner = self._open.pop(stream)
+        if self._streams.get(owner) is stream:
+            del self._streams[owner]
+
+    def keep_only(self, hosts: Iterable[HostEntry], leave_ms: int) -> None:
+        """Abandon calls to all other hosts, after the `leave_ms` for which their last turns may run."""
+        stay = {_identify(each) for each in hosts}
+        self._unreached = {owner: why for owner, why in self._unreached.items() if _identify(owner) in stay}
+        for owner in self._open.values():  # in this order, and not in a set's: a simulation is the same in each process
+            if _identify(owner) not in stay and owner not in self._gone:
+                self._give_up_in(leave_ms + GONE_MS, owner)
+
+    def _give_up_in(self, patience_ms: int, owner: HostEntry) -> None:
+        due_ms = self._system.clock.now_ms() + patience_ms
+        self._gone[owner] = asyncio.get_running_loop().call_later(patience_ms / 1000, self._give_up, owner, due_ms)
+
+    def _give_up(self, owner: HostEntry, due_ms: int) -> None:
+        if stood_still(due_ms, self._system.clock.now_ms()):
+            self._give_up_in(GONE_MS, owner)
+            return
+        self._gone.pop(owner, None)
+        for stream in [each for each, to in self._open.items() if to == owner]:
+            stream.give_up()
+
+    async def close(self, grace_ms: int) -> None:
+        """Wait up to `grace_ms` for calls in flight, then close all streams. Idempotent."""
+        for timer in self._gone.values():
+            timer.cancel()
+        self._gone.clear()
+        await asyncio.gather(*(stream.close(grace_ms) for stream in list(self._open)))
+
+
+def _failed(error: StatusError, owner: HostEntry) -> CallError:
+    """Return the error for a call that ended with a gRPC status instead of the host's reply."""
+    host = f"host {owner.name} at {owner.address}"
+    if error.code in REFUSALS:
+        return BadCallError(f"{host} refuses the call: {error.text}")
+    if error.sent:
+        lost = f"the connection to {host} broke" if error.code is Code.UNAVAILABLE else f"{host}: {error.text}"
+        return OutcomeUnknownError(f"{lost}. Whether the method has run is not known")
+    return NotServedError(f"{host} cannot be reached: {error.text}")

@@ -1,0 +1,28 @@
+"""A notification that any number of tasks can wait for."""
+
+from __future__ import annotations
+
+import asyncio
+
+from callboard.util.futures import TimeLimit
+
+
+class Changes:
+    """Wakes the tasks that wait for a change."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def notify(self) -> None:
+        """Wake all who wait."""
+        self._event.set()
+        self._event = asyncio.Event()
+
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Return at the next `notify`, or when the time is over."""
+        event = self._event
+        try:
+            async with TimeLimit(timeout_s):
+                await event.wait()
+        except TimeoutError:
+            pass

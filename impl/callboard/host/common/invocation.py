@@ -1,0 +1,171 @@
+"""A call, its options and its failures, with their protobuf conversions.
+
+To add a call option, declare it in `CallOptions`, validate it in `check_options`, and convert it in `Invocation` to and
+from a new field of `InvokeRequest`. The runtime reads it from `Turn.options`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypedDict, cast
+
+from attrs import define, frozen
+
+from callboard.core.state.table_view import HostEntry
+from callboard.host.common.errors import (
+    ActivationFailedError,
+    ActorFailedError,
+    BadCallError,
+    BusyError,
+    CallError,
+    NotOwnerError,
+    NotServedError,
+    OutcomeUnknownError,
+    ReentrancyError,
+)
+from callboard.host.common.remote_errors import Raised
+from callboard.host.common.results import Sink
+from callboard.protos.generated import actors_pb2
+from callboard.protos.generated.actors_pb2 import InvokeRequest
+
+PAYLOAD_BYTES_MAX = 1024 * 1024
+"""The size of the encoded arguments of one call, and of its encoded result, unless `CallSettings` say otherwise."""
+
+
+@frozen
+class Chain:
+    """The calls that led to a call: each was made in the turn of the one before."""
+
+    chain_id: str = ""
+    depth: int = 0
+    path: tuple[str, ...] = ()
+    """"type/id" of the actors whose turns wait for this call, outermost first."""
+
+
+NO_CHAIN = Chain()
+
+
+class CallOptions(TypedDict, total=False):
+    """Keyword arguments of `actor()`. They apply to every call made through the returned reference."""
+
+    timeout_ms: int | None
+    """The timeout of each call, in milliseconds. Defaults to `CallSettings.timeout_ms`."""
+
+
+NO_OPTIONS: CallOptions = {}
+"""Shared by all calls and turns without options. Never modified."""
+
+
+def check_options(options: CallOptions) -> None:
+    """Raise TypeError for an unknown option, and BadCallError for an invalid value."""
+    for name in options:
+        if name not in CallOptions.__optional_keys__:
+            raise TypeError(
+                f"unknown call option {name!r}; expected {', '.join(sorted(CallOptions.__optional_keys__))}"
+            )
+    timeout_ms = options.get("timeout_ms")
+    if timeout_ms is not None and not isinstance(timeout_ms, int):
+        raise BadCallError(f"timeout_ms: {timeout_ms!r:.80} is not a whole number")
+
+
+@define(eq=False)
+class Invocation:
+    """One call of an actor's method, from its caller to the turn that runs it.
+
+    `arguments`: encoded. `deadline_ms`: on the clock of the process that has this record. `chain`: to which the call
+    belongs. `result_bytes_max`: the largest result that the caller accepts. `results`: takes the results of a method
+    that streams them. `trace_context`: lets the turn continue the caller's trace (`callboard.host.client.tracing`).
+    `clock_error_ms`: how much earlier `deadline_ms` is than the caller's, so that a caller with a fast clock gets a
+    refusal in time. A method that has begun by then may run this much longer.
+    """
+
+    actor_type: str
+    actor_id: str
+    method: str
+    arguments: bytes
+    deadline_ms: int
+    chain: Chain = NO_CHAIN
+    result_bytes_max: int = PAYLOAD_BYTES_MAX
+    results: Sink | None = None
+    options: CallOptions = NO_OPTIONS
+    trace_context: Mapping[str, str] | None = None
+    clock_error_ms: int = 0
+
+    @classmethod
+    def received(
+        cls, request: InvokeRequest, deadline_ms: int, clock_error_ms: int, result_bytes_max: int, results: Sink | None
+    ) -> Invocation:
+        """Make the record of a call from another process, whose deadline is converted to this process's clock."""
+        chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
+        options: CallOptions = {"timeout_ms": request.timeout_ms}
+        return cls(
+            request.actor_type,
+            request.actor_id,
+            request.method,
+            request.arguments,
+            deadline_ms,
+            chain,
+            result_bytes_max,
+            results,
+            options,
+            dict(request.trace_context),
+            clock_error_ms,
+        )
+
+    def request(self) -> InvokeRequest:
+        """The call on its way to another process."""
+        return InvokeRequest(
+            actor_type=self.actor_type,
+            actor_id=self.actor_id,
+            method=self.method,
+            arguments=self.arguments,
+            chain_id=self.chain.chain_id,
+            depth=self.chain.depth,
+            path=self.chain.path,
+            trace_context=self.trace_context,
+        )
+
+
+_ERRORS: dict[int, type[CallError]] = {
+    actors_pb2.Failure.NOT_SERVED: NotServedError,
+    actors_pb2.Failure.BUSY: BusyError,
+    actors_pb2.Failure.BAD_CALL: BadCallError,
+    actors_pb2.Failure.REENTRANCY: ReentrancyError,
+}
+
+
+def failure_error(failure: actors_pb2.Failure) -> CallError:
+    """The error that a failure on the wire stands for."""
+    if failure.kind == actors_pb2.Failure.NOT_OWNER:
+        owner = HostEntry(failure.owner, failure.owner_name, failure.owner_address) if failure.owner else None
+        return NotOwnerError(failure.text, failure.version, owner, at_turn=failure.at_turn)
+    if failure.kind in {actors_pb2.Failure.ACTOR_FAILED, actors_pb2.Failure.ACTIVATION_FAILED}:
+        before = failure.kind == actors_pb2.Failure.ACTIVATION_FAILED
+        raised = Raised(failure.error_class, failure.error_state, failure.traceback)
+        return (ActivationFailedError if before else ActorFailedError)(failure.error_type, failure.text, raised)
+    return _ERRORS.get(failure.kind, OutcomeUnknownError)(failure.text)
+
+
+def failure_message(error: CallError) -> actors_pb2.Failure:
+    """The inverse of `failure_error`."""
+    if isinstance(error, NotOwnerError):
+        failure = actors_pb2.Failure(kind=actors_pb2.Failure.NOT_OWNER, text=str(error), version=error.version)
+        if error.owner is not None:
+            failure.owner, failure.owner_name = error.owner.incarnation, error.owner.name
+            failure.owner_address, failure.at_turn = error.owner.address, error.at_turn
+        return failure
+    if isinstance(error, ActorFailedError):
+        before = isinstance(error, ActivationFailedError)
+        kind = actors_pb2.Failure.ACTIVATION_FAILED if before else actors_pb2.Failure.ACTOR_FAILED
+        return actors_pb2.Failure(
+            kind=kind,
+            text=error.text,
+            error_type=error.error_type,
+            error_class=error.raised.class_name,
+            error_state=error.raised.state,
+            traceback=error.raised.traceback,
+        )
+    for number, error_class in _ERRORS.items():
+        if isinstance(error, error_class):
+            return actors_pb2.Failure(kind=cast("Any", number), text=str(error))
+    return actors_pb2.Failure(kind=actors_pb2.Failure.UNKNOWN_OUTCOME, text=str(error))

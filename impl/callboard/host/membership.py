@@ -1,0 +1,250 @@
+"""A host's membership across incarnations: joining, rejoining, and the table that its client routes by."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from callboard.core.hosts.connection import ConnectionEffect, ConnectionEvent
+from callboard.core.hosts.host import HostPhase, NativeHost
+from callboard.core.hosts.host_events import Stopped
+from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.table_view import TableView
+from callboard.core.state.tracing import TraceSink
+from callboard.core.state.versions import Policy
+from callboard.host.client.client import NOT_STARTED
+from callboard.host.common.changes import Changes
+from callboard.host.common.logs import library_logger
+from callboard.host.router import WATCH_SILENCE_S, TableWatch
+from callboard.host.runtime.driver import HostRunner
+from callboard.host.stores.base import StateStore
+from callboard.protos.generated import host_pb2
+from callboard.system import System
+from callboard.transport.tls import RenewedCertificates
+
+log = library_logger(__name__)
+
+
+class Membership:
+    """Keeps a host in its namespace. It is the client's `Tables` and the runtime's `Placement`.
+
+    Args:
+        watch: Supplies tables while the host is not a member.
+        carry_out: Receives the effects of the placement protocol.
+        load: Returns the load to report with each lease renewal.
+        on_loop_end: Awaited if the event loop shuts down before the host has stopped.
+    """
+
+    def __init__(
+        self,
+        *,
+        namespace: str,
+        policy: Policy,
+        cluster: Sequence[str],
+        store: StateStore,
+        certificates: RenewedCertificates | None,
+        system: System,
+        watch: TableWatch,
+        carry_out: Callable[[ConnectionEffect], None],
+        load: Callable[[], host_pb2.Load],
+        on_loop_end: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._namespace = namespace
+        self._policy = policy
+        self._cluster = cluster
+        self._store = store
+        self._certificates = certificates
+        self._system = system
+        self._watch = watch
+        self._carry_out = carry_out
+        self._load = load
+        self._on_loop_end = on_loop_end
+        self.slot_bits = 0
+        self.is_debugged = False
+        self._is_expected = False
+        self._runner: HostRunner | None = None
+        self._staying: asyncio.Task[None] | None = None
+        self.failure: Stopped | None = None
+        self._over: Stopped | None = None
+        """Why this host is out for good."""
+        self._ended = asyncio.Event()
+        self._awaited = 0
+        """How many tasks await `stopped`."""
+        self._changes = Changes()
+
+    @contextmanager
+    def expect_join(self) -> Iterator[None]:
+        """Tell waiting callers from now on that the host is starting, unless the block raises."""
+        self._is_expected = True
+        try:
+            yield
+        except BaseException:
+            self._is_expected = False
+            raise
+
+    async def start(self, record: NativeHostRecord) -> None:
+        """Join, and keep rejoining in the background. Raises HostRefusedError."""
+        trace = self._system.trace(f"host {record.name}")
+        await self._join(record, trace)
+        self._staying = asyncio.ensure_future(self._stay_open(record, trace))
+
+    async def _join(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+        self._runner = HostRunner(
+            cluster=self._cluster,
+            namespace=self._namespace,
+            policy=self._policy,
+            record=record,
+            carry_out=self._carry_out,
+            load=self._load,
+            store=self._store,
+            certificates=self._certificates,
+            system=self._system,
+            trace=trace,
+        )
+        await self._runner.start()
+
+    async def _stay_open(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+        """Run `_stay`. Stop this host if its event loop cancels all tasks, as at its end, while the host is open."""
+        try:
+            await self._stay(record, trace)
+        except asyncio.CancelledError:
+            if self._staying is not None:
+                await asyncio.sleep(0)  # a task with `async with` may have been cancelled too, and stops the host
+            if self._staying is not None:
+                text = "the event loop ends before this host has left, so that its actors wait for the end of its lease"
+                log.warning(text, host=record.name, advice="use `async with`, or await `leave`")
+                self._staying = None
+                await self._on_loop_end()
+            raise
+
+    async def _stay(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+        """Join again when another process that took this host's name has left. If this host can never join again, let
+        the program know, or end it: otherwise it would look healthy."""
+        stopped = await self.runner.stopped()
+        while stopped.replaced:
+            while self.view is None or any(each.name == record.name for each in self.view.hosts.values()):
+                await self.changed(WATCH_SILENCE_S)
+            await self.runner.stop()
+            try:
+                await self._join(record, trace)
+                stopped = await self.runner.stopped()
+            except Exception as error:  # noqa: BLE001  # whatever it is, the program has to know
+                stopped = self.runner.connection.over or Stopped(str(error) or repr(error))
+        self.failure = stopped
+        self._end(stopped)
+        if not self._awaited:
+            text = "this host can never join again, and ends its process by SIGTERM"
+            log.error(text, host=record.name, reason=stopped.reason)
+            self._system.end_process()
+
+    def _end(self, stopped: Stopped) -> None:
+        self._over = self._over or stopped
+        self._ended.set()
+
+    async def leave(self, timeout_ms: int) -> bool:
+        """Release all slots and deregister. Returns whether all turns ended within `timeout_ms`."""
+        done = await self.runner.leave(timeout_ms)
+        if self.runner.connection.over is not None:
+            self._end(self.runner.connection.over)
+        return done
+
+    async def stop_rejoining(self) -> None:
+        """Cancel the task that rejoins. Idempotent."""
+        staying, self._staying = self._staying, None
+        if staying is not None:
+            staying.cancel()
+            await asyncio.gather(staying, return_exceptions=True)
+
+    async def stop(self) -> None:
+        """Disconnect from the placement service without deregistering. Idempotent."""
+        await self.stop_rejoining()
+        if self._runner is not None:
+            await self._runner.stop()
+
+    async def stopped(self) -> Stopped:
+        """Return once this host is out of the namespace for good. Cancel-safe."""
+        self._awaited += 1
+        try:
+            await self._ended.wait()
+        finally:
+            self._awaited -= 1
+        assert self._over is not None
+        return self._over
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the host has begun to join."""
+        return self._runner is not None
+
+    @property
+    def runner(self) -> HostRunner:
+        """Keeps this host a member. Raises RuntimeError before `start`."""
+        if self._runner is None:
+            raise RuntimeError("the host is not started")
+        return self._runner
+
+    def get_contact(self) -> tuple[bool, int | None]:
+        """Return whether a stream to a replica is open, and the remaining lease in milliseconds (None: unlimited)."""
+        if self._runner is None:
+            return False, 0
+        return self._runner.connected, self.protocol.lease_remaining_ms(self._system.clock.now_ms())
+
+    # -- placement, for the runtime ----------------------------------------------------------------------
+
+    @property
+    def protocol(self) -> NativeHost:
+        """The state machine of the current incarnation."""
+        assert self._runner is not None, "the host has started"
+        return self._runner.connection.host
+
+    def handle(self, event: ConnectionEvent) -> None:
+        """Report an event to the state machine."""
+        self.runner.handle(event)
+
+    # -- tables, for the client --------------------------------------------------------------------------
+
+    @property
+    def view(self) -> TableView | None:
+        """The newest table. While this host is no member, the one that a replica sent last."""
+        if self._runner is None:
+            return None
+        protocol = self._runner.connection.host
+        if self._watch.view is None or (protocol.view is not None and protocol.phase is HostPhase.RUNNING):
+            return protocol.view
+        return self._watch.view
+
+    @property
+    def incarnation(self) -> int:
+        """The number that the cluster gave this process when it joined; 0 before."""
+        return 0 if self._runner is None else self._runner.connection.host.incarnation
+
+    def _is_member(self) -> bool:
+        return self._runner is not None and self._runner.protocol.phase is HostPhase.RUNNING
+
+    @property
+    def trouble(self) -> str:
+        """Why there is no table."""
+        if not self._is_expected:
+            return NOT_STARTED
+        return "this host has not joined yet" if self._watch.trouble == NOT_STARTED else self._watch.trouble
+
+    async def changed(self, timeout_s: float) -> None:
+        """Wait until another table is installed, or the time is over. The client does so when a call was not served.
+
+        If this host is no member any more, it begins to follow the tables as a `Router` does.
+        """
+        if self._runner is None or self._is_member():
+            await self._changes.wait(timeout_s)
+            return
+        self._watch.start()
+        await self._watch.changed(timeout_s)
+
+    def adopt_table(self) -> None:
+        """Switch to the table that the protocol has just installed, and wake the calls that wait for one."""
+        self._changes.notify()
+        self._watch.cancel()
+        self._watch.view = None  # or it would count as the newest table when this host is next out, or leaves
+        if self.view is not None:
+            self.slot_bits = self.view.slot_bits
+            self.is_debugged = self.runner.for_development

@@ -1,0 +1,79 @@
+"""Asks the host's placement protocol whether a turn may begin, use the store or reply."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from callboard.core.hosts.connection import ConnectionEvent
+from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host_events import NotAdmitted, Right
+from callboard.core.hosts.messages import Held, SlotRun
+from callboard.core.state.table_view import HostEntry
+from callboard.host.common.errors import RightLostError
+from callboard.host.common.limits import Figures
+from callboard.host.runtime.activation import Activation
+from callboard.system import Clock
+
+
+class Placement(Protocol):
+    """What the runtime needs from the host's membership."""
+
+    slot_bits: int
+    """Each actor type has 2**slot_bits slots. 0 before the first table."""
+    is_debugged: bool
+    """Whether the host runs under `callboard dev`, where a breakpoint extends deadlines."""
+
+    @property
+    def protocol(self) -> NativeHost:
+        """The state machine of the current incarnation. Do not cache it: a rejoin replaces it."""
+
+    def handle(self, event: ConnectionEvent) -> None:
+        """Report an event to the state machine."""
+
+
+class Admission:
+    """Checks grants and the lease, always against the host's current incarnation."""
+
+    def __init__(self, placement: Placement, clock: Clock, figures: Figures) -> None:
+        self._placement = placement
+        self._clock = clock
+        self._figures = figures
+
+    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str) -> Right | NotAdmitted:
+        """Return the grant under which the actor may begin a turn, or why it may not."""
+        return self._placement.protocol.admit(actor_type, slot, now_ms, actor_id)
+
+    def admits_within(self, activation: Activation, now_ms: int) -> bool:
+        """Whether a reentrant or interleaving call may join a running turn of an actor that has moved."""
+        return self._placement.protocol.admits_within(activation.right, now_ms)
+
+    def find_retaining_host(self, actor_type: str, slot: int, actor_id: str) -> HostEntry | None:
+        """Return the former owner that still runs the actor's last turn, if any."""
+        return self._placement.protocol.retained_by(actor_type, slot, actor_id)
+
+    def may_begin(self, activation: Activation) -> bool:
+        """Whether this activation may begin a turn now: its host still has the right under which it was made."""
+        admitted = self._placement.protocol.admit(activation.key.actor_type, activation.slot, self._clock.now_ms())
+        return admitted is activation.right and activation.closing is None
+
+    def gate_open(self, activation: Activation, now_ms: int) -> bool:
+        """Whether the activation's grant and the host's lease are still valid."""
+        return self._placement.protocol.gate_open(activation.right, now_ms)
+
+    def pass_gate(self, activation: Activation, now_ms: int) -> None:
+        """Raise RightLostError unless the activation's grant and the host's lease are still valid."""
+        if not self.gate_open(activation, now_ms):
+            self._figures.gate_shut += 1
+            raise RightLostError(
+                f"{activation.name} ran, but its host had lost the actor meanwhile: perhaps its changes are not saved"
+            )
+
+    def lease_remaining_ms(self) -> int | None:
+        """How long the gate stays open without another renewal; None for ever."""
+        return self._placement.protocol.lease_remaining_ms(self._clock.now_ms())
+
+
+def iter_slots(spans: Iterable[SlotRun | Held]) -> Iterable[tuple[str, int]]:
+    """Yield the actor type and number of each slot in these ranges."""
+    return ((span.actor_type, slot) for span in spans for slot in range(span.first, span.first + span.count))

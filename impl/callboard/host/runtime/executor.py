@@ -1,0 +1,408 @@
+"""Runs turns: mailboxes, deadlines, and the activation and deactivation hooks.
+
+An activation runs one turn at a time (`TurnBased`). Beside it run only methods that are declared to interleave. If the
+turn waits for a call that comes back to its actor, this call runs within the turn if the actor is reentrant, and else
+raises ReentrancyError. The host's protocol admits each turn under a right to the actor's slot, and checks this right
+again at the gate: before each access to the store, and before the reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import types
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextlib import aclosing
+from contextvars import copy_context
+from functools import partial
+from typing import Any, TypeVar
+
+from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.definition import ActorType, Method
+from callboard.host.actor.turn import Turn, enter_turn
+from callboard.host.client import tracing as spans
+from callboard.host.common.errors import (
+    ActivationFailedError,
+    ActorFailedError,
+    NotOwnerError,
+    NotServedError,
+    OutcomeUnknownError,
+)
+from callboard.host.common.invocation import Invocation
+from callboard.host.common.logs import TurnWarnings, library_logger
+from callboard.host.runtime.activation import STAYING, Activation, ActivationEndedError, Body
+from callboard.host.runtime.admission import Admission, Placement
+from callboard.host.runtime.failures import TurnFailures
+from callboard.host.runtime.stalls import recent_stalls, watched
+from callboard.host.runtime.table import ActivationTable
+from callboard.system import Clock
+from callboard.util.futures import TimeLimit, fail
+
+log = library_logger(__name__)
+
+Result = TypeVar("Result")
+
+OVERDUE_MS = 10_000
+"""How long a turn may run after the deadline of its call, or that of a timer in all, before the host logs its name."""
+HOOK_MS = 600_000
+"""The longest time for `on_activate`, and for `on_deactivate`: the actor's calls wait meanwhile."""
+LOADS_MAX = 100
+"""The most actors that load their persistent attribute at once. A store serves accesses in order: if all loads of a
+burst of calls waited there, no save would be served before the deadlines of these calls."""
+CLOSE_GRACE_MS = 1_000
+
+
+class TurnExecutor:
+    """Runs each turn in its own task. `call_timeout_ms`: the time that a turn gets after a breakpoint."""
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        kinds: Mapping[str, ActorType],
+        placement: Placement,
+        admission: Admission,
+        table: ActivationTable,
+        failures: TurnFailures,
+        warnings: TurnWarnings,
+        call_timeout_ms: int,
+    ) -> None:
+        self._clock = clock
+        self._kinds = kinds
+        self._placement = placement
+        self._admission = admission
+        self._table = table
+        self._failures = failures
+        self._warnings = warnings
+        self._call_timeout_ms = call_timeout_ms
+        self._loading = asyncio.Semaphore(LOADS_MAX)
+        self._traced = spans.are_wanted()
+        self.is_leaving = False
+
+    @types.coroutine
+    def run(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> Generator[Any, None, Any]:
+        """Run a turn, at once or after those in the mailbox, and return its result. If the caller gives up, the turn is
+        cancelled, but may take a while to end. `beside`: run it at once beside other turns, as its method interleaves.
+
+        Raises:
+            CallError: its class says whether `body` may have run.
+            ActivationEndedError: the activation ended before the turn began; the caller has to make another one.
+        """
+        turn.reply = reply = activation.loop.create_future()
+        try:
+            if beside or activation.has_place_for(turn):
+                self._start(activation, turn, body, beside=beside)
+                yield  # as `asyncio.sleep(0)`: the turn's task runs first, and has the reply if it waits for nothing
+            else:
+                limit_s = None if turn.deadline_ms is None else (turn.deadline_ms - self._clock.now_ms()) / 1000
+                activation.queue(turn, body, limit_s)
+            return reply.result() if reply.done() else (yield from reply)
+        except asyncio.CancelledError:
+            if turn in activation.waiting:
+                activation.dequeue(turn)
+            turn.give_up()
+            raise
+
+    async def own_turn(self, activation: Activation, what: str, body: Callable[[], Awaitable[Result]]) -> Result:
+        """Run `body` as a turn for a timer or reminder. `what`: the turn's name in messages. Raises CallError."""
+        if activation.closing in STAYING:  # nothing has moved: the next activation takes the turn
+            await activation.closed.wait()
+            raise ActivationEndedError(f"{activation.key} was deactivated: {activation.closing}")
+        if not self._admission.may_begin(activation):
+            raise NotOwnerError(f"{activation.name} moved away before its turn")
+        method, space, name = what.partition(" ")
+        turn = Turn(activation.key, method, which=space + name)
+
+        async def keep_result() -> None:
+            turn.result = await body()
+
+        result: Result = await self.run(activation, turn, keep_result)
+        return result
+
+    async def run_method(
+        self, turn: Turn, activation: Activation, called: Method, arguments: dict[str, Any], call: Invocation
+    ) -> None:
+        """Run a method, and leave its encoded result in the turn, or stream its results."""
+        work = called.function(activation.actor, **arguments)
+        if call.clock_error_ms:
+            turn.extend(call.deadline_ms + call.clock_error_ms)
+        if called.takes_objects:
+            turn.receive(arguments, call.arguments, called.decode_arguments)
+        if call.results is None:
+            turn.result = called.encode_result(await work, call.result_bytes_max)
+            return
+        attribute, results = activation.attribute, call.results
+
+        def renew_deadline() -> bool:
+            return turn.extend(self._clock.now_ms() + results.wait_ms)
+
+        async def end_unread() -> None:
+            await asyncio.sleep(0)  # a reader that has left just now cancels the turn: the actor has not failed
+            raise OutcomeUnknownError(f"nobody reads the results of {activation.key} any more")
+
+        async with aclosing(work) as items:
+            async for item in items:
+                result = called.encode_result(item, call.result_bytes_max)
+                if not renew_deadline():
+                    await end_unread()
+                changed = attribute is not None and attribute.changed()
+                if attribute is not None and changed:
+                    undone = attribute.undone
+                    if not called.interleaves:  # else save at once: the change may be another turn's, which may undo it
+                        await results.change_read(renew_deadline)
+                    await attribute.save()
+                    if attribute.undone != undone:
+                        raise OutcomeUnknownError(f"a turn of {activation.key} failed, and its changes were undone")
+                self._admission.pass_gate(activation, self._clock.now_ms())
+                await results.put(result, changed=changed)
+                renew_deadline()
+        turn.handled = True
+        if attribute is not None and not called.interleaves and attribute.changed():
+            if results.to_change > 0 and turn.reply.done():  # the method has caught its cancellation
+                await end_unread()
+            await results.change_read(renew_deadline)  # the turn's end saves a change too
+
+    def _start(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> None:
+        """Begin a turn, in a task that has the context variables of the activation, and none of the caller."""
+        if beside:
+            activation.beside[turn] = activation.kind.methods[turn.method].streams
+            turn.is_late = activation.closing is not None and activation.running is None
+        else:
+            activation.running = activation.running or turn
+            activation.turns[turn] = None
+        activation.loop.create_task(
+            self._steps(activation, turn, body), name=turn.method, context=activation.variables.copy()
+        )
+
+    async def _steps(self, activation: Activation, turn: Turn, body: Body) -> None:
+        """Run a turn, give its caller the result or the error, and begin the actor's next turn."""
+        if activation.loop.get_task_factory() is not None:
+            await asyncio.sleep(0)  # an eager task would run within `_start`, so each turn within the one before
+        enter_turn(turn)
+        turn.task = asyncio.current_task(activation.loop)
+        turn.since_ms = began_ms = self._clock.now_ms()
+        try:
+            if activation.deactivates:
+                await self._last_turn(activation, turn)
+            elif self._traced:
+                await spans.in_turn(turn, self._work(activation, turn, body, began_ms))
+            else:
+                await self._work(activation, turn, body, began_ms)
+        except asyncio.CancelledError:
+            fail(turn.reply, self._cancelled(activation, turn))
+        except Exception as error:  # noqa: BLE001  # for the caller, without the turn's frames and objects
+            fail(turn.reply, error.with_traceback(None))
+        else:
+            if not turn.reply.done():
+                turn.reply.set_result(turn.result)
+        turn.over = True
+        turn.task = None  # else task and turn would keep each other in memory until Python collects cycles
+        del turn.reply, turn.result  # cancelled timers keep the turn for a while, and would keep the result
+        turn.stop_timer()
+        if not turn.is_timer:  # timers do not keep an activation alive
+            activation.last_used_ms = max(began_ms, turn.stepped_ms)
+        elif activation.has_only_timers(self._clock.now_ms()):  # `_close_idle` skips actors whose turn runs
+            self.begin_closing(activation, DeactivationReason.IDLE)
+        self._turn_ended(activation, turn)
+
+    async def _work(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
+        """Activate the actor if need be, and run `body`."""
+        if not activation.activated:
+            await self._activate(activation, turn)
+            began_ms = self._clock.now_ms()
+        if turn.over or (
+            turn.deadline_ms is not None and began_ms >= turn.deadline_ms and not self._was_debugged(turn)
+        ):
+            raise self._too_late(turn)  # the event loop or `on_activate` took too long since the turn was admitted
+        if not self._admission.gate_open(activation, began_ms):
+            raise self._moved(turn)
+        turn.began = True
+        failed = None
+        try:
+            await watched(activation.keeping(turn, body()), turn, began_ms, self._clock, self._limit)
+        except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the turn was ended from outside
+            failed = self._failures.convert(ActorFailedError, turn, error)
+        finally:
+            activation.figures.methods[turn.method].runs.add((turn.stepped_ms - began_ms) / 1000)
+        self._admission.pass_gate(activation, turn.stepped_ms)
+        if failed is not None:
+            raise failed
+
+    def _limit(self, turn: Turn) -> None:
+        """Start the timer for the call's deadline, as the turn waits for something. Most turns never do. The turn of an
+        actor's timer has no deadline, and is only logged if it lasts long."""
+        if turn.timer is None and turn.deadline_ms is not None:
+            left_s = (turn.deadline_ms - self._clock.now_ms()) / 1000
+            turn.timer = asyncio.get_running_loop().call_later(left_s, self._expire, turn)
+        elif turn.timer is None and turn.is_timer:
+            text = "the turn of a timer runs for long: the actor's calls wait meanwhile"
+            warn = partial(self._warnings.warn, text, turn=turn.name, ms=OVERDUE_MS)
+            turn.timer = asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, warn)
+
+    def _was_debugged(self, turn: Turn) -> bool:
+        """At a turn's deadline: under `callboard dev`, give the turn the time of a whole call after the last stall of
+        its event loop, as at a breakpoint. Returns whether the turn has a new deadline."""
+        now_ms = self._clock.now_ms()
+        stalls = recent_stalls(now_ms) if self._placement.is_debugged else []
+        if not stalls or stalls[-1].ended_ms <= turn.since_ms:
+            return False
+        deadline_ms = stalls[-1].ended_ms + self._call_timeout_ms
+        return deadline_ms > now_ms and turn.extend(deadline_ms)
+
+    def _expire(self, turn: Turn) -> None:
+        if self._was_debugged(turn):
+            self._limit(turn)
+            return
+        if turn.began:
+            text = f"{turn.name} still ran at the call's deadline, and was cancelled"
+            called = self._kinds[turn.key.actor_type].methods.get(turn.method)
+            if called is not None and called.streams:
+                text += ": it gave no result in time, or its reader took none"
+            fail(turn.reply, OutcomeUnknownError(text))
+            asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, self._check_ended, turn)
+        else:
+            fail(turn.reply, self._too_late(turn))
+        turn.give_up()
+
+    async def _activate(self, activation: Activation, turn: Turn) -> None:
+        if activation.closing is not None or not self._admission.gate_open(activation, self._clock.now_ms()):
+            raise self._moved(turn)
+        self._limit(turn)
+        failed, before = None, copy_context()
+        try:
+            if activation.attribute is not None:
+                async with self._loading:
+                    if turn.over and not activation.waiting:  # every caller has given up, so skip the load
+                        self.begin_closing(activation, DeactivationReason.IDLE)
+                        return
+                    await activation.attribute.load(rewrite=self._table.has_late_write(activation.key))
+            await self._run_hook(turn, "on_activate", activation.keeping(turn, activation.actor.on_activate()), HOOK_MS)
+        except BaseException as error:  # noqa: BLE001  # as above
+            self.begin_closing(activation, DeactivationReason.IDLE)
+            failed = self._failures.convert(ActivationFailedError, turn, error)
+        if failed is not None:
+            raise failed if self._admission.gate_open(activation, self._clock.now_ms()) else self._moved(turn)
+        for variable, value in copy_context().items():  # without those of this turn, such as its span
+            if variable not in before or before[variable] is not value:
+                activation.variables.run(variable.set, value)
+        self._table.clear_late_write(activation.key)
+        activation.activated = True
+        activation.ready.set()
+
+    def _check_ended(self, turn: Turn) -> None:
+        """Log the turn and cancel it once more if it still runs, OVERDUE_MS after the deadline of its call."""
+        if not turn.over and not self._table.is_closed:
+            text = "a turn still runs long after the deadline of its call: the host cancels it once more"
+            self._warnings.warn(text, turn=turn.name, ms=OVERDUE_MS)
+            turn.cancel()
+
+    def _too_late(self, turn: Turn) -> NotServedError:
+        return NotServedError(f"{turn.name} had not begun at the call's deadline")
+
+    def _moved(self, turn: Turn) -> NotOwnerError:
+        return NotOwnerError(f"{turn.name} did not begin: its host may not serve the actor any more")
+
+    def _cancelled(self, activation: Activation, turn: Turn) -> NotOwnerError | OutcomeUnknownError:
+        """Return the error that the caller gets after this host cancelled the turn."""
+        if not turn.began:
+            return self._moved(turn)
+        cause = "its activation ended" if activation.closing in STAYING else "the actor has moved to another host"
+        if self.is_leaving:
+            cause = "its host stops"
+        elif turn.lease_ends or activation.closing is DeactivationReason.LEASE:
+            cause = "its host could not renew its lease"
+        cause = cause if activation.cancelled_ms is None else "an operator cancelled the turn"
+        return OutcomeUnknownError(f"{turn.name} was cancelled: {cause}")
+
+    def _turn_ended(self, activation: Activation, turn: Turn) -> None:
+        if turn in activation.beside:
+            del activation.beside[turn]
+            if activation.closing is not None and activation.running is None:
+                self._finish(activation)
+            return
+        activation.turns.pop(turn, None)
+        if activation.deactivates:
+            self._table.remove(activation)
+        elif not activation.turns:  # reentrant calls may still run within a turn that has ended
+            self._release(activation)
+
+    def _release(self, activation: Activation) -> None:
+        """The turn is over: begin the next one, or end the activation."""
+        activation.running = None
+        if activation.closing is not None:
+            self._finish(activation)
+        elif activation.waiting and self._admission.may_begin(activation):
+            turn = next(iter(activation.waiting))
+            self._start(activation, turn, activation.dequeue(turn))
+        elif activation.waiting:
+            activation.refuse_waiting(NotOwnerError(f"{activation.name} moved away before its turn"))
+
+    def begin_closing(self, activation: Activation, reason: DeactivationReason) -> None:
+        """Begin no more turns of this activation, and end it after the one that runs."""
+        if reason not in STAYING:
+            self._table.refuse_waiting(activation)
+        if activation.closing is not None:
+            return
+        activation.closing = reason
+        activation.cancel_timers()
+        if activation.running is None:
+            self._finish(activation)
+
+    def _finish(self, activation: Activation) -> None:
+        """Run `on_deactivate` as the last turn, once no interleaving method runs. Those that stream are cancelled."""
+        if activation.closed.is_set() or activation.deactivates:
+            return
+        if activation.beside:
+            for turn, streams in activation.beside.items():
+                if streams and not turn.cancelled:  # a second cancellation would break off its `finally`
+                    turn.cancel()
+            return
+        activation.deactivates = True
+        turn = Turn(activation.key, "on_deactivate")
+        turn.reply = activation.loop.create_future()
+        self._start(activation, turn, do_nothing)
+
+    async def _last_turn(self, activation: Activation, turn: Turn) -> None:
+        """Run `on_deactivate`, if the actor was activated and its host still has the right."""
+        if (
+            not activation.activated
+            or activation.closing is None
+            or not self._admission.gate_open(activation, self._clock.now_ms())
+        ):
+            return
+        ends_ms = activation.last_turn_ends_ms
+        try:
+            last = activation.keeping(turn, activation.actor.on_deactivate(activation.closing))
+            await self._run_hook(turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - turn.since_ms)
+        except BaseException as error:  # noqa: BLE001  # an actor does not end its host
+            self._failures.record(turn, error)
+
+    async def _run_hook(self, turn: Turn, name: str, hook: Awaitable[None], limit_ms: int) -> None:
+        """Run a hook of an actor. Cancel it after `limit_ms`, and raise a TimeoutError that says so."""
+        try:
+            async with TimeLimit(limit_ms / 1000) as limit:
+                await watched(hook, turn, self._clock.now_ms(), self._clock, self._limit)
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            raise TimeoutError(f"{turn.key}.{name} still ran after {limit_ms} ms, and was cancelled") from error
+
+    def begin_leaving(self) -> None:
+        """The host leaves: from here on `on_deactivate` gets the reason LEAVING."""
+        self.is_leaving = True
+
+    async def close(self) -> None:
+        """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
+        tasks = []
+        for activation in list(self._table):
+            activation.closing = activation.closing or DeactivationReason.LEAVING
+            tasks += [turn.task for turn in (*activation.turns, *activation.beside) if turn.task is not None]
+            self._table.remove(activation)
+            activation.cancel()
+        if tasks:
+            _, running = await asyncio.wait(tasks, timeout=CLOSE_GRACE_MS / 1000)
+            for task in running:
+                log.warning("a turn did not end when it was cancelled", turn=repr(task))
+
+
+async def do_nothing() -> None:
+    """The body of a turn that only activates or deactivates its actor."""

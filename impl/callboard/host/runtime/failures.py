@@ -1,0 +1,41 @@
+"""Counts and logs the exceptions of actors, and converts them into errors for callers."""
+
+from __future__ import annotations
+
+import asyncio
+
+from callboard.host.actor.turn import Turn
+from callboard.host.common.errors import ActorFailedError
+from callboard.host.common.limits import Figures
+from callboard.host.common.logs import TurnWarnings
+from callboard.host.common.remote_errors import raised, text_of
+
+
+class TurnFailures:
+    """Handles exceptions from an actor's constructor, hooks and methods."""
+
+    def __init__(self, figures: Figures, warnings: TurnWarnings) -> None:
+        self._figures = figures
+        self._warnings = warnings
+
+    def convert(self, kind: type[ActorFailedError], turn: Turn, error: BaseException) -> ActorFailedError:
+        """Return the error that the caller gets after the actor raised `error`. It has a copy of `error`, also within
+        one process: raise it outside of `except`, or Python adds the original. Raises what `record` does."""
+        text = self.record(turn, error)
+        return kind(type(error).__name__, text, raised(error, text))
+
+    def record(self, turn: Turn, error: BaseException) -> str:
+        """Log an exception that an actor raised, and return its text. Raises it again if it ends the turn from outside:
+        if this host has cancelled the turn, or Python closes the task's coroutine because the event loop has ended.
+
+        A SystemExit, which libraries for command lines raise, counts as any other: one actor does not end its host."""
+        task = turn.task
+        if isinstance(error, asyncio.CancelledError) and turn.cancelled:
+            raise error
+        if isinstance(error, GeneratorExit) and (task is None or asyncio.current_task(task.get_loop()) is not task):
+            raise error
+        self._figures.types[turn.key.actor_type].methods[turn.method].failed += 1
+        self._warnings.failed(turn.name, error)
+        if isinstance(error, asyncio.CancelledError):
+            return text_of(error) or "code in the actor cancelled the turn's task, or a task that the turn awaited"
+        return text_of(error)

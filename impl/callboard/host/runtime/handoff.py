@@ -1,0 +1,187 @@
+"""Applies changes of slot ownership to activations.
+
+When a slot moves, `stop_admitting` lets running turns finish; callers of waiting ones retry at the new owner. If
+turns take too long, `retained` moves all actors but the busy ones, or `cancel` cancels the turns. When a lease is
+about to end, `cancel` comes first. Last comes `ended`: the gate is shut, and turns that still run are cut off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from callboard.core.hosts.host_events import (
+    CancelTurns,
+    Drained,
+    Ended,
+    EndReason,
+    Granted,
+    ReportTurns,
+    Retained,
+    Right,
+    StopAdmitting,
+    TurnsLeft,
+    TurnsOf,
+)
+from callboard.core.hosts.messages import SlotRun
+from callboard.host.actor.base import DeactivationReason
+from callboard.host.common.limits import Figures, RuntimeLimits
+from callboard.host.common.logs import library_logger
+from callboard.host.runtime.activation import NAMED_MAX, Activation, describe_turns
+from callboard.host.runtime.admission import Placement, iter_slots
+from callboard.host.runtime.early_calls import EarlyCalls
+from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.reminders.scanner import ReminderScanner
+from callboard.host.runtime.table import ActivationTable
+from callboard.system import Clock
+
+log = library_logger(__name__)
+
+MOVED_NAMED_MAX = 100
+"""The most turns of moved actors that a host reports to operators."""
+CANCEL_AGAIN_MS = 60_000
+"""How long after its cancellation the turn of a retained actor is cancelled again."""
+
+
+class Handoff:
+    """Drains the slots that this host loses, and reports the progress to the placement protocol."""
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        limits: RuntimeLimits,
+        figures: Figures,
+        placement: Placement,
+        table: ActivationTable,
+        executor: TurnExecutor,
+        early: EarlyCalls,
+        scanner: ReminderScanner,
+    ) -> None:
+        self._clock = clock
+        self._limits = limits
+        self._figures = figures
+        self._placement = placement
+        self._table = table
+        self._executor = executor
+        self._early = early
+        self._scanner = scanner
+        self._draining: set[tuple[str, int]] = set()
+        self._retained: dict[Right, asyncio.TimerHandle] = {}
+        """Former rights to slots, each kept alive only by actors whose last turn still runs here, with the timer that
+        cancels these turns."""
+
+    def granted(self, effect: Granted) -> None:
+        """Begin to serve these slots."""
+        self._draining.difference_update(iter_slots(effect.spans))
+        self._scanner.add_spans(effect.spans)
+        self._early.wake()
+
+    def stop_admitting(self, effect: StopAdmitting) -> None:
+        """Let the turns in these slots end, deactivate the actors, and report each slot that is empty."""
+        self._scanner.remove_spans(effect.spans)
+        reason = DeactivationReason.LEAVING if self._executor.is_leaving else DeactivationReason.MOVED
+        here = self._in(effect.spans, TurnsOf.DRAINING)
+        occupied = {(activation.key.actor_type, activation.slot) for activation in here}
+        self._draining |= occupied
+        for activation in here:
+            self._executor.begin_closing(activation, reason)
+        # All activations close before the first report: the protocol may answer it by `ReportTurns`.
+        for span in effect.spans:
+            empty = tuple(slot for kind, slot in iter_slots((span,)) if (kind, slot) not in occupied)
+            if empty:
+                self._placement.handle(Drained(span.actor_type, empty))
+        self._early.wake()
+
+    def report_turns(self, effect: ReportTurns) -> None:
+        """Report to the host's protocol which actors in these slots are still busy."""
+        for right in dict.fromkeys(each.right for each in self._in(effect.spans, TurnsOf.DRAINING)):
+            self._report(right)
+
+    def _report(self, right: Right) -> None:
+        self._placement.handle(TurnsLeft(right, tuple(each.key.actor_id for each in self._table.list_under(right))))
+
+    def retained(self, effect: Retained) -> None:
+        """This host has released a slot except for its busy actors: cancel their turns after `retain_ms`."""
+        right = effect.right
+        self._draining.discard((right.actor_type, right.slot))
+        self._cancel_retained_in(right, self._limits.retain_ms)
+        turns = ", ".join(each.turn_name for each in self._table.list_under(right)[:NAMED_MAX])
+        log.info("actors move when their turns are over, and the others of their slot now", turns=turns)
+
+    def _cancel_retained_in(self, right: Right, delay_ms: int) -> None:
+        self._retained[right] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._cancel_retained, right)
+
+    def _cancel_retained(self, right: Right) -> None:
+        """These actors have moved to other hosts, but their last turns here have run too long: cancel them, and again
+        later if they resist."""
+        for activation in self._table.list_under(right):
+            log.warning("an actor has moved, and its turn is cancelled: it took too long", turn=activation.turn_name)
+            self._figures.cancelled += activation.cancel()
+        self._cancel_retained_in(right, CANCEL_AGAIN_MS)
+
+    def moved_turns(self) -> list[tuple[str, str, str, int]]:
+        """Turns that still run here although their actors have moved, the longest first: actor type and id, method, and
+        milliseconds since it began."""
+        now_ms = self._clock.now_ms()
+        moved = [
+            (now_ms - turn.since_ms, each)
+            for right in self._retained
+            for each in self._table.list_under(right)
+            if (turn := each.busy_with) is not None and turn.task is not None
+        ]
+        moved.sort(key=lambda each: each[0], reverse=True)
+        longest = moved[:MOVED_NAMED_MAX]
+        return [(each.key.actor_type, each.key.actor_id, each.method, runs_ms) for runs_ms, each in longest]
+
+    def cancel_turn(self, actor_type: str, actor_id: str) -> None:
+        """Cancel the turn of an actor that has moved, because an operator asks for it. A turn that resists is cancelled
+        again."""
+        activation, now = self._table.get(actor_type, actor_id), self._clock.now_ms()
+        if activation is None or activation.right not in self._retained:
+            return
+        if activation.cancelled_ms is None or now >= activation.cancelled_ms + CANCEL_AGAIN_MS:
+            activation.cancelled_ms = now
+            log.warning("an operator cancels the turn of an actor that has moved", turn=activation.turn_name)
+            self._figures.cancelled += activation.cancel()
+
+    def cancel(self, effect: CancelTurns) -> None:
+        """Cancel the turns that still run in these slots. In activations that are ending, `on_deactivate` then has half
+        of the time until the gate shuts."""
+        now, activations = self._clock.now_ms(), self._in(effect.spans, effect.turns_of)
+        turns = describe_turns(activations)
+        for activation in activations:
+            if activation.closing is not None:  # the others live on if the lease is renewed after all
+                activation.last_turn_ends_ms = now + (effect.gate_shuts_at_ms - now) // 2
+            for turn in (*activation.turns, *activation.beside):
+                turn.lease_ends = effect.turns_of is TurnsOf.ALL
+            self._figures.cancelled += activation.cancel()
+        if turns:
+            log.warning("turns are cancelled: their time in this host is over", turns=turns)
+
+    def ended(self, effect: Ended) -> None:
+        """The gate of these slots is shut: cancel running turns, and drop the activations without `on_deactivate`."""
+        self._scanner.remove_spans(effect.spans)
+        reason = DeactivationReason.LEASE if effect.reason is EndReason.LEASE else DeactivationReason.MOVED
+        turns_of = TurnsOf.DRAINING if effect.reason is EndReason.RELEASED else TurnsOf.ALL
+        for activation in self._in(effect.spans, turns_of):
+            activation.closing = reason
+            activation.cancel()
+            self._table.remove(activation)
+        self._draining.difference_update(iter_slots(effect.spans))
+        self._early.wake()
+
+    def _in(self, spans: Iterable[SlotRun], turns_of: TurnsOf) -> list[Activation]:
+        here = self._table.list_in(spans)
+        return [each for each in here if turns_of is TurnsOf.ALL or each.right not in self._retained]
+
+    def handle_removal(self, activation: Activation) -> None:
+        """Report an ended activation, if the handoff of its slot or actor was waiting for it."""
+        key, place = activation.key, (activation.key.actor_type, activation.slot)
+        if activation.right in self._retained:
+            if not self._table.list_under(activation.right):
+                self._retained.pop(activation.right).cancel()
+            self._report(activation.right)
+        elif place in self._draining and not self._table.list_under(activation.right):
+            self._draining.discard(place)
+            self._placement.handle(Drained(key.actor_type, (activation.slot,)))

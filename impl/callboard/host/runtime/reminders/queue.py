@@ -1,0 +1,137 @@
+"""The in-memory schedule of the reminders that are due before the next scan."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections import deque
+from collections.abc import Callable
+
+from attrs import define, evolve, field
+
+from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, SteadyClock
+
+Name = tuple[str, str, str]
+"""Actor type, actor id, reminder."""
+
+
+@define(eq=False)
+class QueueEntry:
+    """When to look at a reminder. `failures`: deliveries in a row that failed here. `lost`: attempts in a row whose
+    hosts went away before they ended. `anew`: the reminder's token if `due_ms` replaces a wrong stored time."""
+
+    name: Name
+    due_ms: int
+    slot: int
+    failures: int = 0
+    lost: int = 0
+    anew: str = ""
+    place_since_s: float = 0.0
+
+    def __str__(self) -> str:
+        return "{}/{}: {}".format(*self.name)
+
+
+@define(eq=False)
+class ScanWindow:
+    """The slots and the time range whose reminders belong in memory. The scanner sets it, and the queue reads it."""
+
+    clock: SteadyClock
+    slots: set[tuple[str, int]] = field(factory=set)
+    interval_ms: int = 0
+    """Time between the next scan of the store and the one after it."""
+
+    @property
+    def horizon_ms(self) -> int:
+        """Reminders due at or after this wall-clock time are left to a later scan."""
+        return self.clock.wall_ms() + 2 * self.interval_ms
+
+
+class ReminderQueue:
+    """Orders reminders by due time, and calls `on_due` when `pop_due` may have some."""
+
+    def __init__(self, clock: SteadyClock, window: ScanWindow, on_due: Callable[[], None]) -> None:
+        self._clock = clock
+        self._window = window
+        self._on_due = on_due
+        self.entries: dict[Name, QueueEntry] = {}
+        self._heap: list[tuple[int, Name]] = []
+        self._ready: deque[Name] = deque()
+        self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
+
+    def schedule(self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, anew: str = "") -> None:
+        """Plan to look at a reminder at `due_ms`, if this host has its slot and no later scan will find it in time.
+
+        An earlier plan stays: writes and deliveries end in any order, and a look that comes too early only plans anew.
+        """
+        if name in self.entries and self.entries[name].due_ms <= due_ms:
+            self.entries[name] = evolve(self.entries[name])  # a newer plan, for `discard`
+            return
+        self.entries.pop(name, None)
+        if (name[0], slot) not in self._window.slots or (due_ms >= self._window.horizon_ms and not lost and not anew):
+            return
+        self.entries[name] = QueueEntry(name, due_ms, slot, failures, lost, anew)
+        heapq.heappush(self._heap, (due_ms, name))
+        if len(self._heap) > 2 * len(self.entries):  # most items are outdated due times, up to hours ahead
+            self._heap = sorted({each for each in self._heap if not self._is_outdated(*each)})
+        if self._heap[0] == (due_ms, name):
+            self._arm()
+
+    def pop_due(self) -> QueueEntry | None:
+        """Remove and return the next reminder that is due, if any."""
+        while self._ready:
+            name = self._ready.popleft()
+            entry = self.entries.get(name)
+            if entry is None:
+                continue
+            if entry.due_ms > self._clock.wall_ms():  # it was set anew, or the clock has stepped back
+                heapq.heappush(self._heap, (entry.due_ms, name))
+                self._arm()
+                continue
+            del self.entries[name]
+            return entry
+        return None
+
+    def discard(self, before: QueueEntry | None) -> None:
+        """Remove an entry, unless a newer one has replaced it."""
+        if before is not None and self.entries.get(before.name) is before:
+            del self.entries[before.name]
+
+    def discard_in(self, slots: set[tuple[str, int]]) -> None:
+        """Remove the entries of these slots."""
+        self.entries = {name: entry for name, entry in self.entries.items() if (name[0], entry.slot) not in slots}
+
+    def clear(self) -> None:
+        """Remove all entries."""
+        self.entries.clear()
+
+    def _arm(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        while self._heap and self._is_outdated(*self._heap[0]):
+            heapq.heappop(self._heap)
+        if self._heap and not self._closed:
+            delay_ms = min(max(0, self._heap[0][0] - self._clock.wall_ms()), CLOCK_CHECK_MS)
+            self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._due)
+
+    def _is_outdated(self, due_ms: int, name: Name) -> bool:
+        entry = self.entries.get(name)
+        return entry is None or entry.due_ms != due_ms
+
+    def _due(self) -> None:
+        self._timer = None
+        now_ms = self._clock.wall_ms()
+        while self._heap and self._heap[0][0] <= now_ms:
+            due_ms, name = heapq.heappop(self._heap)
+            if not self._is_outdated(due_ms, name):
+                self._ready.append(name)
+        self._arm()
+        self._on_due()
+
+    def close(self) -> None:
+        """Stop the timer. Idempotent."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()

@@ -1,0 +1,177 @@
+"""Scans the store for the reminders of this host's slots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from attrs import evolve
+
+from callboard.core.hosts.messages import Held, SlotRun
+from callboard.core.hosts.slot_index import slot_runs
+from callboard.core.state.slot_records import slot_of
+from callboard.host.common.limits import ReminderSettings
+from callboard.host.common.logs import library_logger
+from callboard.host.runtime.admission import Placement, iter_slots
+from callboard.host.runtime.reminders.delivery import LOST_NAMED, ReminderDelivery
+from callboard.host.runtime.reminders.queue import Name, ReminderQueue, ScanWindow
+from callboard.host.runtime.reminders.times import recompute_due_ms
+from callboard.host.runtime.steady_clock import SteadyClock
+from callboard.host.stores.base import Reminder, ReminderQuery, StateStore, positions
+from callboard.util.log_throttle import LastingTrouble
+
+log = library_logger(__name__)
+
+SCAN_MAX_MS = 3_600_000
+AHEAD_MS = 60_000
+"""If a reminder was set so far in the future, the clock of its host was wrong. Right clocks differ by less."""
+
+
+class ReminderScanner:
+    """Fills the queue when slots are granted, and periodically. `types`: the actor types that have reminders."""
+
+    def __init__(
+        self,
+        *,
+        namespace: str,
+        types: frozenset[str],
+        store: StateStore,
+        settings: ReminderSettings,
+        placement: Placement,
+        clock: SteadyClock,
+        window: ScanWindow,
+        queue: ReminderQueue,
+        delivery: ReminderDelivery,
+    ) -> None:
+        self._namespace = namespace
+        self._types = types
+        self._store = store
+        self._settings = settings
+        self._placement = placement
+        self._clock = clock
+        self._window = window
+        self._queue = queue
+        self._delivery = delivery
+        self._to_scan: set[tuple[str, int]] = set()
+        self._scan_timer: asyncio.TimerHandle | None = None
+        self._scanning: asyncio.Task[None] | None = None
+        self._trouble = LastingTrouble(after_s=0)
+        """Notes whether scans of the store fail."""
+        self._ahead_trouble = LastingTrouble(after_s=0)
+        """Notes that scans find reminders of wrong clocks."""
+        self._closed = False
+
+    def add_spans(self, spans: Iterable[Held]) -> None:
+        """Look for the reminders that earlier owners of these slots have left in the store."""
+        slots = {slot for slot in iter_slots(spans) if slot[0] in self._types}
+        if slots:
+            self._window.slots |= slots
+            self._to_scan |= slots
+            self._window.interval_ms = self._settings.scan_ms
+            self._scan_soon()
+
+    def remove_spans(self, spans: Iterable[SlotRun]) -> None:
+        """Forget the reminders of these slots: their new owners deliver them."""
+        slots = set(iter_slots(spans)) & self._window.slots
+        if slots:
+            self._window.slots -= slots
+            self._to_scan -= slots
+            self._queue.discard_in(slots)
+
+    def _scan_soon(self) -> None:
+        if self._scanning is None and not self._closed:
+            self._scanning = asyncio.ensure_future(self._scan())
+            self._scanning.add_done_callback(self._scan_ended)
+
+    async def _scan(self) -> None:
+        while self._to_scan:
+            taken = slot_runs(sorted(self._to_scan))
+            for run in taken:
+                # Remove the slots before their scan: those that are lost and granted anew meanwhile need another one.
+                self._to_scan.difference_update(iter_slots((run,)))
+                await self._scan_run(run)
+
+    async def _scan_run(self, run: SlotRun) -> None:
+        bits, settings = self._placement.slot_bits, self._settings
+        first, count = positions(run.first, run.count, bits)
+        query = ReminderQuery(
+            self._namespace, run.actor_type, first, count, self._window.horizon_ms, limit=settings.page
+        )
+        query = evolve(query, set_after_ms=self._clock.wall_ms() + AHEAD_MS)
+        while len(self._queue.entries) < settings.loaded_max:
+            page = await self._store.list_reminders(query)
+            known = {*self._queue.entries, *self._delivery.list_names()}
+            for reminder in page:
+                name = (run.actor_type, reminder.key.actor_id, reminder.name)
+                if name not in known:  # the known one is as new, or newer
+                    self._found(name, slot_of(run.actor_type, reminder.key.actor_id, bits), reminder)
+            if len(page) < query.limit:
+                return
+            query = evolve(query, after=page[-1].place)
+        self._window.interval_ms = settings.scan_ms
+        log.warning("too many reminders are due: some come late", loaded=len(self._queue.entries))
+
+    def _scan_ended(self, done: asyncio.Task[None]) -> None:
+        self._scanning = None
+        if self._closed or done.cancelled():
+            return
+        error = done.exception()
+        if error is not None:
+            if self._trouble.failed(asyncio.get_running_loop().time()):
+                log.warning("reminders cannot be looked through", error=repr(error))
+        elif self._to_scan:
+            self._scan_soon()
+            return
+        delay_ms = self._settings.retry_ms
+        if error is None:
+            if self._trouble.succeeded():
+                log.warning("reminders are looked through again")
+            delay_ms = self._window.interval_ms
+            self._window.interval_ms = min(2 * delay_ms, SCAN_MAX_MS)
+        loop = asyncio.get_running_loop()
+        if self._scan_timer is not None:
+            if self._scan_timer.when() <= loop.time() + delay_ms / 1000:
+                return  # a scan of newly granted slots must not delay the next scan of all slots
+            self._scan_timer.cancel()
+        self._scan_timer = loop.call_later(delay_ms / 1000, self._scan_is_due)
+
+    def _scan_is_due(self) -> None:
+        self._scan_timer = None
+        self._scan_all()
+
+    def _scan_all(self) -> None:
+        self._to_scan |= self._window.slots
+        self._scan_soon()
+
+    def restart(self) -> None:
+        """Plan all reminders anew: the times in memory are by the former clock."""
+        self._queue.clear()
+        self._window.interval_ms = self._settings.scan_ms
+        self._scan_all()
+
+    def _found(self, name: Name, slot: int, reminder: Reminder) -> None:
+        """Take in a reminder that a scan has found, and that this host did not know."""
+        lost, now_ms = reminder.unfinished, self._clock.wall_ms()
+        if reminder.set_ms > now_ms + AHEAD_MS:
+            # The store keeps the wrong time until the delivery: it may be this host's clock that is wrong.
+            due_ms = max(recompute_due_ms(reminder, now_ms), now_ms + self._settings.lost_pause_ms(lost))
+            self._queue.schedule(name, slot, due_ms, lost=lost, anew=reminder.token)
+            if self._ahead_trouble.failed(asyncio.get_running_loop().time()):
+                text = "reminders were set by a clock that was ahead of this host's: it computes their times anew"
+                log.warning(text, first=f"{reminder.key}: {reminder.name}", ahead_s=(reminder.set_ms - now_ms) // 1000)
+            return
+        if lost == 0:
+            self._queue.schedule(name, slot, reminder.due_at_ms)
+            return
+        pause_ms = self._settings.lost_pause_ms(lost)
+        self._queue.schedule(name, slot, max(reminder.due_at_ms, self._clock.wall_ms() + pause_ms), lost=lost)
+        if lost >= LOST_NAMED and name in self._queue.entries:
+            text = "a reminder's host has gone while its handler ran, each time: the handler may end its process"
+            log.error(text, actor=str(reminder.key), reminder=reminder.name, times=lost, next_ms=pause_ms)
+
+    def close(self) -> list[asyncio.Task[None]]:
+        """Start no more scans. Returns the running scan, if any, for the caller to cancel. Idempotent."""
+        self._closed = True
+        if self._scan_timer is not None:
+            self._scan_timer.cancel()
+        return [] if self._scanning is None else [self._scanning]

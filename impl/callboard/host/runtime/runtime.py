@@ -1,0 +1,160 @@
+"""Assembles the parts that run the actors of one host."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
+from callboard.core.hosts.host_events import (
+    CancelTurn,
+    CancelTurns,
+    Ended,
+    Granted,
+    ReportTurns,
+    Retained,
+    StopAdmitting,
+    Stopped,
+    TableInstalled,
+)
+from callboard.host.actor.base import ActorContext, DeactivationReason
+from callboard.host.actor.definition import ActorType
+from callboard.host.client.client import Client
+from callboard.host.common.limits import Figures, RuntimeLimits
+from callboard.host.common.logs import TurnWarnings
+from callboard.host.common.stats import TypeFigures
+from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.admission import Admission, Placement
+from callboard.host.runtime.context import ActivationContext, ContextServices
+from callboard.host.runtime.dispatcher import Dispatcher
+from callboard.host.runtime.early_calls import EarlyCalls
+from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.failures import TurnFailures
+from callboard.host.runtime.handoff import Handoff
+from callboard.host.runtime.reminders.service import Reminders
+from callboard.host.runtime.store_access import StoreAccess
+from callboard.host.runtime.table import ActivationTable
+from callboard.host.runtime.timers import Timers
+from callboard.host.stores.base import StateStore
+from callboard.system import System
+
+
+class Runtime:
+    """Constructs the runtime's parts, routes protocol effects to them, and closes them in order."""
+
+    def __init__(
+        self,
+        *,
+        namespace: str,
+        kinds: Mapping[str, ActorType],
+        system: System,
+        store: StateStore,
+        limits: RuntimeLimits,
+        placement: Placement,
+        client: Client,
+    ) -> None:
+        clock = system.clock
+        self.figures = Figures({name: TypeFigures() for name in kinds})
+        self._warnings = TurnWarnings()
+        failures = TurnFailures(self.figures, self._warnings)
+        self.admission = Admission(placement, clock, self.figures)
+        self.early = EarlyCalls(limits.early_calls_max)
+        self.table = ActivationTable(
+            namespace=namespace,
+            clock=clock,
+            limits=limits,
+            figures=self.figures,
+            failures=failures,
+            create_context=self._create_context,
+            on_idle=self._on_idle,
+            on_removed=self._on_removed,
+        )
+        self.executor = TurnExecutor(
+            clock=clock,
+            kinds=kinds,
+            placement=placement,
+            admission=self.admission,
+            table=self.table,
+            failures=failures,
+            warnings=self._warnings,
+            call_timeout_ms=client.settings.timeout_ms,
+        )
+        self.dispatcher = Dispatcher(
+            clock=clock,
+            kinds=kinds,
+            limits=limits,
+            figures=self.figures,
+            placement=placement,
+            admission=self.admission,
+            table=self.table,
+            executor=self.executor,
+            early=self.early,
+        )
+        self._access = StoreAccess(
+            store=store, clock=clock, figures=self.figures, admission=self.admission, executor=self.executor
+        )
+        self._timers = Timers(self.executor.own_turn, limits.timers_per_actor_max)
+        self.reminders = Reminders(
+            namespace=namespace,
+            types=frozenset(name for name, kind in kinds.items() if kind.has_reminders),
+            system=system,
+            store=store,
+            settings=limits.reminders,
+            placement=placement,
+            dispatcher=self.dispatcher,
+            executor=self.executor,
+            access=self._access,
+            warnings=self._warnings,
+        )
+        self.handoff = Handoff(
+            clock=clock,
+            limits=limits,
+            figures=self.figures,
+            placement=placement,
+            table=self.table,
+            executor=self.executor,
+            early=self.early,
+            scanner=self.reminders.scanner,
+        )
+        self._services = ContextServices(
+            clock, client, self.admission, self.executor, self._access, self._timers, self.reminders
+        )
+
+    def _create_context(self, activation: Activation) -> ActorContext:
+        return ActivationContext(self._services, activation)
+
+    def _on_idle(self, activation: Activation) -> None:
+        self.executor.begin_closing(activation, DeactivationReason.IDLE)
+
+    def _on_removed(self, activation: Activation) -> None:
+        self.handoff.handle_removal(activation)
+
+    def carry_out(self, effect: ConnectionEffect) -> None:
+        """Apply an effect of the placement protocol, if it concerns actors."""
+        match effect:
+            case Granted():
+                self._access.handle_grant(effect)
+                self.handoff.granted(effect)
+            case StopAdmitting():
+                self.handoff.stop_admitting(effect)
+            case ReportTurns():
+                self.handoff.report_turns(effect)
+            case Retained():
+                self.handoff.retained(effect)
+            case CancelTurns():
+                self.handoff.cancel(effect)
+            case CancelTurn(actor_type, actor_id):
+                self.handoff.cancel_turn(actor_type, actor_id)
+            case Ended():
+                self.handoff.ended(effect)
+            case TableInstalled() | LeaseRenewed() | Stopped():
+                self.early.wake()
+
+    async def close(self) -> None:
+        """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
+        self.executor.begin_leaving()
+        self.table.close()
+        self.early.wake()
+        self._warnings.minute_over()
+        await self._timers.close()
+        await self.reminders.close()
+        await self.executor.close()

@@ -1,0 +1,83 @@
+"""Guards the store operations of activations, and handles their failures."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from callboard.core.hosts.host_events import Granted
+from callboard.core.state.versions import COUNTER_BITS
+from callboard.host.actor.base import DeactivationReason
+from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, StoreUnavailableError
+from callboard.host.common.limits import Figures
+from callboard.host.common.logs import library_logger
+from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.admission import Admission
+from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.stores.base import StateStore
+from callboard.system import Clock
+
+log = library_logger(__name__)
+
+Result = TypeVar("Result")
+
+
+class StoreAccess:
+    """Checks the lease before each store operation, and ends activations whose memory may differ from the store."""
+
+    def __init__(
+        self, *, store: StateStore, clock: Clock, figures: Figures, admission: Admission, executor: TurnExecutor
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._figures = figures
+        self._admission = admission
+        self._executor = executor
+        self._refused_generation: int | None = None
+        """The generation whose fences the store refuses, because another cluster has taken the store."""
+
+    def store_at_gate(self, activation: Activation) -> StateStore:
+        """Return the store, for one access now. Raises OutcomeUnknownError if the gate is shut, StoreError if the
+        activation has ended or the actor has deleted its state."""
+        self._admission.pass_gate(activation, self._clock.now_ms())
+        if activation.closed.is_set():
+            raise StoreError(f"{activation.key}: this activation has ended, so that its tasks cannot use the store")
+        if activation.outdated:
+            text = "a turn or the transaction of its reminder may have failed, and its changes cannot be undone"
+            raise StoreError(f"{activation.key}: {text}: only its next activation can store anything")
+        if activation.deleted:
+            raise StoreError(f"{activation.key} has deleted its state: only its next activation can store anything")
+        return self._store
+
+    async def run(self, activation: Activation, access: Awaitable[Result]) -> Result:
+        """Await a store operation and return its result. If it fails, memory and store may differ from then on.
+
+        Only a plain StoreError (a key or value beyond a limit) says that nothing has changed. An access that was
+        cancelled may still be carried out.
+        """
+        try:
+            return await access
+        except BaseException as error:
+            if type(error) is not StoreError:
+                self._handle_failure(activation, error)
+            raise
+
+    def _handle_failure(self, activation: Activation, error: BaseException) -> None:
+        """An access to the store failed: end the activation after its turn, as its memory may differ from the store. If
+        only the store's answer is missing, a persistent attribute goes on: its next save writes it again."""
+        if isinstance(error, StaleFenceError):
+            self._figures.stale_refused += 1
+        if isinstance(error, StoreTakenError) and self._refused_generation is None:
+            self._refused_generation = activation.right.fence >> COUNTER_BITS
+            log.error(str(error))
+        answered = isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError)
+        if isinstance(error, StoreTakenError) or (not answered and isinstance(error, Exception)):
+            self._figures.store_trouble = (self._clock.now_ms(), f"{type(error).__name__}: {error!s:.300}")
+        if answered or activation.attribute is None or not activation.right.fence:
+            self._executor.begin_closing(activation, DeactivationReason.STORE)
+
+    def handle_grant(self, effect: Granted) -> None:
+        """Clear the error about a taken store once a grant has a newer generation."""
+        refused = self._refused_generation
+        if refused is not None and any(span.fence >> COUNTER_BITS > refused for span in effect.spans):
+            self._refused_generation, self._figures.store_trouble = None, (0, "")  # the cluster has its store back

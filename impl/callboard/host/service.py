@@ -1,0 +1,166 @@
+"""The host's RPC server: it accepts calls from other processes and health requests from `callboard doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+
+from google.protobuf.message import DecodeError
+
+from callboard.core.state.table_view import HostEntry
+from callboard.host.client.client import Client
+from callboard.host.client.stream import ReplySizes, ServedCalls, message_bytes_max
+from callboard.host.common.errors import CallError, NotOwnerError, NotServedError
+from callboard.host.common.invocation import Invocation, failure_message
+from callboard.host.common.limits import answer_ms, surely_within
+from callboard.host.common.results import Sink
+from callboard.host.health import Health
+from callboard.host.membership import Membership
+from callboard.host.runtime.dispatcher import Dispatcher
+from callboard.host.settings import CALLERS, Endpoint, HostSettings, check_certificate, may_call
+from callboard.protos import convert
+from callboard.protos.generated.actors_pb2 import CallerMessage, InvokeReply, InvokeRequest
+from callboard.system import System
+from callboard.transport import Code, Server, ServerCall, ServerLimits, Service, Status, StatusError, first_message
+from callboard.transport.identity import READERS
+from callboard.transport.listener import descriptor_limit
+from callboard.transport.tls import RenewedCertificates
+from callboard.util.addresses import parse_host_port
+
+SERVICE = "callboard.actors.v1.Actors"
+
+
+class ActorService:
+    """Authorizes callers, passes their calls to the dispatcher, and redirects calls to actors that have moved."""
+
+    def __init__(
+        self,
+        *,
+        namespace: str,
+        endpoint: Endpoint,
+        settings: HostSettings,
+        certificates: RenewedCertificates | None,
+        system: System,
+        membership: Membership,
+        dispatcher: Dispatcher,
+        client: Client,
+        health: Health,
+    ) -> None:
+        self._namespace = namespace
+        self._endpoint = endpoint
+        self._settings = settings
+        self._certificates = certificates
+        self._system = system
+        self._membership = membership
+        self._dispatcher = dispatcher
+        self._client = client
+        self._health = health
+        self._server: Server | None = None
+        self._last_call_ms = 0
+        self._callers: dict[ServedCalls, None] = {}
+        self._reply_sizes: ReplySizes = {}
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether the port is bound."""
+        return self._server is not None
+
+    def get_failure(self) -> str | None:
+        """Return why the server accepts no callers until it is restarted, or None."""
+        return None if self._server is None else self._server.failure()
+
+    async def start(self) -> None:
+        """Bind the port and accept calls. Raises OSError, TlsFileError."""
+        host, port = parse_host_port(self._endpoint.listen, port_min=0)
+        self._server = self._system.wire.bind(
+            host,
+            port,
+            [
+                Service(SERVICE, streams={"Exchange": self._exchange}, callers=CALLERS),
+                Service(SERVICE, {"Health": self._report_health}, callers=READERS),
+            ],
+            ServerLimits(
+                message_bytes=message_bytes_max(self._settings.calls.payload_bytes_max),
+                connections=descriptor_limit() // 2,  # the other half is the program's, and for calls that it makes
+            ),
+            flag="listen",
+            certificates=self._certificates,
+        )
+        self._endpoint.set_port(self._server.port)
+        if self._certificates is not None:
+            check_certificate(self._certificates, self._namespace, self._endpoint.name)
+        await self._server.start()
+
+    async def linger(self) -> None:
+        """Keep answering for a while: callers with an old table are redirected to the new owner. gRPC's server drops
+        calls that it has not accepted when it stops, and their callers could not know that they did not run."""
+        now_ms = self._system.clock.now_ms
+        self._last_call_ms, end_ms = now_ms(), now_ms() + self._settings.leave_timeout_ms
+        while True:
+            left_ms = min(self._last_call_ms + self._settings.linger_ms, end_ms) - now_ms()
+            if left_ms <= 0:
+                return
+            await asyncio.sleep(left_ms / 1000)
+
+    async def stop(self, calls_grace_ms: int) -> None:
+        """Accept no more calls, and wait up to `calls_grace_ms` until callers have their replies. Idempotent."""
+        for caller in self._callers:
+            caller.retire()
+        if self._server is not None:
+            await self._server.stop(calls_grace_ms)
+            self._server = None
+
+    async def _exchange(self, call: ServerCall) -> Status:
+        """Serve the calls of another process."""
+        try:
+            opening = CallerMessage.FromString(await first_message(call) or b"")
+        except DecodeError:
+            raise StatusError(Code.INVALID_ARGUMENT, "the first message is no CallerMessage") from None
+        self._check_caller(opening, call)
+        limit = self._settings.calls.payload_bytes_max
+        calls = ServedCalls(call, self._answer, limit, opening.payload_bytes_max, self._reply_sizes)
+        self._callers[calls] = None
+        try:
+            return await calls.serve()
+        finally:
+            del self._callers[calls]
+
+    async def _report_health(self, _request: bytes, _call: ServerCall) -> bytes:
+        if not self._membership.has_started:
+            raise StatusError(Code.UNAVAILABLE, "this host starts")
+        return self._health.report().SerializeToString()
+
+    async def _answer(self, request: InvokeRequest, result_bytes_max: int, results: Sink | None) -> InvokeReply:
+        """Run a call that came from another process."""
+        self._last_call_ms = now_ms = self._system.clock.now_ms()
+        try:
+            if self._membership.view is None:
+                raise NotServedError("this host has not joined yet")
+            timeout_ms = surely_within(request.timeout_ms, self._membership.protocol.settings.rate_error_ppm)
+            deadline_ms = now_ms - answer_ms(request.timeout_ms) + timeout_ms
+            clock_error_ms = request.timeout_ms - timeout_ms
+            call = Invocation.received(request, deadline_ms, clock_error_ms, result_bytes_max, results)
+            result = await self._dispatcher.call(call)
+        except CallError as error:
+            if isinstance(error, NotOwnerError) and not error.at_turn:
+                error.owner = self._successor(request.actor_type, request.actor_id)
+                error.version = 0 if self._membership.view is None else self._membership.view.version
+            return InvokeReply(failure=failure_message(error))
+        return InvokeReply(result=result)
+
+    def _check_caller(self, message: CallerMessage, call: ServerCall) -> None:
+        """Raises StatusError for a caller that may not call, or that sends endless names."""
+        try:
+            convert.check_names(message)
+        except ValueError as error:
+            raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
+        if message.namespace != self._namespace:
+            text = f"this host is of namespace {self._namespace}, not {message.namespace}"
+            raise StatusError(Code.PERMISSION_DENIED, text)
+        if not may_call(call.peer, self._namespace):
+            text = f"the certificate speaks for {call.peer}, and this host is of namespace {self._namespace}"
+            raise StatusError(Code.PERMISSION_DENIED, text)
+
+    def _successor(self, actor_type: str, actor_id: str) -> HostEntry | None:
+        """The actor's owner by this host's table; None if that is this host itself, which is releasing the slot."""
+        owner = self._client.owner(actor_type, actor_id)
+        return None if owner is None or owner.incarnation == self._membership.protocol.incarnation else owner

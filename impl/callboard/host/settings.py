@@ -1,0 +1,147 @@
+"""The settings of hosts and routers, and their validation."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Mapping
+
+from attrs import field, frozen
+
+from callboard.core.state.slot_records import WEIGHT_DEFAULT, WEIGHT_MAX
+from callboard.host.client.settings import CallSettings
+from callboard.host.common.limits import RuntimeLimits
+from callboard.host.common.validation import SettingError, check_numbers, check_texts, name_problem
+from callboard.transport.identity import ClientIdentity, HostIdentity, Identity
+from callboard.transport.tls import RenewedCertificates, TlsFileError, TlsFiles
+from callboard.util.addresses import (
+    REPLICA_DEFAULT,
+    REPLICAS_VARIABLE,
+    is_unspecified,
+    joined,
+    parse_host_port,
+    parse_host_ports,
+)
+
+CALLERS = (HostIdentity, ClientIdentity)
+"""Processes with certificates for these identities may call actors of their own namespace."""
+
+
+def parse_cluster(cluster: str | None) -> tuple[str, ...]:
+    name = "cluster"
+    if cluster is None:
+        name, cluster = REPLICAS_VARIABLE, os.environ.get(REPLICAS_VARIABLE, REPLICA_DEFAULT)
+    try:
+        return parse_host_ports(cluster)
+    except ValueError as error:
+        raise SettingError(f"{name}: {error}") from None
+
+
+def _name(field_name: str, name: str) -> str:
+    problem = name_problem(field_name, name)
+    if problem:
+        raise SettingError(problem)
+    return name
+
+
+def check_namespace(name: str) -> str:
+    if "/" in _name("namespace", name) or " " in name:  # which `callboard namespace create` refuses too
+        raise SettingError(f"namespace: {name!r} has spaces or slashes")
+    return name
+
+
+def _name_at(address: str) -> str:
+    """The default name of a host that answers at this address."""
+    return f"{socket.gethostname()}-{address.rsplit(':', 1)[-1]}"
+
+
+def check_certificate(certificates: RenewedCertificates, namespace: str, host: str | None = None) -> None:
+    """Raise TlsFileError unless the certificate may call actors of the namespace, and speaks for the host if there is
+    one. Raises SettingError for names that no certificate can have."""
+    identity = certificates.identity()
+    needed = HostIdentity(namespace, host) if host is not None else ClientIdentity(namespace, "NAME")
+    try:
+        names = needed.names
+    except ValueError as error:
+        raise SettingError(str(error)) from None
+    if identity != needed and (host is not None or not may_call(identity, namespace)):
+        text = f"certificate {certificates.files.certificate} speaks for {identity}, not for {needed}"
+        raise TlsFileError(f"{text} ({names[0]}): make another one with `callboard certificates`")
+
+
+def may_call(identity: Identity | None, namespace: str) -> bool:
+    """Whether somebody may call actors of the namespace. None: somebody without TLS."""
+    return identity is None or (isinstance(identity, CALLERS) and identity.namespace == namespace)
+
+
+def _dialled(listen: str, advertise: str | None) -> str:
+    """The address at which other hosts dial this one. Raises SettingError if they cannot."""
+    for name, address, port_min in (("listen", listen, 0), ("advertise", advertise, 1)):  # 0: any free port
+        if address is None:
+            continue
+        try:
+            host, _ = parse_host_port(address, port_min=port_min)
+        except ValueError as error:
+            raise SettingError(f"{name}: {error}") from None
+        if is_unspecified(host) and address is (advertise or listen):
+            raise SettingError(f"{name}: nobody can dial {address}; `advertise` names an address of this host")
+    return advertise or listen
+
+
+class Endpoint:
+    """A host's name and addresses. With port 0, the address and the default name are final only after `set_port`."""
+
+    def __init__(self, listen: str, advertise: str | None, name: str | None) -> None:
+        self.listen = listen
+        self.address = _dialled(listen, advertise)
+        self._named = name is not None
+        self.name = _name_at(listen) if name is None else _name("name", name)
+
+    def set_port(self, bound_port: int) -> None:
+        """Record the port that the host has bound."""
+        host, port = parse_host_port(self.listen, port_min=0)
+        if port == 0 and self.address == self.listen:
+            self.address = joined(host, bound_port)
+            if not self._named:
+                self.name = _name_at(self.address)
+
+
+@frozen
+class HostTls(TlsFiles):
+    """PEM files of a host or router: `ca`, `certificate` and `key`. Renewed files are used without a restart.
+
+    `callboard certificates` makes them. A host's certificate speaks for its namespace and name, a router's for a client
+    of its namespace.
+    """
+
+
+@frozen
+class HostSettings:
+    """Further options of a host.
+
+    `weight`: the host's share of actors, in proportion to the weights of the others. `labels`: by which operators
+    choose hosts, as in `callboard drain --label`. `leave_timeout_ms`: how long a host that stops in order waits for its
+    last turns. `linger_ms`: then it redirects callers with old tables to its actors' new owners, until no call has come
+    for so long. `stop_grace_ms`: how long a host that stops in any other way waits until callers have its last answers.
+    `metrics`: HOST:PORT at which the host answers the probes /healthz and /readyz, and Prometheus, which needs a
+    certificate if the host has TLS. `calls`: deadlines and sizes of calls. `limits`: bounds of the host.
+    """
+
+    weight: int = WEIGHT_DEFAULT
+    labels: Mapping[str, str] = field(factory=dict)
+    leave_timeout_ms: int = 20_000
+    linger_ms: int = 1_000
+    stop_grace_ms: int = 1_000
+    metrics: str | None = None
+    calls: CallSettings = field(factory=CallSettings)
+    limits: RuntimeLimits = field(factory=RuntimeLimits)
+
+    def __attrs_post_init__(self) -> None:
+        check_numbers(self, above_0=("weight",))
+        if self.weight > WEIGHT_MAX:
+            raise SettingError(f"weight: {self.weight} is above {WEIGHT_MAX}")
+        check_texts("labels", self.labels)
+        try:
+            parse_host_port(self.metrics or "127.0.0.1:0", port_min=0)
+        except ValueError as error:
+            raise SettingError(f"metrics: {error}") from None
