@@ -14,7 +14,7 @@ import aiohttp
 import psutil
 
 from callboard.host import OutcomeUnknownError
-from callboard.host.common.invocation import failure_error
+from callboard.host.common.invocation import decode_failure
 from callboard.protos.generated.actors_pb2 import Failure
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import Ended
@@ -87,7 +87,7 @@ async def post(address: str, path: str, body: object, timeout_s: float) -> Any:
         limit = aiohttp.ClientTimeout(timeout_s)
         async with aiohttp.request("POST", f"http://{address}/{path}", json=body, timeout=limit) as response:
             if response.status == 503:
-                raise failure_error(Failure.FromString(await response.read()))
+                raise decode_failure(Failure.FromString(await response.read()))
             return await response.json()
     except (aiohttp.ClientError, TimeoutError) as error:
         raise OutcomeUnknownError(f"no worker answered: {error!r}") from None

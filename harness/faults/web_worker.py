@@ -20,7 +20,7 @@ from starlette.routing import Route
 
 from callboard.cli.dependent import end_with
 from callboard.host import CallError
-from callboard.host.common.invocation import failure_message
+from callboard.host.common.invocation import encode_failure
 from harness.faults.web_servers import OPTIONS, SERVER_PID
 from harness.faults.workload_host import Journal, host_of
 
@@ -47,7 +47,7 @@ async def call(request: Request) -> Response:
     try:
         results = await asyncio.gather(*(getattr(actor, asked["method"])(*asked["arguments"]) for actor in actors))
     except CallError as error:
-        return Response(failure_message(error).SerializeToString(), 503)
+        return Response(encode_failure(error).SerializeToString(), 503)
     return JSONResponse([Journal.host.name, results])
 
 

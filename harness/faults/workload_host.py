@@ -143,14 +143,14 @@ class TracedStore(SqliteStore):
             fields = {"host": self.host.name, "incarnation": incarnation, "fence": fence, "access": access}
             self.host.trace.write("passed", actor=f"{key.actor_type}/{key.actor_id}", asked_ns=asked_ns, **fields)
 
-    def _checked(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
+    def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
         """Check the fence, and log each access under an old fence. Fences only rise, so the log may come later.
         A second thread writes the log: the turn may be cancelled first, and this thread holds the store's lock."""
         actor, incarnation = f"{key.actor_type}/{key.actor_id}", self.host.runner.protocol.incarnation
         query = "SELECT fence FROM callboard_actor WHERE namespace = ? AND type = ? AND id = ?"
         (newest,) = connection.execute(query, (key.namespace, key.actor_type, key.actor_id)).fetchone() or (0,)
         try:
-            checked = super()._checked(connection, key, fence)
+            checked = super()._check_fence(connection, key, fence)
         except StaleFenceError:
             self.refusals.submit(self._note_old_fence, actor, fence, incarnation, accepted=False)
             raise

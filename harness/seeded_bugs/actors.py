@@ -14,7 +14,7 @@ import pytest
 
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.actor.turn import Turn
-from callboard.host.client.stream import CallStream, ServedCalls
+from callboard.host.client.stream import CallStream, ServerCallStream
 from callboard.host.common.errors import NotServedError, OutcomeUnknownError, StoreError
 from callboard.host.common.invocation import Invocation
 from callboard.host.common.results import Results
@@ -39,7 +39,7 @@ bug = Registrar(BUGS)
 @bug("TurnBased", origin="GoAkt #573: one name is spawned twice at once")
 def always_the_turn(patched: pytest.MonkeyPatch) -> None:
     """A call does not wait for the turn that runs."""
-    patched.setattr(Activation, "has_place_for", lambda _activation, _turn: True)
+    patched.setattr(Activation, "can_start", lambda _activation, _turn: True)
 
 
 @bug("TurnBased")
@@ -93,7 +93,7 @@ def turns_begin_after_the_slot_is_lost(patched: pytest.MonkeyPatch) -> None:
 @bug("TurnBased", "DefiniteOrUnknown", "EventuallyServed")
 def cancelled_turns_are_not_given_back(patched: pytest.MonkeyPatch) -> None:
     """After a turn that was cancelled nobody gets the turn."""
-    original, original_cancel, cancelled = TurnExecutor._turn_ended, Turn.cancel, set[Turn]()
+    original, original_cancel, cancelled = TurnExecutor._on_turn_ended, Turn.cancel, set[Turn]()
 
     def cancel(turn: Turn) -> None:
         cancelled.add(turn)
@@ -106,7 +106,7 @@ def cancelled_turns_are_not_given_back(patched: pytest.MonkeyPatch) -> None:
             original(runtime, activation, turn)
 
     patched.setattr(Turn, "cancel", cancel)
-    patched.setattr(TurnExecutor, "_turn_ended", ended)
+    patched.setattr(TurnExecutor, "_on_turn_ended", ended)
 
 
 @bug("TurnBased", "DefiniteOrUnknown")
@@ -118,7 +118,7 @@ def early_calls_are_not_woken(patched: pytest.MonkeyPatch) -> None:
 @bug("SeenIsStored", needs=Needs.CLUSTER)
 def results_leave_before_the_save(patched: pytest.MonkeyPatch) -> None:
     """A streamed result goes to its reader before the change that it shows is saved."""
-    patched.setattr(PersistentAttribute, "changed", lambda _attribute: False)
+    patched.setattr(PersistentAttribute, "has_changed", lambda _attribute: False)
 
 
 @bug("SeenIsStored", needs=Needs.CLUSTER)
@@ -147,13 +147,13 @@ def activations_begin_with_an_empty_state(patched: pytest.MonkeyPatch) -> None:
 @bug("DefiniteOrUnknown", needs=Needs.CLUSTER)
 def results_come_twice(patched: pytest.MonkeyPatch) -> None:
     """The reader of streamed results gets each of them twice."""
-    original = Results.arrived
+    original = Results.put_nowait
 
     def arrived(self: Results, result: bytes, *, changed: bool = False) -> None:
         original(self, result, changed=changed)
         self._unread.append(result)
 
-    patched.setattr(Results, "arrived", arrived)
+    patched.setattr(Results, "put_nowait", arrived)
 
 
 @bug("NothingLeft", needs=Needs.CLUSTER)
@@ -171,18 +171,22 @@ def ended_streams_keep_their_connections(patched: pytest.MonkeyPatch) -> None:
 @bug("NothingLeft", needs=Needs.CLUSTER)
 def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
     """A host forgets a call only in the call's task, which never runs if the caller gives the call up at once."""
-    original, original_ended, begun = ServedCalls._answered, ServedCalls._ended, set[tuple[ServedCalls, int]]()
+    original, original_ended, begun = (
+        ServerCallStream._handle_call,
+        ServerCallStream._on_ended,
+        set[tuple[ServerCallStream, int]](),
+    )
 
-    async def answered(self: ServedCalls, request: Any) -> None:
+    async def answered(self: ServerCallStream, request: Any) -> None:
         begun.add((self, request.number))
         await original(self, request)
 
-    def ended(self: ServedCalls, number: int, size: int) -> None:
+    def ended(self: ServerCallStream, number: int, size: int) -> None:
         if (self, number) in begun:
             original_ended(self, number, size)
 
-    patched.setattr(ServedCalls, "_answered", answered)
-    patched.setattr(ServedCalls, "_ended", ended)
+    patched.setattr(ServerCallStream, "_handle_call", answered)
+    patched.setattr(ServerCallStream, "_on_ended", ended)
 
 
 @bug("NoUnexpectedErrors", needs=Needs.CLUSTER)
@@ -203,7 +207,7 @@ def loads_do_not_wait_for_saves(patched: pytest.MonkeyPatch) -> None:
 @bug(needs=Needs.CLUSTER)
 def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
     """A task dies of an exception that nobody takes."""
-    original = Handoff.granted
+    original = Handoff.handle_grant
 
     async def fails() -> None:
         raise RuntimeError("seeded: nobody takes this")
@@ -212,7 +216,7 @@ def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
         original(self, effect)
         asyncio.ensure_future(fails())  # noqa: RUF006 - that is the bug
 
-    patched.setattr(Handoff, "granted", granted)
+    patched.setattr(Handoff, "handle_grant", granted)
 
 
 @bug(
@@ -270,7 +274,7 @@ def periods_count_from_the_delivery(patched: pytest.MonkeyPatch) -> None:
 @bug("RemindersFire", needs=Needs.CLUSTER)
 def only_the_first_owner_reminds(patched: pytest.MonkeyPatch) -> None:
     """A host does not look for the reminders that earlier owners of its slots have set."""
-    patched.setattr(ReminderScanner, "_scan_soon", lambda _reminders: None)
+    patched.setattr(ReminderScanner, "_start_scan", lambda _reminders: None)
 
 
 @bug(needs=Needs.CLUSTER)

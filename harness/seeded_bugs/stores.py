@@ -76,10 +76,10 @@ def reads_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
 @bug("FenceMonotonic", needs=Needs.CLUSTER)
 def stores_compare_only_versions(patched: pytest.MonkeyPatch) -> None:
     """A store lets the older fences of its cluster pass. Version conflicts still stop most late writes."""
-    original = stores.fence_problem
+    original = stores.find_fence_error
     for module in ("stores", "sqlite"):
         patched.setattr(
-            f"callboard.host.{module}.fence_problem", lambda key, fence, _, floor: original(key, fence, 0, floor)
+            f"callboard.host.{module}.find_fence_error", lambda key, fence, _, floor: original(key, fence, 0, floor)
         )
 
 
@@ -96,12 +96,12 @@ def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
         store: SqliteStore, key: ActorKey, value: bytes, *, expected_version: int, fence: int
     ) -> int:
         def write(connection: Any) -> int:
-            _, version, _ = store._checked(connection, key, 0)
+            _, version, _ = store._check_fence(connection, key, 0)
             row = (key.namespace, key.actor_type, key.actor_id, value, version + 1, fence)
             connection.execute("INSERT OR REPLACE INTO callboard_actor VALUES (?, ?, ?, ?, ?, ?)", row)
             return version + 1
 
-        return await store._in_transaction(write)
+        return await store._run_in_transaction(write)
 
     patched.setattr(MemoryStore, "save", save)
     patched.setattr(SqliteStore, "save", save_in_file)

@@ -15,10 +15,10 @@ bug = Registrar(BUGS)
 @bug()
 def models_are_read_by_aliases(patched: pytest.MonkeyPatch) -> None:
     """A host writes the fields of a pydantic model under their names, and reads them under their aliases."""
-    patched.setattr(encoding, "_validated", lambda kind, plain: encoding.adapter(kind).validate_python(plain))
+    patched.setattr(encoding, "_validate", lambda kind, plain: encoding.get_adapter(kind).validate_python(plain))
 
 
 @bug()
 def unknown_fields_are_dropped(patched: pytest.MonkeyPatch) -> None:
     """A host saves only the fields that its own release knows."""
-    patched.setattr(UnknownFields, "put_back", lambda *_, **__: ())
+    patched.setattr(UnknownFields, "restore", lambda *_, **__: ())

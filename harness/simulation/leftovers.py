@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from callboard.host.actor.definition import ActorType
 from callboard.host.actor.turn import Turn
-from callboard.host.client.stream import CallStream, ServedCalls
+from callboard.host.client.stream import CallStream, ServerCallStream
 from callboard.host.common.results import Sink
 from callboard.host.common.stats import TypeFigures
 from callboard.host.runtime.activation import Activation
@@ -103,9 +103,9 @@ def _taken(each: object, now_ms: int) -> str:
             return f"{each.waiting} places in mailboxes"
         case CallStream() if each._waiting:
             return f"{len(each._waiting)} calls to another host"
-        case ServedCalls() if each._running or each._argument_bytes or each._unread_bytes:
+        case ServerCallStream() if each._running or each._argument_bytes or each._unread_bytes:
             return "calls of another process, or their bytes"
-        case ReminderDelivery() if any(each.running()):
+        case ReminderDelivery() if any(each.count_running()):
             return "deliveries of reminders"
         case Proposer() if each._unanswered:
             return f"{len(each._unanswered)} proposals"

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from attrs import define, field
 
-from callboard.host.actor.turn import Turn, turn_of_task
+from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.testing.virtual_time import Process, VirtualLoop, current_process
 
 Result = TypeVar("Result")
@@ -165,7 +165,7 @@ class PerturbedLoop(VirtualLoop):
         """Return a future. If a cancellation is to follow its end, that is its first callback: so it runs before the
         task that waits for the future."""
         future: asyncio.Future[Any] = asyncio.Future(loop=self)
-        if self.perturbations.cancel_percent and (cancel := self.perturbations.draw_cancellation(turn_of_task())):
+        if self.perturbations.cancel_percent and (cancel := self.perturbations.draw_cancellation(get_current_turn())):
             future.add_done_callback(cancel)
         return future
 

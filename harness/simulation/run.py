@@ -205,7 +205,7 @@ class _Run:
         until_s = world.loop.time() + bound_ms / 1000
         since_ms = world.loop.wall_ms()
         while due := [each for each in world.store.reminders() if each.due_at_ms <= since_ms]:
-            if world.loop.time() > until_s + REMINDERS.lost_pause_ms(due[0].unfinished) / 1000:
+            if world.loop.time() > until_s + REMINDERS.compute_crash_backoff_ms(due[0].unfinished) / 1000:
                 text = f"{due[0].name} of {due[0].key} was due at {due[0].due_at_ms}, and waits for {bound_ms} ms more"
                 raise PropertyViolation("RemindersFire", text)
             await asyncio.sleep(0.1)

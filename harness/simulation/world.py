@@ -58,7 +58,7 @@ CLOCK_STEP_S = 0.002
 """Hosts read their clocks in whole milliseconds, so a moment that is reckoned from two readings may be so far off."""
 REMINDERS = ReminderSettings(scan_ms=3000, retry_ms=200, retry_max_ms=2000)
 MISDIRECTED = {Goal.EARLY_CALL, Goal.LATE_CALL, Goal.GATE_SHUT, Goal.LEASE_OVER, Goal.STALE_FENCE}
-TURN = "coro=<TurnExecutor._steps()"
+TURN = "coro=<TurnExecutor._run_turn()"
 """In the description of a task that runs a turn of an actor."""
 
 
@@ -84,8 +84,8 @@ class SimulatedRouter(Router):
     name: str
     version = 0
 
-    def _installed(self, view: TableView, leave_ms: int) -> None:
-        super()._installed(view, leave_ms)
+    def _on_table_installed(self, view: TableView, leave_ms: int) -> None:
+        super()._on_table_installed(view, leave_ms)
         self.world.check_table(self.name, self.version, view)
         self.version = view.version
 

@@ -274,4 +274,4 @@ async def test_slots_without_an_owner_are_reported_while_a_cordoned_host_serves_
         await leaving.aclose()
         assert namespace_status("default", replica.state.native["default"], None).unserved_types == ["Lamp"]
         assert "no owner now" in " ".join((await callboard(replica, "doctor")).stdout.split())
-        assert "cordoned or draining" in hosts[stays].client._nobody("Lamp")
+        assert "cordoned or draining" in hosts[stays].client._explain_missing_owner("Lamp")

@@ -148,7 +148,7 @@ def test_the_command_ends_with_callboard_run_also_if_that_is_killed() -> None:
 async def test_a_host_does_not_start_after_callboard_run_was_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The signal may have come while a web server only noted it."""
     monkeypatch.setenv(parent.VARIABLE, f"{1 << 22}:nobody")  # above all process ids of Linux
-    parent.connection.cache_clear()
+    parent.connect.cache_clear()
     with pytest.raises(HostStoppedError, match="was killed"):
         await Host(listen="127.0.0.1:0", actors=[Counter], store=MemoryStore()).start()
 

@@ -158,9 +158,9 @@ def actor_class(**methods: Any) -> Any:
 
 async def test_errors_about_a_decorated_method_name_the_decorator() -> None:
     with pytest.raises(TypeError, match=r"user cannot travel: .* if its decorator adds or takes an argument"):
-        ActorType.of(actor_class(query=method(with_user(query))))
+        ActorType.from_class(actor_class(query=method(with_user(query))))
     with pytest.raises(TypeError, match=r"the decorator of Desk\.greet needs functools\.wraps"):
-        ActorType.of(actor_class(greet=method(with_user(greet, wraps=False))))
+        ActorType.from_class(actor_class(greet=method(with_user(greet, wraps=False))))
     desk = actor_class(greet=method(with_user(greet)), advised=method(with_user(query, hides=True)))
     async with ActorTestCluster(actors=[desk]) as cluster:
         with pytest.raises(BadCallError, match=r"missing a required argument: 'user'; if its decorator adds"):
@@ -239,9 +239,12 @@ async def takes_actor(self: Actor, mail: Mail) -> None:
     [
         (lambda: Mail().context, r"Mail\.context is not set yet: use it in on_activate or later, not in __init__"),
         (lambda: persistent(Totals()), r"persistent takes a class .* not Totals\(count=0\)"),  # type: ignore[arg-type]
-        (lambda: ActorType.of(actor_class(on_reminder=greet)), r"needs the parameters \(self, name, payload\)"),
-        (lambda: ActorType.of(actor_class(yields=method(yields))), "needs the result AsyncIterator"),  # type: ignore[type-var]
-        (lambda: ActorType.of(actor_class(take=method(takes_actor))), "Mail is an actor class: pass the actor's id"),
+        (lambda: ActorType.from_class(actor_class(on_reminder=greet)), r"needs the parameters \(self, name, payload\)"),
+        (lambda: ActorType.from_class(actor_class(yields=method(yields))), "needs the result AsyncIterator"),  # type: ignore[type-var]
+        (
+            lambda: ActorType.from_class(actor_class(take=method(takes_actor))),
+            "Mail is an actor class: pass the actor's id",
+        ),
     ],
 )
 def test_mistakes_in_a_class_are_named(mistake: Callable[[], object], text: str) -> None:
@@ -256,7 +259,7 @@ def test_an_alias_of_a_stream_is_no_mistake() -> None:
     async def count(self: Actor) -> Numbers:
         yield 1
 
-    assert ActorType.of(actor_class(count=method(count))).methods["count"].streams
+    assert ActorType.from_class(actor_class(count=method(count))).methods["count"].streams
 
 
 class Tally(Actor):

@@ -11,16 +11,16 @@ import pytest
 from callboard.host import Actor, ActorFailedError, ActorKey, HostSettings, MemoryStore, method
 from callboard.host.actor.state import MARK
 from callboard.host.common.errors import BusyError
-from callboard.host.common.limits import surely_within
-from callboard.host.common.remote_errors import raised
-from callboard.host.common.stats import Durations
-from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, name_problem
+from callboard.host.common.limits import shorten_for_drift
+from callboard.host.common.remote_errors import serialize_exception
+from callboard.host.common.stats import Histogram
+from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, find_name_problem
 from callboard.host.health import RECENT_MS, SAMPLE_MS
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.timers import Timers
 from callboard.host.serialization import type_checks as registration
-from callboard.host.serialization.round_trip import encoding_problem
-from callboard.host.serialization.unknown_fields import unknown_fields
+from callboard.host.serialization.round_trip import describe_encoding_error
+from callboard.host.serialization.unknown_fields import find_unknown_fields
 from callboard.host.stores import ownership as store_floors
 from callboard.host.stores import postgres
 from callboard.testing.virtual_time import advance, settle
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 def test_a_name_has_a_byte_and_not_too_many() -> None:
-    accepted = [name_problem("name", "n" * size) is None for size in (0, 1, NAME_BYTES_MAX, NAME_BYTES_MAX + 1)]
+    accepted = [find_name_problem("name", "n" * size) is None for size in (0, 1, NAME_BYTES_MAX, NAME_BYTES_MAX + 1)]
     assert accepted == [False, True, True, False]
 
 
@@ -41,18 +41,18 @@ def test_an_address_for_metrics_is_checked_at_once() -> None:
 
 
 def test_a_floor_has_no_fence_below_zero() -> None:
-    assert [store_floors._fence_problem(fence, 10**12) is None for fence in (-1, 0)] == [False, True]
+    assert [store_floors._find_fence_problem(fence, 10**12) is None for fence in (-1, 0)] == [False, True]
 
 
 def test_a_duration_is_shortened_by_the_errors_of_two_clocks() -> None:
-    assert [surely_within(1100, error_ppm) for error_ppm in (0, 100_000)] == [1100, 900]
+    assert [shorten_for_drift(1100, error_ppm) for error_ppm in (0, 100_000)] == [1100, 900]
 
 
 def test_a_histogram_has_the_sum_of_its_times() -> None:
-    durations = Durations()
+    durations = Histogram()
     for seconds in (0.25, 2):
         durations.add(seconds)
-    assert (durations.total_s, durations.buckets()[-1]) == (2.25, ("+Inf", 2))
+    assert (durations.total_s, durations.list_buckets()[-1]) == (2.25, ("+Inf", 2))
 
 
 async def test_early_calls_have_a_bound_and_give_their_places_back() -> None:
@@ -73,9 +73,12 @@ class Pair(msgspec.Struct, array_like=True):
 
 
 def test_an_array_with_more_fields_than_its_class_is_refused() -> None:
-    assert unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), msgspec.msgpack.decode, is_state=True) is None
+    assert (
+        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), msgspec.msgpack.decode, is_state=True)
+        is None
+    )
     with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
-        unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), msgspec.msgpack.decode, is_state=True)
+        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), msgspec.msgpack.decode, is_state=True)
 
 
 class Plain(Actor):
@@ -104,7 +107,7 @@ def test_the_path_to_what_cannot_be_encoded_is_cut() -> None:
     value: object = object()
     for _ in range(50):
         value = {"a_long_name": value}
-    assert len(encoding_problem(value, TypeError("no"))) < 300
+    assert len(describe_encoding_error(value, TypeError("no"))) < 300
 
 
 async def test_an_actor_has_a_bounded_number_of_timers() -> None:
@@ -120,7 +123,7 @@ async def test_an_actor_has_a_bounded_number_of_timers() -> None:
 def test_the_notes_of_an_exception_travel_only_in_its_traceback() -> None:
     error = KeyError("sku")
     error.add_note("a note")
-    assert b"a note" not in raised(error, "sku").state
+    assert b"a note" not in serialize_exception(error, "sku").state
 
 
 async def test_a_transaction_within_another_one_is_part_of_it() -> None:
@@ -136,7 +139,7 @@ async def test_a_transaction_within_another_one_is_part_of_it() -> None:
 def test_an_alias_that_has_itself_as_a_part_is_refused_as_that(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registration, "Codec", Mock(side_effect=RecursionError("too deep")))
     with pytest.raises(TypeError, match="an alias that has itself as a part"):
-        registration._checked_codec(int, stored=True)
+        registration._build_codec(int, stored=True)
 
 
 async def test_a_report_of_health_counts_the_turns_of_about_a_minute() -> None:
@@ -145,5 +148,5 @@ async def test_a_report_of_health_counts_the_turns_of_about_a_minute() -> None:
     for _ in range(3 * RECENT_MS // renewal_ms):
         await advance(renewal_ms)
         await host.actor(Cart).add(1)
-        host.load()
+        host.report_load()
     assert RECENT_MS - 2 * SAMPLE_MS <= host._health.report().turns * renewal_ms <= RECENT_MS

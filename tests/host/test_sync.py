@@ -83,8 +83,8 @@ def test_threads_that_come_to_the_lock_together_start_one_event_loop(monkeypatch
         def __exit__(self, *_: object) -> None:
             lock.release()
 
-    starts = Mock(wraps=router._tie_to_process)
-    monkeypatch.setattr(router, "_tie_to_process", starts)
+    starts = Mock(wraps=router._register_exit_handler)
+    monkeypatch.setattr(router, "_register_exit_handler", starts)
     monkeypatch.setattr(router, "_lock", HeldLock())
     with ThreadPoolExecutor(2, "caller") as callers:
         list(callers.map(lambda _: router._start_thread(), range(2)))

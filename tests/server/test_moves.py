@@ -60,7 +60,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[tuple[str, ...]] = []
-    monkeypatch.setattr(parent, "tell", lambda _namespace, _name, _hello, cluster, _tls: told.append(cluster))
+    monkeypatch.setattr(parent, "report_host", lambda _namespace, _name, _hello, cluster, _tls: told.append(cluster))
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))

@@ -9,7 +9,7 @@ import pytest
 
 from callboard.core.state.slot_records import slot_of
 from callboard.core.state.snapshot import encode_state
-from callboard.host.actor.definition import type_name
+from callboard.host.actor.definition import get_type_name
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.restore import restore
 from callboard.testing import ActorTestCluster
@@ -52,7 +52,7 @@ async def test_an_actor_of_every_slot_answers_after_a_restore_and_the_end_of_all
         await end_all_leases(cluster)
         await cluster.until(cluster.settled, "every actor is served")
         for kind in KINDS:
-            ids = {slot_of(type_name(kind), str(number), SLOT_BITS): str(number) for number in range(3000)}
+            ids = {slot_of(get_type_name(kind), str(number), SLOT_BITS): str(number) for number in range(3000)}
             assert len(ids) == 1 << SLOT_BITS
             for actor_id in ids.values():
                 assert await cluster.client.actor(kind, actor_id).add() == 1

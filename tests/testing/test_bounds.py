@@ -205,7 +205,7 @@ async def test_turns_of_moved_actors_end_at_last_and_the_longest_are_named(monke
         await cluster.add_host()
         await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", draining=True))
         await cluster.advance(10_000)
-        assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.handoff.moved_turns()] == ["a", "b"]
+        assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.handoff.list_moved_turns()] == ["a", "b"]
         assert not any(call.done() for call in calls)
         await cluster.advance(11_000)
         assert all(isinstance(call.exception(), OutcomeUnknownError) for call in calls)
@@ -342,7 +342,9 @@ def test_a_drawn_generation_follows_the_last_one_of_a_store() -> None:
 
 def test_settings_have_upper_bounds() -> None:
     assert "above the longest" in (HandoffSettings(lease_ms=LEASE_MS_MAX + 1).problem() or "")
-    assert ReminderSettings().lost_pause_ms(4) == ReminderSettings().lost_pause_ms(1000) == HOUR_MS
+    assert (
+        ReminderSettings().compute_crash_backoff_ms(4) == ReminderSettings().compute_crash_backoff_ms(1000) == HOUR_MS
+    )
     with pytest.raises(ValueError, match="payload_bytes_max: 1073741825 is above"):
         CallSettings(payload_bytes_max=PAYLOAD_BYTES_LIMIT + 1)
 

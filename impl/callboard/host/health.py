@@ -7,7 +7,7 @@ from collections import Counter, deque
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.common.limits import Figures
 from callboard.host.membership import Membership
-from callboard.host.runtime.stalls import Stalls, recent_stalls, stalls_of_loop
+from callboard.host.runtime.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.host.settings import Endpoint
 from callboard.protos.generated import actors_pb2
 from callboard.system import Clock
@@ -47,7 +47,7 @@ class Health:
 
     def bind_loop(self) -> None:
         """Report the stalls of the running event loop."""
-        self.stalls = stalls_of_loop()
+        self.stalls = get_loop_stalls()
 
     def sample(self, turns: int) -> None:
         """Remember the host's counts now and then, so that a report can leave out what is older than RECENT_MS."""
@@ -55,7 +55,7 @@ class Health:
         if now_ms - self._samples[-1][0] >= SAMPLE_MS:
             self._samples.append((now_ms, turns, self._figures.failed_calls.copy()))
 
-    def certificate(self) -> tuple[int, list[str]]:
+    def inspect_certificate(self) -> tuple[int, list[str]]:
         """When the host's certificate expires, in seconds since 1970 (0 without one), and a sentence for each of its
         problems."""
         if self._tls is None:
@@ -76,7 +76,7 @@ class Health:
             wall_ms=self._clock.wall_ms(),
             has_lease=self._membership.protocol.lease_remaining_ms(now_ms) != 0,
             no_contact=self._membership.runner.no_contact,
-            certificate_problems=self.certificate()[1],
+            certificate_problems=self.inspect_certificate()[1],
             stalls=[
                 actors_pb2.Stall(
                     ago_ms=now_ms - each.ended_ms,
@@ -85,7 +85,7 @@ class Health:
                     method=each.method,
                     processor_ms=each.processor_ms,
                 )
-                for each in recent_stalls(now_ms)
+                for each in list_recent_stalls(now_ms)
             ],
             turns=figures.turns - turns,
             failed=[
@@ -94,5 +94,5 @@ class Health:
             ],
             store_trouble=self._membership.runner.store_trouble
             or (store_trouble if now_ms - failed_ms < RECENT_MS else ""),
-            unreached=self._pool.unreached(),
+            unreached=self._pool.list_unreachable(),
         )

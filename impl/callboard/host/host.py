@@ -19,11 +19,11 @@ from callboard.core.state.versions import Policy
 from callboard.host import supervisor as parent
 from callboard.host.actor import notebooks
 from callboard.host.actor.base import Actor
-from callboard.host.actor.definition import actor_types
+from callboard.host.actor.definition import build_actor_types
 from callboard.host.client.client import Client
 from callboard.host.common.errors import HostStoppedError, StoreUnavailableError
 from callboard.host.common.invocation import Invocation
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.common.validation import SettingError
 from callboard.host.health import Health
 from callboard.host.membership import Membership
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from callboard.host.metrics import HostMetrics
     from callboard.transport.http import HttpPort
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 Result = TypeVar("Result")
 OPEN_AGAIN_S = 1.0
@@ -111,7 +111,7 @@ class Host:
         self._cluster = parse_cluster(cluster)
         self._tls = tls
         self._certificates = RenewedCertificates(tls, HostIdentity(self.namespace, self.name)) if tls else None
-        self._kinds = actor_types(actors)
+        self._kinds = build_actor_types(actors)
         self._began = self._has_store = False
         self._interrupted = False
         """Whether Ctrl-C ended `serve_until_signal`."""
@@ -126,7 +126,7 @@ class Host:
             system=self._system,
             watch=self._watch,
             carry_out=self.carry_out,
-            load=self.load,
+            load=self.report_load,
             on_loop_end=self.kill,
         )
         self.client = Client(
@@ -230,16 +230,16 @@ class Host:
         self._began = self._has_store = True
         self.runtime.table.capture_variables()
         try:
-            await notebooks.host_starts(
+            await notebooks.register_host(
                 self, [kind.actor_class for kind in self._kinds.values()], self.settings.leave_timeout_ms
             )
             if self.settings.metrics is not None:
-                self._metrics_port = self.metrics.port(self._certificates)
+                self._metrics_port = self.metrics.create_port(self._certificates)
                 await self._metrics_port.start("metrics", *parse_host_port(self.settings.metrics, port_min=0))
             self._health.bind_loop()
             await self._service.start()
             if self._tls is not None:
-                watching = log_problems(lambda: self._health.certificate()[1], log.warning)
+                watching = log_problems(lambda: self._health.inspect_certificate()[1], log.warning)
                 self._watching_certificate = asyncio.ensure_future(watching)
             description = host_pb2.HostDescription(
                 address=self.address,
@@ -277,7 +277,7 @@ class Host:
         await self.membership.stop_rejoining()
         if self.membership.has_started and self._service.is_listening:
             self.runtime.executor.begin_leaving()
-            waiting = asyncio.get_running_loop().call_later(TURNS_NAMED_AFTER_S, self._name_turns)
+            waiting = asyncio.get_running_loop().call_later(TURNS_NAMED_AFTER_S, self._log_running_turns)
             try:
                 done = await self.membership.leave(self.settings.leave_timeout_ms)
             finally:
@@ -288,7 +288,7 @@ class Host:
         await self._stop(self.settings.leave_timeout_ms if done else self.settings.stop_grace_ms)
         return done
 
-    def _name_turns(self) -> None:
+    def _log_running_turns(self) -> None:
         """Log what this host waits for before it leaves."""
         turns, text = describe_turns(self.runtime.table), "this host leaves, and waits for its last turns"
         if turns:
@@ -314,7 +314,7 @@ class Host:
             raise
 
     async def _stop_parts(self, calls_grace_ms: int) -> None:
-        notebooks.host_stopped(self)
+        notebooks.unregister_host(self)
         await self.membership.stop()
         if self._watching_certificate is not None:
             self._watching_certificate.cancel()
@@ -339,7 +339,7 @@ class Host:
 
         def interrupted() -> None:
             if asked.is_set():
-                self.runner.hurry()
+                self.runner.skip_drain()
             self._interrupted = True
             asked.set()
 
@@ -362,7 +362,7 @@ class Host:
         """For a registry of the application: `prometheus_client.REGISTRY.register(host.metrics)`."""
         from callboard.host.metrics import HostMetrics  # with an HTTP server, which few hosts need
 
-        figures, deliveries = self.runtime.figures, self.runtime.reminders.delivery.running
+        figures, deliveries = self.runtime.figures, self.runtime.reminders.delivery.count_running
         return HostMetrics(
             figures,
             self.client.figures,
@@ -395,11 +395,11 @@ class Host:
     def _follow_table(self, view: TableView, leave_ms: int) -> None:
         self.client.follow(view, leave_ms, is_debugged=self.membership.is_debugged)
 
-    def load(self) -> host_pb2.Load:
+    def report_load(self) -> host_pb2.Load:
         """The host's load, which replicas show to operators."""
         moved = [
             host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id, method=method, runs_ms=runs_ms)
-            for kind, actor_id, method, runs_ms in self.runtime.handoff.moved_turns()
+            for kind, actor_id, method, runs_ms in self.runtime.handoff.list_moved_turns()
         ]
         turns = self.runtime.figures.turns
         self._health.sample(turns)
@@ -407,7 +407,7 @@ class Host:
             actors=len(self.runtime.table),
             turns=turns,
             moved=moved,
-            troubles=self.runtime.reminders.delivery.troubles(),
+            troubles=self.runtime.reminders.delivery.describe_lost_attempts(),
         )
 
     def carry_out(self, effect: ConnectionEffect) -> None:
@@ -415,16 +415,16 @@ class Host:
         self.runtime.carry_out(effect)
         match effect:
             case TableInstalled():
-                self._table_installed()
+                self._on_table_installed()
             case Welcomed(hello):
-                self._tell_parent(hello)
+                self._notify_supervisor(hello)
             case Left(is_heard=True):
-                self._tell_parent(None)
+                self._notify_supervisor(None)
 
-    def _tell_parent(self, hello: Hello | None) -> None:
-        parent.tell(self.namespace, self.name, hello, self.runner.connection.replicas.addresses, self._tls)
+    def _notify_supervisor(self, hello: Hello | None) -> None:
+        parent.report_host(self.namespace, self.name, hello, self.runner.connection.replicas.addresses, self._tls)
 
-    def _table_installed(self) -> None:
+    def _on_table_installed(self) -> None:
         self.membership.adopt_table()
         if self.view is not None:
             self._follow_table(self.view, self.membership.protocol.settings.leave_ms)

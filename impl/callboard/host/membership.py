@@ -14,8 +14,8 @@ from callboard.core.state.table_view import TableView
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.client.client import NOT_STARTED
-from callboard.host.common.changes import Changes
-from callboard.host.common.logs import library_logger
+from callboard.host.common.changes import ChangeNotifier
+from callboard.host.common.logs import get_logger
 from callboard.host.router import WATCH_SILENCE_S, TableWatch
 from callboard.host.runtime.driver import HostRunner
 from callboard.host.stores.base import StateStore
@@ -23,11 +23,11 @@ from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport.tls import RenewedCertificates
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 
 class Membership:
-    """Keeps a host in its namespace. It is the client's `Tables` and the runtime's `Placement`.
+    """Keeps a host in its namespace. It is the client's `TableSource` and the runtime's `Placement`.
 
     Args:
         watch: Supplies tables while the host is not a member.
@@ -71,7 +71,7 @@ class Membership:
         self._ended = asyncio.Event()
         self._awaited = 0
         """How many tasks await `stopped`."""
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
 
     @contextmanager
     def expect_join(self) -> Iterator[None]:
@@ -87,7 +87,7 @@ class Membership:
         """Join, and keep rejoining in the background. Raises HostRefusedError."""
         trace = self._system.trace(f"host {record.name}")
         await self._join(record, trace)
-        self._staying = asyncio.ensure_future(self._stay_open(record, trace))
+        self._staying = asyncio.ensure_future(self._supervise(record, trace))
 
     async def _join(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
         self._runner = HostRunner(
@@ -104,10 +104,10 @@ class Membership:
         )
         await self._runner.start()
 
-    async def _stay_open(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
-        """Run `_stay`. Stop this host if its event loop cancels all tasks, as at its end, while the host is open."""
+    async def _supervise(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+        """Run `_rejoin`. Stop this host if its event loop cancels all tasks, as at its end, while the host is open."""
         try:
-            await self._stay(record, trace)
+            await self._rejoin(record, trace)
         except asyncio.CancelledError:
             if self._staying is not None:
                 await asyncio.sleep(0)  # a task with `async with` may have been cancelled too, and stops the host
@@ -118,7 +118,7 @@ class Membership:
                 await self._on_loop_end()
             raise
 
-    async def _stay(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+    async def _rejoin(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
         """Join again when another process that took this host's name has left. If this host can never join again, let
         the program know, or end it: otherwise it would look healthy."""
         stopped = await self.runner.stopped()

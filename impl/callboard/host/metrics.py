@@ -25,7 +25,7 @@ Contact: TypeAlias = Callable[[], tuple[bool, int | None]]
 ever)."""
 
 Deliveries: TypeAlias = Callable[[], tuple[int, int]]
-"""See `ReminderDelivery.running`."""
+"""See `ReminderDelivery.count_running`."""
 
 
 class HostMetrics(Collector):
@@ -70,7 +70,7 @@ class HostMetrics(Collector):
         for state, count in zip(("running", "waiting_or_long"), self._reminders(), strict=True):
             running.add_metric([state], count)
         yield running
-        yield from _of_types(figures)
+        yield from _collect_actor_types(figures)
         ended = CounterMetricFamily("callboard_host_deactivations", "Activations that ended", labels=["reason"])
         for reason, count in tuple(figures.deactivations.items()):
             ended.add_metric([reason], count)
@@ -86,9 +86,9 @@ class HostMetrics(Collector):
             made.add_metric([where], count)
         yield made
         yield CounterMetricFamily("callboard_host_call_retries", "Attempts that were repeated", calls.retried)
-        yield from self._of_troubles()
+        yield from self._collect_errors()
 
-    def _of_troubles(self) -> Iterable[Metric]:
+    def _collect_errors(self) -> Iterable[Metric]:
         what = "Calls that this host answered with an error"
         failed = CounterMetricFamily("callboard_host_failed_calls", what, labels=["reason"])
         for reason, count in self._figures.failed_calls.items():
@@ -102,13 +102,13 @@ class HostMetrics(Collector):
         yield CounterMetricFamily("callboard_host_unanswered_calls", what, self._calls.unanswered)
         what = "1 while /healthz says ok; 0 if the host accepts no callers until its restart"
         yield GaugeMetricFamily("callboard_host_healthy", what, float(self._failure() is None))
-        not_after_s, problems = self._health.certificate()
+        not_after_s, problems = self._health.inspect_certificate()
         what = "Reasons for which peers refuse the host's certificate, or soon will"
         yield GaugeMetricFamily("callboard_host_certificate_problems", what, len(problems))
         name = "callboard_host_certificate_expiry_timestamp_seconds"
         yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
 
-    def port(self, certificates: RenewedCertificates | None) -> HttpPort:
+    def create_port(self, certificates: RenewedCertificates | None) -> HttpPort:
         """An HTTP port that answers the probes /healthz and /readyz, and with these metrics on any other path. It does
         not listen yet. With `certificates`, clients of the metrics have to show one too."""
         registry = CollectorRegistry()
@@ -131,7 +131,7 @@ class HostMetrics(Collector):
         return port
 
 
-def _of_types(figures: Figures) -> Iterable[Metric]:
+def _collect_actor_types(figures: Figures) -> Iterable[Metric]:
     by_type, by_method = ["actor_type"], ["actor_type", "method"]
     active = GaugeMetricFamily("callboard_host_active_actors", "Active actors", labels=by_type)
     waiting = GaugeMetricFamily("callboard_host_waiting_calls", "Calls that wait for their turn", labels=by_type)
@@ -141,8 +141,8 @@ def _of_types(figures: Figures) -> Iterable[Metric]:
     for kind, of_type in figures.types.items():
         active.add_metric([kind], of_type.active)
         waiting.add_metric([kind], of_type.waiting)
-        waits.add_metric([kind], of_type.waits.buckets(), of_type.waits.total_s)
+        waits.add_metric([kind], of_type.waits.list_buckets(), of_type.waits.total_s)
         for name, method in tuple(of_type.methods.items()):
-            runs.add_metric([kind, name], method.runs.buckets(), method.runs.total_s)
+            runs.add_metric([kind, name], method.runs.list_buckets(), method.runs.total_s)
             failed.add_metric([kind, name], method.failed)
     return active, waiting, waits, runs, failed

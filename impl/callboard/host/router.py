@@ -14,9 +14,9 @@ from callboard.core.hosts.tables import TableDelta, patch
 from callboard.core.state.table_view import TableError, TableView, empty_view
 from callboard.host.client.client import NOT_STARTED, Client
 from callboard.host.client.settings import CallSettings
-from callboard.host.common.changes import Changes
+from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.errors import NotServedError
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.settings import HostTls, check_certificate, check_namespace, parse_cluster
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
@@ -28,7 +28,7 @@ from callboard.util.forks import check_not_forked, check_threads
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import LastingTrouble
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 WATCH = "/callboard.host.v1.Placement/Watch"
 WATCH_BEGIN_S = 3.0
@@ -77,7 +77,7 @@ class TableWatch:
         self._replicas = ReplicaAddresses(cluster, system.random.randrange(len(cluster)))
         self._certificates = certificates
         self._installed = installed
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
         self.view: TableView | None = None
         """The newest table; None before the first."""
         self._leave_ms = 0
@@ -174,7 +174,7 @@ class TableWatch:
                 if update.HasField("table"):
                     delta = convert.delta_record(update.table)
                     if update.leader_known:
-                        self._leave_lost_cluster(delta)
+                        self._drop_obsolete_table(delta)
                     self._install(delta)
                 if update.leader_known:
                     self._older_since_s = None
@@ -190,7 +190,7 @@ class TableWatch:
             self._patience = None
             call.close()
 
-    def _leave_lost_cluster(self, delta: TableDelta) -> None:
+    def _drop_obsolete_table(self, delta: TableDelta) -> None:
         """Forget the installed table if it is of a cluster that began anew without its data, or that another one has
         replaced at its addresses. A replica that only lags behind its leader catches up in OLDER_TABLES_S."""
         if self.view is None or delta.to_version > self.view.version:
@@ -232,7 +232,7 @@ class Router:
         if certificates is not None:
             check_certificate(certificates, check_namespace(namespace))
         self._watch = TableWatch(
-            check_namespace(namespace), parse_cluster(cluster), certificates, system, self._installed
+            check_namespace(namespace), parse_cluster(cluster), certificates, system, self._on_table_installed
         )
         self.client = Client(namespace, self._watch, system, calls or CallSettings(), certificates)
 
@@ -249,7 +249,7 @@ class Router:
         finally:
             await self.client.close()
 
-    def _installed(self, view: TableView, leave_ms: int) -> None:
+    def _on_table_installed(self, view: TableView, leave_ms: int) -> None:
         self.client.follow(view, leave_ms)
 
     @property

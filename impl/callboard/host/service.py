@@ -8,10 +8,10 @@ from google.protobuf.message import DecodeError
 
 from callboard.core.state.table_view import HostEntry
 from callboard.host.client.client import Client
-from callboard.host.client.stream import ReplySizes, ServedCalls, message_bytes_max
+from callboard.host.client.stream import ReplySizes, ServerCallStream, compute_message_limit
 from callboard.host.common.errors import CallError, NotOwnerError, NotServedError
-from callboard.host.common.invocation import Invocation, failure_message
-from callboard.host.common.limits import answer_ms, surely_within
+from callboard.host.common.invocation import Invocation, encode_failure
+from callboard.host.common.limits import compute_reply_margin_ms, shorten_for_drift
 from callboard.host.common.results import Sink
 from callboard.host.health import Health
 from callboard.host.membership import Membership
@@ -56,7 +56,7 @@ class ActorService:
         self._health = health
         self._server: Server | None = None
         self._last_call_ms = 0
-        self._callers: dict[ServedCalls, None] = {}
+        self._callers: dict[ServerCallStream, None] = {}
         self._reply_sizes: ReplySizes = {}
 
     @property
@@ -79,7 +79,7 @@ class ActorService:
                 Service(SERVICE, {"Health": self._report_health}, callers=READERS),
             ],
             ServerLimits(
-                message_bytes=message_bytes_max(self._settings.calls.payload_bytes_max),
+                message_bytes=compute_message_limit(self._settings.calls.payload_bytes_max),
                 connections=descriptor_limit() // 2,  # the other half is the program's, and for calls that it makes
             ),
             flag="listen",
@@ -117,7 +117,7 @@ class ActorService:
             raise StatusError(Code.INVALID_ARGUMENT, "the first message is no CallerMessage") from None
         self._check_caller(opening, call)
         limit = self._settings.calls.payload_bytes_max
-        calls = ServedCalls(call, self._answer, limit, opening.payload_bytes_max, self._reply_sizes)
+        calls = ServerCallStream(call, self._handle_call, limit, opening.payload_bytes_max, self._reply_sizes)
         self._callers[calls] = None
         try:
             return await calls.serve()
@@ -129,22 +129,22 @@ class ActorService:
             raise StatusError(Code.UNAVAILABLE, "this host starts")
         return self._health.report().SerializeToString()
 
-    async def _answer(self, request: InvokeRequest, result_bytes_max: int, results: Sink | None) -> InvokeReply:
+    async def _handle_call(self, request: InvokeRequest, result_bytes_max: int, results: Sink | None) -> InvokeReply:
         """Run a call that came from another process."""
         self._last_call_ms = now_ms = self._system.clock.now_ms()
         try:
             if self._membership.view is None:
                 raise NotServedError("this host has not joined yet")
-            timeout_ms = surely_within(request.timeout_ms, self._membership.protocol.settings.rate_error_ppm)
-            deadline_ms = now_ms - answer_ms(request.timeout_ms) + timeout_ms
+            timeout_ms = shorten_for_drift(request.timeout_ms, self._membership.protocol.settings.rate_error_ppm)
+            deadline_ms = now_ms - compute_reply_margin_ms(request.timeout_ms) + timeout_ms
             clock_error_ms = request.timeout_ms - timeout_ms
-            call = Invocation.received(request, deadline_ms, clock_error_ms, result_bytes_max, results)
+            call = Invocation.from_request(request, deadline_ms, clock_error_ms, result_bytes_max, results)
             result = await self._dispatcher.call(call)
         except CallError as error:
             if isinstance(error, NotOwnerError) and not error.at_turn:
-                error.owner = self._successor(request.actor_type, request.actor_id)
+                error.owner = self._find_successor(request.actor_type, request.actor_id)
                 error.version = 0 if self._membership.view is None else self._membership.view.version
-            return InvokeReply(failure=failure_message(error))
+            return InvokeReply(failure=encode_failure(error))
         return InvokeReply(result=result)
 
     def _check_caller(self, message: CallerMessage, call: ServerCall) -> None:
@@ -160,7 +160,7 @@ class ActorService:
             text = f"the certificate speaks for {call.peer}, and this host is of namespace {self._namespace}"
             raise StatusError(Code.PERMISSION_DENIED, text)
 
-    def _successor(self, actor_type: str, actor_id: str) -> HostEntry | None:
+    def _find_successor(self, actor_type: str, actor_id: str) -> HostEntry | None:
         """The actor's owner by this host's table; None if that is this host itself, which is releasing the slot."""
         owner = self._client.owner(actor_type, actor_id)
         return None if owner is None or owner.incarnation == self._membership.protocol.incarnation else owner

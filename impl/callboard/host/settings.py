@@ -11,7 +11,7 @@ from attrs import field, frozen
 from callboard.core.state.slot_records import WEIGHT_DEFAULT, WEIGHT_MAX
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import RuntimeLimits
-from callboard.host.common.validation import SettingError, check_numbers, check_texts, name_problem
+from callboard.host.common.validation import SettingError, check_numbers, check_texts, find_name_problem
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity
 from callboard.transport.tls import RenewedCertificates, TlsFileError, TlsFiles
 from callboard.util.addresses import (
@@ -37,20 +37,20 @@ def parse_cluster(cluster: str | None) -> tuple[str, ...]:
         raise SettingError(f"{name}: {error}") from None
 
 
-def _name(field_name: str, name: str) -> str:
-    problem = name_problem(field_name, name)
+def _check_name(field_name: str, name: str) -> str:
+    problem = find_name_problem(field_name, name)
     if problem:
         raise SettingError(problem)
     return name
 
 
 def check_namespace(name: str) -> str:
-    if "/" in _name("namespace", name) or " " in name:  # which `callboard namespace create` refuses too
+    if "/" in _check_name("namespace", name) or " " in name:  # which `callboard namespace create` refuses too
         raise SettingError(f"namespace: {name!r} has spaces or slashes")
     return name
 
 
-def _name_at(address: str) -> str:
+def _make_default_name(address: str) -> str:
     """The default name of a host that answers at this address."""
     return f"{socket.gethostname()}-{address.rsplit(':', 1)[-1]}"
 
@@ -74,7 +74,7 @@ def may_call(identity: Identity | None, namespace: str) -> bool:
     return identity is None or (isinstance(identity, CALLERS) and identity.namespace == namespace)
 
 
-def _dialled(listen: str, advertise: str | None) -> str:
+def _resolve_address(listen: str, advertise: str | None) -> str:
     """The address at which other hosts dial this one. Raises SettingError if they cannot."""
     for name, address, port_min in (("listen", listen, 0), ("advertise", advertise, 1)):  # 0: any free port
         if address is None:
@@ -93,9 +93,9 @@ class Endpoint:
 
     def __init__(self, listen: str, advertise: str | None, name: str | None) -> None:
         self.listen = listen
-        self.address = _dialled(listen, advertise)
+        self.address = _resolve_address(listen, advertise)
         self._named = name is not None
-        self.name = _name_at(listen) if name is None else _name("name", name)
+        self.name = _make_default_name(listen) if name is None else _check_name("name", name)
 
     def set_port(self, bound_port: int) -> None:
         """Record the port that the host has bound."""
@@ -103,7 +103,7 @@ class Endpoint:
         if port == 0 and self.address == self.listen:
             self.address = joined(host, bound_port)
             if not self._named:
-                self.name = _name_at(self.address)
+                self.name = _make_default_name(self.address)
 
 
 @frozen

@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 
 from callboard.core.hosts.messages import Hello
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.protos import convert
 from callboard.transport.tls import TlsFiles
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 VARIABLE = "CALLBOARD_PARENT"
 """PROCESS:ADDRESS of the parent, and of the socket at which it listens (in Linux's abstract namespace)."""
@@ -44,11 +44,11 @@ def is_dead() -> bool:
     """Whether this process is a descendant of a `callboard run` that was killed. Then it has got SIGTERM, perhaps while
     it only noted signals, as web servers do at their start."""
     process = os.environ.get(VARIABLE, "").partition(":")[0]
-    return bool(process) and not Path(f"/proc/{process}").exists() and connection() is None
+    return bool(process) and not Path(f"/proc/{process}").exists() and connect() is None
 
 
 @cache
-def connection() -> socket.socket | None:
+def connect() -> socket.socket | None:
     """The connection to `callboard run`, or None if this process is no descendant of one."""
     process, _, address = os.environ.get(VARIABLE, "").partition(":")
     if not process:
@@ -65,9 +65,9 @@ def connection() -> socket.socket | None:
     return found
 
 
-def tell(namespace: str, name: str, hello: Hello | None, cluster: tuple[str, ...], tls: TlsFiles | None) -> None:
+def report_host(namespace: str, name: str, hello: Hello | None, cluster: tuple[str, ...], tls: TlsFiles | None) -> None:
     """Send the hello of a host that is a member, or None if it has left, to the parent, if that is `callboard run`."""
-    to_parent = connection()
+    to_parent = connect()
     if to_parent is None:
         return
     message = b"" if hello is None else convert.hello_message(hello).SerializeToString()

@@ -153,7 +153,7 @@ class SyncRouter:
             return
         with self._lock:
             if self._loop is not None:
-                self._loop.call_soon_threadsafe(self._end_life)
+                self._loop.call_soon_threadsafe(self._request_stop)
         if self._thread is not threading.current_thread():
             self._thread.join()
         atexit.unregister(self.close)
@@ -182,22 +182,22 @@ class SyncRouter:
         grpc_begins()
         with self._lock:
             if self._thread is None:
-                self._tie_to_process()
+                self._register_exit_handler()
                 self._loop = loop = asyncio.new_event_loop()
                 thread = threading.Thread(target=self._run_loop, args=(loop,), name="callboard", daemon=True)
                 thread.start()
                 self._thread = thread
 
-    def _tie_to_process(self) -> None:
+    def _register_exit_handler(self) -> None:
         atexit.register(self.close)
 
     # -- in the thread -----------------------------------------------------------------------------------
 
     def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         with asyncio.Runner(loop_factory=lambda: loop) as runner:  # at its end it cancels the calls that are left
-            runner.run(self._live())
+            runner.run(self._serve())
 
-    async def _live(self) -> None:
+    async def _serve(self) -> None:
         self._life = asyncio.current_task()
         try:
             if not self._closing.is_set():
@@ -211,7 +211,7 @@ class SyncRouter:
             self._loop = None
         self._has_started.set()
 
-    def _end_life(self) -> None:
+    def _request_stop(self) -> None:
         if self._life is not None and not self._has_started.is_set() and not self._closing.is_set():
             self._life.cancel()  # a host may wait for a replica for ever
         self._closing.set()
@@ -223,7 +223,7 @@ class HostInThread(SyncRouter):
     def __init__(self, host: ClientOwner) -> None:
         self._prepare(host)
 
-    def _tie_to_process(self) -> None:
+    def _register_exit_handler(self) -> None:
         is_reloaded = any(name in os.environ for name in RELOADED)
         if is_reloaded and os.environ.get(HOSTING_PROCESS) == str(os.getppid()):
             raise SettingError(

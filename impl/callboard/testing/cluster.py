@@ -20,7 +20,7 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings, NativeNamespace, StoreFloor
 from callboard.core.state.versions import COUNTER_BITS, Policy
 from callboard.host.actor.base import Actor
-from callboard.host.actor.definition import actor_types, type_name
+from callboard.host.actor.definition import build_actor_types, get_type_name
 from callboard.host.client.client import Client
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import StoreError
@@ -123,7 +123,7 @@ class ActorTestCluster:
         latency_ms: tuple[float, float] = (0, 0),
         log_times: LogTimes = STEADY,
     ) -> None:
-        actor_types(actors)  # raises TypeError for a mistake in a class
+        build_actor_types(actors)  # raises TypeError for a mistake in a class
         if not actors:
             raise ValueError("actors is empty: there is nothing to run")
         for what, number in (("hosts", hosts), ("replicas", replicas)):
@@ -290,9 +290,9 @@ class ActorTestCluster:
         """Name of the host that the newest table gives the actor to. Raises LookupError if there is none."""
         if not isinstance(actor_class, type):
             raise TypeError(f"{actor_class!r:.80} is no class that extends Actor")
-        entry = self.client.owner(type_name(actor_class), actor_id)
+        entry = self.client.owner(get_type_name(actor_class), actor_id)
         if entry is None:
-            raise LookupError(f"nobody owns actor {type_name(actor_class)}/{actor_id}")
+            raise LookupError(f"nobody owns actor {get_type_name(actor_class)}/{actor_id}")
         return entry.name
 
     def activations(self) -> dict[str, int]:
@@ -339,7 +339,7 @@ class ActorTestCluster:
             self._drained = None
             await self.until(self.settled, "every actor is served")
         if len(self.hosts) < 2:
-            raise ValueError(f"{type_name(actor_class)}/{actor_id} cannot move: {owner} is the only host")
+            raise ValueError(f"{get_type_name(actor_class)}/{actor_id} cannot move: {owner} is the only host")
         await self._drain(owner, draining=True)
         self._drained = owner
         await self.until(

@@ -29,10 +29,10 @@ import msgspec
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import ActorType
 from callboard.host.actor.state import Persistent
-from callboard.host.serialization.encoding import has_pydantic_rules, text_about
-from callboard.host.serialization.round_trip import Codec, difference
-from callboard.host.serialization.type_checks import CONTAINERS, INPUTS, make_object, simple_samples
-from callboard.host.serialization.type_hints import Shape, attributes, is_a, is_model
+from callboard.host.serialization.encoding import format_error, has_pydantic_rules
+from callboard.host.serialization.round_trip import Codec, find_difference
+from callboard.host.serialization.type_checks import CONTAINERS, INPUTS, generate_simple_samples, make_object
+from callboard.host.serialization.type_hints import Shape, get_attributes, is_model, is_subclass
 
 try:
     from hypothesis import HealthCheck, given, reject, settings
@@ -73,7 +73,7 @@ def check_values(
         TypeError: no host can run the class.
         ValueError: no value that the classes accept could be drawn.
     """
-    kind = ActorType.of(actor_class)
+    kind = ActorType.from_class(actor_class)
 
     def check(data: st.DataObject) -> None:
         if (state := kind.persistent) is not None:
@@ -104,9 +104,9 @@ def check_releases(
     which `older` refuses, only its `upgrade` is tried. `strategies`, `data` and the errors are those of `check_values`.
     Also raises TypeError if the two classes have different type names, or one has no persistent attribute.
     """
-    if (name := ActorType.of(older).name) != ActorType.of(newer).name:
+    if (name := ActorType.from_class(older).name) != ActorType.from_class(newer).name:
         raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')
-    old, new = (ActorType.of(each).persistent for each in (older, newer))
+    old, new = (ActorType.from_class(each).persistent for each in (older, newer))
     if old is None or new is None:
         raise TypeError(f"{(older if old is None else newer).__qualname__} has no persistent attribute")
     if old.version == new.version:
@@ -160,7 +160,7 @@ def _members(shape: Shape, outer: int | None = None) -> list[tuple[Shape, int | 
 def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[str]) -> None:
     stored = _saved(own, value)
     loaded = other.decode(stored)
-    unknown = other.unknown_fields(loaded, stored)
+    unknown = other.find_unknown_fields(loaded, stored)
     for change in changes:
         loaded, value = _changed(loaded, value, change)
         try:
@@ -169,7 +169,7 @@ def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[st
         except (TypeError, ValueError):  # the classes do not allow this change: a list has a least length, for instance
             return
         if unknown is not None:
-            stored, unknown = other.with_fields([unknown], loaded, stored)
+            stored, unknown = other.restore_fields([unknown], loaded, stored)
         _compare(value, own.decode(stored), own.codec)
 
 
@@ -183,7 +183,7 @@ def _changed(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
         if isinstance(value, list):
             pairs = {"reverse lists": pairs[::-1], "drop first items": pairs[1:]}.get(change, pairs)
         return type(value)(pair[0] for pair in pairs), type(value)(pair[1] for pair in pairs)
-    names, twin_names = attributes(value.__class__), attributes(twin.__class__)
+    names, twin_names = get_attributes(value.__class__), get_attributes(twin.__class__)
     if change == "copy objects" and (names is not None or isinstance(value, dict)):
         value, twin = copy.copy(value), copy.copy(twin)
     if isinstance(value, dict) and isinstance(twin, dict):
@@ -200,12 +200,12 @@ def _changed(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
 def _saved(declared: Persistent, value: Any) -> bytes:
     """What a host stores when a turn has given a new actor this state."""
     encoded = declared.encode(value)
-    declared.check(value, encoded, declared.unchanged(None, None))
+    declared.check(value, encoded, declared.encode_baseline(None, None))
     return encoded
 
 
 def _compare(value: Any, back: Any, codec: Codec) -> None:
-    if (problem := difference(value, back, codec.shape, stored=codec.stored)) is not None:
+    if (problem := find_difference(value, back, codec.shape, stored=codec.stored)) is not None:
         raise ValueError(f"`${problem}")
 
 
@@ -214,7 +214,7 @@ def _failing_as(name: str, when: str = "") -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        text = text_about(name, error)
+        text = format_error(name, error)
         raise AssertionError(when + (text if name in text else f"{name}: {text}")) from error
 
 
@@ -277,8 +277,10 @@ def _made_of(shape: Shape, parts: dict[Any, st.SearchStrategy[Any]], depth: int)
         return st.tuples(*parts.values())
     limits = _limits(shape)
     least = limits.get("min_length", 0)
-    if kind in CONTAINERS or is_a(kind, (dict, deque)):  # pydantic makes defaultdicts, counters and deques of these
-        made = CONTAINERS.get(kind, dict if is_a(kind, dict) else list)
+    if kind in CONTAINERS or is_subclass(
+        kind, (dict, deque)
+    ):  # pydantic makes defaultdicts, counters and deques of these
+        made = CONTAINERS.get(kind, dict if is_subclass(kind, dict) else list)
         sizes = {"min_size": least, "max_size": limits.get("max_length", least + ITEMS_MAX * (depth < DEPTH_MAX))}
         parts = parts or {0: st.text(max_size=8)}  # a bare `deque` or `Counter` does not say what it holds
         if made is dict:
@@ -291,9 +293,9 @@ def _made_of(shape: Shape, parts: dict[Any, st.SearchStrategy[Any]], depth: int)
         return _matching(limits["pattern"]) if "pattern" in limits else texts
     if kind in (int, float, Decimal):
         return _numbers(kind, limits)
-    if kind is Literal or is_a(kind, enum.Enum):
+    if kind is Literal or is_subclass(kind, enum.Enum):
         return st.sampled_from(shape.choices or list(kind))
-    return _SIMPLE[kind] if kind in _SIMPLE else st.one_of(*map(st.just, simple_samples(shape)))
+    return _SIMPLE[kind] if kind in _SIMPLE else st.one_of(*map(st.just, generate_simple_samples(shape)))
 
 
 def _limits(shape: Shape) -> dict[str, Any]:

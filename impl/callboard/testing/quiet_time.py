@@ -72,7 +72,7 @@ def _wait_for_reminder(queue: ReminderQueue) -> None:
     if queue._timer is not None and queue._heap:
         queue._timer.cancel()
         delay_ms = queue._heap[0][0] - queue._clock.wall_ms()
-        queue._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, queue._due)
+        queue._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, queue._on_timer)
 
 
 def _situation(cluster: ActorTestCluster) -> object:

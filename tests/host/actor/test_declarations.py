@@ -331,7 +331,7 @@ class Job(Actor):
 """
     names: dict[str, Any] = {"Actor": Actor}
     exec(compile(source, "job.py", "exec", dont_inherit=sys.version_info >= (3, 14)), names)  # noqa: S102
-    assert ActorType.of(names["Job"]).name == "Job"
+    assert ActorType.from_class(names["Job"]).name == "Job"
 
 
 async def test_state_that_is_declared_in_init_is_refused() -> None:

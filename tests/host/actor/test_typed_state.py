@@ -466,7 +466,7 @@ def test_mistakes_are_named_where_they_are_made() -> None:
         two = persistent(Price)
 
     with pytest.raises(TypeError, match=r"Two has 2 persistent attributes: Two\.one, Two\.two\. Put all"):
-        ActorType.of(Two)
+        ActorType.from_class(Two)
     with pytest.raises(AttributeError, match=r"Two\.one is not loaded yet"):
         _ = Two().one
 
@@ -477,7 +477,7 @@ def test_mistakes_are_named_where_they_are_made() -> None:
         count = 5
 
     with pytest.raises(TypeError, match=r"BeginsWithFive overrides Counts\.count, which would then not be stored"):
-        ActorType.of(BeginsWithFive)
+        ActorType.from_class(BeginsWithFive)
 
 
 async def test_a_task_that_outlives_its_method_may_call_the_actor_during_the_save() -> None:
@@ -554,7 +554,7 @@ async def test_on_activate_cannot_delete_the_state_that_the_first_method_would_c
 
 def test_the_persistent_attribute_cannot_be_named_context() -> None:
     with pytest.raises(TypeError, match=r"Chat\.context: the host sets `context`"):
-        ActorType.of(type("Chat", (Actor,), {"context": persistent(list[str])}))
+        ActorType.from_class(type("Chat", (Actor,), {"context": persistent(list[str])}))
 
 
 @dataclass

@@ -25,9 +25,9 @@ from callboard.host.common.remote_errors import (
     STATE_BYTES_MAX,
     TEXT_BYTES_MAX,
     TRACEBACK_CHARACTERS_MAX,
-    Raised,
-    raised,
-    sendable,
+    SerializedException,
+    sanitize_text,
+    serialize_exception,
 )
 from callboard.testing import ActorTestCluster
 
@@ -40,17 +40,17 @@ class SoldOutError(Exception):
         self.item, self.left, self.shelf = item, left, object()
 
 
-def caught(error: BaseException) -> Raised:
+def caught(error: BaseException) -> SerializedException:
     """The exception as it travels, raised here."""
     try:
         raise error
     except BaseException as found:  # noqa: BLE001
-        return raised(found, str(found))
+        return serialize_exception(found, str(found))
 
 
 def test_an_exception_arrives_with_class_text_and_plain_attributes() -> None:
     travelled = caught(SoldOutError("tea", 0))
-    arrived = travelled.exception()
+    arrived = travelled.to_exception()
     assert isinstance(arrived, SoldOutError)
     assert (str(arrived), arrived.item, arrived.left, hasattr(arrived, "shelf")) == ("tea: 0 left", "tea", 0, False)
     assert "raise error" in travelled.traceback
@@ -59,7 +59,7 @@ def test_an_exception_arrives_with_class_text_and_plain_attributes() -> None:
         KeyError("x"),
         UnicodeDecodeError("utf-8", b"\xff", 0, 1, "no"),
     ):
-        found = caught(error).exception()
+        found = caught(error).to_exception()
         assert (type(found), str(found)) == (type(error), str(error))
 
 
@@ -78,7 +78,7 @@ VALUES = st.recursive(
 def test_arguments_and_attributes_arrive_with_their_types(value: object) -> None:
     error = ValueError(value)
     vars(error)["value"] = value
-    arrived = raised(error, "").exception()
+    arrived = serialize_exception(error, "").to_exception()
     assert arrived is not None
     assert (arrived.args, vars(arrived), type(arrived.args[0])) == (error.args, vars(error), type(value))
 
@@ -88,13 +88,13 @@ def test_an_exception_names_the_attributes_that_it_has_lost(value: object) -> No
     error = SoldOutError("tea", 0)
     error.shelf = value
     note = "The actor's host could not send these attributes: shelf"
-    assert vars(caught(error).exception()) == {"item": "tea", "left": 0, "__notes__": [note]}
+    assert vars(caught(error).to_exception()) == {"item": "tea", "left": 0, "__notes__": [note]}
 
 
 @pytest.mark.parametrize("name", ["http:HTTPStatus", "nowhere:Status", "builtins:bytearray"])
 def test_a_sender_cannot_choose_other_classes_and_unknown_members_arrive_as_values(name: str) -> None:
     state = msgspec.msgpack.encode([[msgspec.msgpack.Ext(0, msgspec.msgpack.encode([name, 7]))], {}])
-    assert repr(Raised("builtins:ValueError", state).exception()) == "ValueError(7)"
+    assert repr(SerializedException("builtins:ValueError", state).to_exception()) == "ValueError(7)"
 
 
 @attrs.define
@@ -115,11 +115,11 @@ def test_the_error_of_a_call_can_be_pickled() -> None:
 
 
 def test_attributes_in_slots_arrive() -> None:
-    refused, late = caught(RefusedError("tea", object())).exception(), LateError(2)
+    refused, late = caught(RefusedError("tea", object())).to_exception(), LateError(2)
     assert isinstance(refused, RefusedError)
     assert (refused.item, hasattr(refused, "shelf"), hasattr(refused, "unset")) == ("tea", False, False)
     late.item = "tea"
-    arrived = caught(late).exception()
+    arrived = caught(late).to_exception()
     assert isinstance(arrived, LateError)
     assert (arrived.item, arrived.days) == ("tea", 2)
 
@@ -129,19 +129,19 @@ def test_the_exceptions_of_a_group_arrive_with_it() -> None:
         inner = ExceptionGroup("two tasks", [SoldOutError("tea", 0), ValueError(refused)])
         return BaseExceptionGroup("all", [inner, KeyboardInterrupt()])
 
-    arrived = caught(group(object)).exception()
+    arrived = caught(group(object)).to_exception()
     assert repr(arrived) == repr(group(str(object)))
     assert isinstance(arrived, BaseExceptionGroup)
     assert arrived.subgroup(SoldOutError) is not None
 
 
 def test_what_cannot_travel_hides_neither_class_nor_text() -> None:
-    assert repr(caught(ValueError(object)).exception()) == f"ValueError({str(object)!r})"
+    assert repr(caught(ValueError(object)).to_exception()) == f"ValueError({str(object)!r})"
     large = caught(ValueError("x" * 2 * STATE_BYTES_MAX))
     assert len(large.state) <= STATE_BYTES_MAX
     assert len(large.traceback) == TRACEBACK_CHARACTERS_MAX
-    assert len(sendable("x" * 2 * TEXT_BYTES_MAX)) == TEXT_BYTES_MAX
-    assert isinstance(large.exception(), ValueError)
+    assert len(sanitize_text("x" * 2 * TEXT_BYTES_MAX)) == TEXT_BYTES_MAX
+    assert isinstance(large.to_exception(), ValueError)
 
 
 class ManyError(Exception):
@@ -164,8 +164,8 @@ def test_a_caller_can_print_an_error_whose_cause_lacks_an_attribute() -> None:
 def test_only_exceptions_that_this_program_has_are_made() -> None:
     travelled = caught(SoldOutError("tea", 0))
     for name in ("nowhere:SoldOutError", "builtins:object", "os:system", "", f"{__name__}:caught"):
-        assert evolve(travelled, class_name=name).exception() is None
-    assert evolve(travelled, state=b"\xc1").exception() is None
+        assert evolve(travelled, class_name=name).to_exception() is None
+    assert evolve(travelled, state=b"\xc1").to_exception() is None
 
 
 ENDING = (SystemExit, KeyboardInterrupt, GeneratorExit)
@@ -225,11 +225,11 @@ class TextOfAnObjectError(Exception):
 
 
 def test_an_exception_whose_text_needs_a_lost_attribute_is_not_rebuilt() -> None:
-    assert raised(TextOfAnObjectError(), "failed").exception() is None
+    assert serialize_exception(TextOfAnObjectError(), "failed").to_exception() is None
 
 
 def test_a_console_script_does_not_hide_the_module_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     script = types.ModuleType("__main__")
     script.__file__ = "/usr/bin/queue"
     monkeypatch.setitem(sys.modules, "__main__", script)
-    assert isinstance(raised(queue.Full(), "").exception(), queue.Full)
+    assert isinstance(serialize_exception(queue.Full(), "").to_exception(), queue.Full)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from callboard.host.runtime.cron import next_time_ms
+from callboard.host.runtime.cron import compute_next_time_ms
 
 
 def ms(text: str) -> int:
@@ -18,7 +18,7 @@ def times(schedule: str, after: str, count: int) -> list[str]:
     """In UTC, each looked up from the one before, as hosts do."""
     found, now_ms = [], ms(after)
     for _ in range(count):
-        now_ms = next_time_ms(schedule, now_ms)
+        now_ms = compute_next_time_ms(schedule, now_ms)
         found.append(f"{datetime.fromtimestamp(now_ms / 1000, UTC):%d %H:%M}")
     return found
 
@@ -49,4 +49,4 @@ def test_times_follow_the_clock_on_the_wall(schedule: str, after: str, expected:
 )
 def test_what_is_no_schedule_is_named(schedule: str, text: str) -> None:
     with pytest.raises(ValueError, match=f"^schedule '{re.escape(schedule)}': {text}"):
-        next_time_ms(schedule, 0)
+        compute_next_time_ms(schedule, 0)

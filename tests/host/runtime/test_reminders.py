@@ -17,7 +17,7 @@ from callboard.core.hosts.messages import Held
 from callboard.host import Actor, ActorFailedError, ActorKey, MemoryStore, Reminder, ReminderQuery, method
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
-from callboard.host.runtime.cron import next_time_ms
+from callboard.host.runtime.cron import compute_next_time_ms
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, virtual_time_of_running_loop
 from tests.host.lone_host import NAMESPACE, LoneHost
@@ -164,7 +164,7 @@ async def test_reminders_beyond_the_bounds_of_a_host_wait_in_the_store(hosts: Ho
         await hosts.store.save_reminder(Reminder(key, "wait", now_ms() + 1000, None, b"", "t"), fence=0)
     reminders = hosts.add(page=1, loaded_max=6, deliveries_max=1, waiting_max=2).runtime.reminders
     await advance(2 * MINUTE_MS)
-    assert sum(reminders.delivery.running()) == 3
+    assert sum(reminders.delivery.count_running()) == 3
     assert len(reminders._queue.entries) <= 6
     Stuck.ended.set()
     await advance(2 * MINUTE_MS)
@@ -215,21 +215,21 @@ async def test_a_reminder_that_ends_its_host_each_time_costs_few_hosts(
     host = hosts.add()
     await advance(1)
     for pause_ms in (1000, 16_000, 256_000):
-        assert host.runtime.reminders.delivery.running() == (1, 0)
+        assert host.runtime.reminders.delivery.count_running() == (1, 0)
         caplog.clear()
         await host.runtime.close()  # while the handler runs
         host = hosts.add()
         await advance(pause_ms - 1)
-        assert host.runtime.reminders.delivery.running() == (0, 0)
+        assert host.runtime.reminders.delivery.count_running() == (0, 0)
         named = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-        assert len(named) == len(host.runtime.reminders.delivery.troubles()) == (pause_ms > 16_000)
+        assert len(named) == len(host.runtime.reminders.delivery.describe_lost_attempts()) == (pause_ms > 16_000)
         assert all("default/Stuck/a" in text and "reminder='wake'" in text for text in named)
         await advance(1)
     assert "next_ms=256000" in named[0]
     Stuck.ended.set()
     await settle()
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck")) == ()
-    assert host.runtime.reminders.delivery.troubles() == []
+    assert host.runtime.reminders.delivery.describe_lost_attempts() == []
 
 
 async def test_the_seeded_bug_of_uncounted_lost_attempts_is_noticed(
@@ -381,12 +381,12 @@ async def test_handlers_that_hang_stop_no_others(
     host.give()
     await advance(60_000)
     assert [actor_id for actor_id, *_ in Sleeper.woken] == ["z"]
-    assert host.runtime.reminders.delivery.running() == (0, 30)
+    assert host.runtime.reminders.delivery.count_running() == (0, 30)
     named = [record.getMessage() for record in caplog.records]
     assert len(named) == 3
     assert all("Stuck/" in text and "run for long" in text for text in named)
     await advance(10 * MINUTE_MS)
-    assert host.runtime.reminders.delivery.running() == (0, 30), "none is delivered again while its handler runs"
+    assert host.runtime.reminders.delivery.count_running() == (0, 30), "none is delivered again while its handler runs"
 
 
 @pytest.mark.parametrize("mishap", ["none", "it raises", "its host dies", "another `remind` fails"])
@@ -485,10 +485,10 @@ async def test_a_delivery_counts_against_the_limit_while_it_runs_but_not_while_i
     await host.actor(Sleeper).remind("again", 1000)  # its handler takes a second
     work = await host.begin(host.actor(Sleeper).work(2000))
     await advance(1500)
-    assert host.runtime.reminders.delivery.running() == (0, 1)
+    assert host.runtime.reminders.delivery.count_running() == (0, 1)
     await work
     await advance(500)
-    assert host.runtime.reminders.delivery.running() == (1, 0)
+    assert host.runtime.reminders.delivery.count_running() == (1, 0)
 
 
 async def test_a_busy_actor_is_no_failure_and_delays_no_other(hosts: Hosts) -> None:
@@ -513,7 +513,7 @@ async def test_schedules_go_on(hosts: Hosts) -> None:
     host, schedule = hosts.add(), "*/2 * * * * Asia/Kolkata"
     await host.actor(Sleeper).plan("report", schedule)
     for count in (1, 2, 3):
-        await advance(next_time_ms(schedule, now_ms()) - now_ms() - 1)
+        await advance(compute_next_time_ms(schedule, now_ms()) - now_ms() - 1)
         assert len(Sleeper.woken) == count - 1
         await advance(1)
         assert len(Sleeper.woken) == count

@@ -80,7 +80,7 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
         raise AttributeError("no such name")
 
     async with ActorTestCluster([Cart], hosts=2) as cluster:
-        monkeypatch.setattr(Host, "_table_installed", faulty)
+        monkeypatch.setattr(Host, "_on_table_installed", faulty)
         mark = admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="host-1", draining=True)
         await cluster.operate("MarkHost", mark)
         await cluster.until(lambda: "host-1" not in cluster.hosts, "the process of host-1 ends")

@@ -432,7 +432,7 @@ async def test_a_task_factory_runs_no_turn_within_another_one() -> None:
     began: list[bool] = []
 
     def factory(loop: asyncio.AbstractEventLoop, steps: Any, **options: Any) -> asyncio.Task[Any]:
-        if steps.__qualname__ == "TurnExecutor._steps":
+        if steps.__qualname__ == "TurnExecutor._run_turn":
             steps.send(None)
             began.append(steps.cr_frame is None or steps.cr_frame.f_locals["turn"].task is not None)
         return asyncio.Task(steps, loop=loop, **options)

@@ -28,7 +28,7 @@ from typing_extensions import TypedDict
 from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
 from callboard.host.actor.state import Persistent
 from callboard.host.serialization.round_trip import Codec
-from callboard.host.serialization.type_checks import checked_codec
+from callboard.host.serialization.type_checks import build_codec
 from callboard.testing import ActorTestCluster
 
 T = TypeVar("T")
@@ -124,7 +124,7 @@ def everywhere(kind: Any, value: Any = None) -> list[tuple[Any, Any]]:
 @pytest.mark.parametrize(("kind", "value"), COME_BACK, ids=lambda each: type(each).__name__)
 def test_values_come_back_equal(kind: Any, value: Any) -> None:
     for annotation, whole in everywhere(kind, value):
-        for codec in (checked_codec(annotation), checked_codec(annotation, stored=True)):
+        for codec in (build_codec(annotation), build_codec(annotation, stored=True)):
             codec.check(whole)
             assert codec.decode(codec.encode(whole)) == whole
 
@@ -134,7 +134,7 @@ def test_a_subclass_with_its_own_conversion_keeps_its_value(value: Any, shown: A
     kind = type(value)
     masked = type("Masked", (kind,), {f"__{kind.__name__}__": lambda _: shown})(value)
     proxy = type("Lazy", (), {"__class__": kind, f"__{kind.__name__}__": lambda _: value})()
-    for codec in (checked_codec(kind), checked_codec(kind, stored=True)):
+    for codec in (build_codec(kind), build_codec(kind, stored=True)):
         assert [codec.decode(codec.encode(each)) for each in (masked, proxy)] == [value, value]
 
 
@@ -147,7 +147,7 @@ def test_an_entry_can_change_under_each_kind_of_key() -> None:
 
 def test_values_that_equality_says_little_about_come_back_too() -> None:
     for kind, value in ((list[Any], [math.nan]), (Decimal, Decimal("nan")), (Sku, Sku("a"))):
-        codec = checked_codec(kind, stored=True)
+        codec = build_codec(kind, stored=True)
         codec.check(value)
         back = codec.decode(codec.encode(value))
         assert (type(back), repr(back)) == (type(value), repr(value))
@@ -235,7 +235,7 @@ class Unannotated:
 )
 def test_classes_whose_values_change_are_refused(kind: Any, message: str) -> None:
     with pytest.raises(TypeError, match=message):
-        checked_codec(kind, stored=True)
+        build_codec(kind, stored=True)
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_classes_whose_values_change_are_refused(kind: Any, message: str) -> Non
 def test_a_refusal_names_the_field(kind: Any) -> None:
     for annotation, _ in everywhere(kind)[1:]:
         with pytest.raises(TypeError, match=r"\.part\b"):
-            checked_codec(annotation, stored=True)
+            build_codec(annotation, stored=True)
 
 
 @pytest.mark.parametrize(
@@ -278,12 +278,12 @@ def test_a_refusal_names_the_field(kind: Any) -> None:
 def test_values_that_would_change_are_refused(kind: Any, value: Any, message: str) -> None:
     for annotation, whole in everywhere(kind, value):
         with pytest.raises(TypeError, match=message):
-            checked_codec(annotation, stored=True).check(whole)
+            build_codec(annotation, stored=True).check(whole)
 
 
 def test_an_argument_may_arrive_as_the_type_that_its_annotation_names() -> None:
     for kind, value in ((dict[str, Any], Counter("ab")), (list[Pair[int]], deque([{"first": 1}]))):
-        checked_codec(kind).check(value)
+        build_codec(kind).check(value)
 
 
 class Update(BaseModel):
@@ -442,31 +442,31 @@ def test_a_state_is_refused_exactly_if_its_objects_share_a_mutable_default(libra
             continue
         if default in mutable and kind().value is kind().value:
             with pytest.raises(TypeError, match=r"State\.value has the mutable default"):
-                checked_codec(kind, stored=True)
+                build_codec(kind, stored=True)
         else:
-            checked_codec(kind, stored=True)
+            build_codec(kind, stored=True)
 
 
 def test_a_factory_or_a_converter_gives_each_state_its_own_default() -> None:
     defaults: list[Any] = [attrs.Factory(list), attrs.field(default=[], converter=list), attrs.field()]
     for default in defaults:
-        checked_codec(with_default("attrs", list[int], default), stored=True)
+        build_codec(with_default("attrs", list[int], default), stored=True)
 
 
 def test_a_default_that_is_copied_only_in_part_is_refused() -> None:
     defaults: dict[str, list[int]] = {"a": []}
     declared = [("required", int), ("value", dict[str, list[int]], field(default_factory=defaults.copy))]
     with pytest.raises(TypeError, match=r"State\.value has the mutable default \[\]"):
-        checked_codec(make_dataclass("State", declared), stored=True)  # type: ignore[arg-type]
+        build_codec(make_dataclass("State", declared), stored=True)  # type: ignore[arg-type]
 
 
 def test_containers_in_models_lose_neither_order_nor_factory() -> None:
     with pytest.raises(TypeError, match=r"State\.value: OrderedDict would not come back as it was"):
-        checked_codec(with_default("pydantic", OrderedDict[str, int], OrderedDict()))
+        build_codec(with_default("pydantic", OrderedDict[str, int], OrderedDict()))
     with pytest.raises(TypeError, match=r"State\.value` is a defaultdict, which would come back with another factory"):
-        checked_codec(with_default("pydantic", defaultdict[str, int], defaultdict(lambda: 100)), stored=True)
+        build_codec(with_default("pydantic", defaultdict[str, int], defaultdict(lambda: 100)), stored=True)
     for factory in (int, lambda: 0):
-        checked_codec(with_default("pydantic", defaultdict[str, int], defaultdict(factory)), stored=True)
+        build_codec(with_default("pydantic", defaultdict[str, int], defaultdict(factory)), stored=True)
 
 
 def _positive(number: int) -> int:
@@ -498,9 +498,9 @@ def test_no_constraint_is_ignored(holder: str, rule: str) -> None:
     kind = HOLDERS[holder](RULES[rule])
     if holder.startswith("pydantic" if rule == "Meta" else ("attrs", "msgspec")):
         with pytest.raises(TypeError, match=r"Holder\.n: pydantic"):
-            checked_codec(kind)
+            build_codec(kind)
         return
-    codec = checked_codec(kind)
+    codec = build_codec(kind)
     codec.check(codec.decode(codec.encode({"n": 5})))
     with pytest.raises((ValueError, msgspec.ValidationError)):
         codec.decode(codec.encode({"n": -5}))
@@ -508,7 +508,7 @@ def test_no_constraint_is_ignored(holder: str, rule: str) -> None:
 
 @pytest.mark.parametrize("mark", [pydantic.Field(description="pieces"), pydantic.PlainSerializer(str), "pieces"])
 def test_a_mark_that_checks_nothing_fits_each_class(mark: Any) -> None:
-    checked_codec(HOLDERS["attrs"](Annotated[int, mark]))
+    build_codec(HOLDERS["attrs"](Annotated[int, mark]))
 
 
 def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
@@ -520,7 +520,7 @@ def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
     declared = Persistent(Newer, 1, None)
     loaded = declared.decode(stored := declared.encode({}))
     assert loaded.tags == []
-    assert declared.unchanged(loaded, stored) != declared.encode(loaded)
+    assert declared.encode_baseline(loaded, stored) != declared.encode(loaded)
 
 
 @pytest.mark.parametrize(
@@ -548,4 +548,4 @@ def test_pydantic_applies_the_field_of_a_method_that_it_validates() -> None:
 def test_a_field_of_pydantic_is_refused_where_nothing_applies_it(make: Any) -> None:
     kind = make("Holder", [("n", int, pydantic.Field(1, gt=0))])
     with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded - at `Holder\.n`"):
-        checked_codec(kind)
+        build_codec(kind)

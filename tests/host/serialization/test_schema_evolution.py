@@ -28,7 +28,7 @@ from callboard.host import Actor, ActorFailedError, BadCallError, method, persis
 from callboard.host.actor.state import Persistent
 from callboard.host.actor.turn import Turn
 from callboard.host.serialization.encoding import decode_plain, encode
-from callboard.host.serialization.unknown_fields import TRIALS_MAX, unknown_fields, with_unknown
+from callboard.host.serialization.unknown_fields import TRIALS_MAX, find_unknown_fields, merge_unknown_fields
 from callboard.testing import ActorTestCluster
 
 
@@ -174,7 +174,7 @@ async def test_newer_fields_pass_through_an_older_host() -> None:
 
 
 def test_a_turn_remembers_the_unknown_fields_of_its_last_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.host.actor.definition.RECEIVED_MAX", 2)
+    monkeypatch.setattr("callboard.host.actor.turn.RECEIVED_MAX", 2)
     turn = cast("Turn", SimpleNamespace(received=[]))
     for _ in range(3):
         Turn.receive(turn, Person(ANN.name), msgspec.msgpack.encode(ANN), decode_plain)
@@ -235,10 +235,10 @@ def test_changed_copies_in_a_list_keep_newer_fields(change: Callable[[list[Task]
     old, new = Persistent(list[Task], 1, None), Persistent(list[NewerTask], 1, None)
     stored = new.encode([NewerTask(number, note=note) for number, note in enumerate("abc")])
     tasks = old.decode(stored)
-    unknown = old.unknown_fields(tasks, stored)
+    unknown = old.find_unknown_fields(tasks, stored)
     assert unknown is not None
     tasks = change(tasks)
-    stored, _ = old.with_fields([unknown], tasks, old.encode(tasks))
+    stored, _ = old.restore_fields([unknown], tasks, old.encode(tasks))
     assert "".join(task.note or "-" for task in new.decode(stored)) == notes
 
 
@@ -249,10 +249,10 @@ def test_a_copy_that_has_moved_keeps_newer_fields(key: Any) -> None:
     old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
     stored = new.encode([newer_item(key, note="a"), newer_item(key, note="b")])
     items = old.decode(stored)
-    unknown = old.unknown_fields(items, stored)
+    unknown = old.find_unknown_fields(items, stored)
     assert unknown is not None
     items = [replace(items[1], pieces=2), item(key)]
-    assert [each.note for each in new.decode(old.with_fields([unknown], items, old.encode(items))[0])] == ["b", ""]
+    assert [each.note for each in new.decode(old.restore_fields([unknown], items, old.encode(items))[0])] == ["b", ""]
 
 
 def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> None:
@@ -261,10 +261,10 @@ def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> No
     old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
     stored = new.encode([newer_item("first", note="a")])
     items = old.decode(stored)
-    unknown = old.unknown_fields(items, stored)
+    unknown = old.find_unknown_fields(items, stored)
     assert unknown is not None
     items.append(item("second", reply_to=items[0].id))
-    assert [each.note for each in new.decode(old.with_fields([unknown], items, old.encode(items))[0])] == ["a", ""]
+    assert [each.note for each in new.decode(old.restore_fields([unknown], items, old.encode(items))[0])] == ["a", ""]
 
 
 @pytest.mark.parametrize("title", ["", "a title that only one item has"])
@@ -276,10 +276,10 @@ def test_an_object_with_another_id_gets_no_fields_of_the_one_it_replaces(
     newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
     old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
     items = old.decode(stored := new.encode([newer_item(before, title, "a")]))
-    unknown = old.unknown_fields(items, stored)
+    unknown = old.find_unknown_fields(items, stored)
     assert unknown is not None
     items.append(item(after, items.pop().title))
-    assert new.decode(old.with_fields([unknown], items, old.encode(items))[0])[0].note == note
+    assert new.decode(old.restore_fields([unknown], items, old.encode(items))[0])[0].note == note
 
 
 class Keyed(TypedDict):
@@ -296,10 +296,10 @@ def test_a_copy_in_a_plain_dict_takes_no_unknown_field_from_the_originals() -> N
     declared, items = Persistent(Logged, 1, None), [{"id": "t1", "due": 1}, {"id": "t2", "due": 2}]
     stored = declared.encode({"items": items})
     value = declared.decode(stored)
-    unknown = declared.unknown_fields(value, stored)
+    unknown = declared.find_unknown_fields(value, stored)
     assert unknown is not None
     value.log.append(dict(value.items[0]))
-    assert encode(items) in declared.with_fields([unknown], value, declared.encode(value))[0]
+    assert encode(items) in declared.restore_fields([unknown], value, declared.encode(value))[0]
 
 
 def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value() -> None:
@@ -309,11 +309,14 @@ def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value(
         return {"id": uuid4(), "name": plain.get("former", plain["name"]), "collected": collected}
 
     person = Person("new")
-    unknown = unknown_fields(
+    unknown = find_unknown_fields(
         person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), decode, is_state=False
     )
     assert unknown is not None
-    assert with_unknown(person, encode(person), [unknown], decode, is_state=False) == {"name": "new", "email": "a"}
+    assert merge_unknown_fields(person, encode(person), [unknown], decode, is_state=False) == {
+        "name": "new",
+        "email": "a",
+    }
 
 
 def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: pytest.LogCaptureFixture) -> None:
@@ -322,9 +325,9 @@ def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: p
         return Person(plain.get("former", plain["name"]))
 
     def sent_on(plain: dict[str, Any]) -> Any:
-        unknown = unknown_fields(person := Person("new"), encode(plain), decode, is_state=False)
+        unknown = find_unknown_fields(person := Person("new"), encode(plain), decode, is_state=False)
         assert unknown is not None
-        return with_unknown(person, encode(person), [unknown], decode, is_state=False)
+        return merge_unknown_fields(person, encode(person), [unknown], decode, is_state=False)
 
     kept = {"name": "new", **{f"field_{number}": number for number in range(TRIALS_MAX - 1)}}
     many = {**kept, "one_more": 1, "two_more": 2}
@@ -341,10 +344,10 @@ def after_turn(kind: Any, plain: Any, change: Callable[[Any], Any] = lambda valu
     """Return what a host stores when it has loaded `plain`, and `change` has returned the next state."""
     declared = Persistent(dict.__class_getitem__((str, kind)), 1, None)
     state = declared.decode(stored := declared.encode({"state": plain}))
-    unknown = declared.unknown_fields(state, stored)
+    unknown = declared.find_unknown_fields(state, stored)
     assert unknown is not None
     state["state"] = change(state["state"])
-    stored, _ = declared.with_fields([unknown], state, declared.encode(state))
+    stored, _ = declared.restore_fields([unknown], state, declared.encode(state))
     return Persistent(dict[str, Any], 1, None).decode(stored)["state"]
 
 
@@ -459,9 +462,9 @@ def test_a_renamed_id_pairs_items_that_their_class_filters_and_changes() -> None
 @pytest.mark.parametrize(("former_id", "note"), [(0, "a"), (1, None), (2, "a")])
 def test_a_new_state_inherits_unless_the_former_state_had_another_id(former_id: int, note: str | None) -> None:
     stored, decode = encode({"Rank": 1, "Id": former_id, "Note": "a"}), msgspec.msgpack.Decoder(Ranked).decode
-    unknown, new = unknown_fields(decode(stored), stored, decode, is_state=True), Ranked(5, 2)
+    unknown, new = find_unknown_fields(decode(stored), stored, decode, is_state=True), Ranked(5, 2)
     assert unknown is not None
-    assert with_unknown(new, encode(new), [unknown], decode, is_state=True).get("Note") == note
+    assert merge_unknown_fields(new, encode(new), [unknown], decode, is_state=True).get("Note") == note
 
 
 class Card(Actor):

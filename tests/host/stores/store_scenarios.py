@@ -27,7 +27,7 @@ from callboard.host.stores.base import (
     REMINDER_PAYLOAD_BYTES_MAX,
     REMINDERS_PER_ACTOR_MAX,
     VALUE_BYTES_MAX,
-    positions,
+    compute_positions,
 )
 
 Connect = Callable[[], Awaitable[StateStore]]
@@ -245,7 +245,7 @@ async def reminders_come_in_pages(connect: Connect) -> None:
     kept.sort(key=lambda each: each.place)
     for limit in (1, 7, 120, 1000):
         assert await pages(store, everything(limit=limit)) == kept
-    first, count = positions(3, 2, 4)
+    first, count = compute_positions(3, 2, 4)
     within = [each for each in kept if first <= each.key.position < first + count]
     assert 0 < len(within) < len(kept), "the example must have some in these slots"
     assert await pages(store, everything(first=first, count=count, limit=5)) == within

@@ -135,7 +135,7 @@ async def test_the_wait_for_a_free_connection_has_no_limit_while_the_database_an
     store = PostgresStore(database_server.new_database(), connections_max=1, timeout_ms=60_000)
     await store.open()
     loop = asyncio.get_running_loop()
-    async with store._connection():
+    async with store._borrow_connection():
         waiting = asyncio.ensure_future(store.load(KEY, 1))
         await asyncio.sleep(0)
         time = loop.time

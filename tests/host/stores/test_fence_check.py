@@ -132,7 +132,7 @@ async def test_the_store_does_not_take_the_isolation_level_of_its_database(datab
     await owner.execute(f"ALTER DATABASE {name} SET default_transaction_isolation = serializable")
     stores = [PostgresStore(dsn) for _ in range(3)]
     assert len(set(await asyncio.gather(*(store.open() for store in stores)))) == 1
-    async with stores[0]._connection() as session:
+    async with stores[0]._borrow_connection() as session:
         assert await session.fetchval("SHOW transaction_isolation") == "read committed"
     for each in (owner, *stores):
         await each.close()

@@ -297,7 +297,7 @@ async def test_postgres_of_a_newer_format(database_server: PostgresServer) -> No
     dsn = database_server.new_database()
     store = PostgresStore(dsn)
     await store.open()
-    async with store._transaction() as connection:
+    async with store._open_transaction() as connection:
         await connection.execute("UPDATE callboard_store SET format = 9")
     await store.close()
     text = await opening(PostgresStore(dsn))
@@ -308,7 +308,7 @@ async def test_postgres_whose_tables_were_dropped_is_a_new_store(database_server
     dsn = database_server.new_database()
     former, new = PostgresStore(dsn), PostgresStore(dsn)
     former_id = await former.open()
-    async with former._transaction() as connection:
+    async with former._open_transaction() as connection:
         await connection.execute("DROP TABLE callboard_store, callboard_actor, callboard_reminder, callboard_floor")
     await former.close()
     assert await new.open() != former_id
@@ -328,8 +328,8 @@ async def test_postgres_rows_that_are_locked(database_server: PostgresServer) ->
     await other.open()  # it makes the tables, which may take longer than `store` waits
     await store.open()
     await other.save(KEY, b"v", expected_version=0, fence=1)
-    async with other._transaction() as connection:
-        await other._checked(connection, KEY, 1)
+    async with other._open_transaction() as connection:
+        await other._check_fence(connection, KEY, 1)
         with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not answer a statement"):
             await store.save(KEY, b"w", expected_version=1, fence=1)
         assert await store.load(KEY, 1) == Stored(b"v", 1), "reads wait for nobody"
@@ -381,5 +381,5 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
         store = PostgresStore(address, timeout_ms=60_000)
         handles.append(store)
         await store.open()
-        async with store._transaction() as connection:
+        async with store._open_transaction() as connection:
             assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"

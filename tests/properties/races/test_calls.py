@@ -12,10 +12,10 @@ import pytest
 from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.host import CallError, CallSettings, Client
-from callboard.host.client.stream import ServedCalls
-from callboard.host.common.changes import Changes
+from callboard.host.client.stream import ServerCallStream
+from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
-from callboard.host.common.invocation import failure_message
+from callboard.host.common.invocation import encode_failure
 from callboard.host.common.limits import ANSWER_MS
 from callboard.host.common.results import Results, Sink
 from callboard.protos.generated.actors_pb2 import InvokeReply, InvokeRequest
@@ -31,16 +31,17 @@ STREAMED = 3
 
 class Callers(Machine):
     """A call runs at most once, gets its own reply, and surely did not run if its error says so. It fails only for a
-    cause of its own, and its turn is cancelled when its caller has given up. The machine is the client's `Tables`."""
+    cause of its own, and its turn is cancelled when its caller has given up. The machine is the client's
+    `TableSource`."""
 
     incarnation, trouble = 0, ""
     view: TableView | None = None
 
     async def begin(self) -> None:
-        self.changes = Changes()
+        self.changes = ChangeNotifier()
         self.client = Client("test", self, self.system("client"), CallSettings())
         self.servers: dict[int, Server] = {}
-        self.served: list[ServedCalls] = []
+        self.served: list[ServerCallStream] = []
         for number, entry in HOSTS.items():
             service = Service("callboard.actors.v1.Actors", streams={"Exchange": partial(self._exchange, number)})
             wire = self.system(entry.name).wire
@@ -64,7 +65,7 @@ class Callers(Machine):
 
     async def _exchange(self, host: int, call: ServerCall) -> Status:
         await call.read()
-        served = ServedCalls(call, partial(self._answer, host), 1000, 1000, {})
+        served = ServerCallStream(call, partial(self._answer, host), 1000, 1000, {})
         self.served.append(served)
         try:
             return await served.serve()
@@ -79,14 +80,14 @@ class Callers(Machine):
         number = int(request.arguments)
         self.attempts[number] += 1
         if (error := self.refusal(host)) is not None:
-            return InvokeReply(failure=failure_message(error))
+            return InvokeReply(failure=encode_failure(error))
         self.require(number not in self.ran, f"call {number} runs twice")
         self.ran.add(number)
         self.running.add(number)
         try:
             for _ in range(STREAMED if results else 0):
                 assert results is not None
-                await results.change_read(lambda: None)
+                await results.wait_until_change_read(lambda: None)
                 await results.put(request.arguments, changed=True)
             await self.gate.access("turn", nothing)
         finally:

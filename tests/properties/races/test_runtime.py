@@ -14,7 +14,7 @@ import pytest
 from callboard.host import Actor, ActorKey, CallError, StateStore, method, persistent
 from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.state import MARK, PersistentAttribute
-from callboard.host.actor.turn import Turn, turn_of_task
+from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
 from callboard.host.common.limits import ANSWER_MS, RuntimeLimits
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
@@ -92,7 +92,7 @@ class Journal(Actor):
     entries = persistent(list[int])
 
     def add(self, number: int) -> list[int]:
-        OneHost.present.turns[number] = turn_of_task()
+        OneHost.present.turns[number] = get_current_turn()
         self.entries.append(number)
         return self.entries
 
@@ -124,7 +124,7 @@ class Journal(Actor):
 
     @method(interleave=True)
     async def follow(self, number: int) -> AsyncIterator[list[int]]:
-        OneHost.present.turns[number] = turn_of_task()
+        OneHost.present.turns[number] = get_current_turn()
         for _ in range(3):
             yield self.entries
             await asyncio.sleep(0)
@@ -172,7 +172,7 @@ class Saves(OneHost):
         streams = getattr(self.turns.get(number), "method", "") == "follow"
         if streams and ("its changes were undone" in str(error) or "its activation ended" in str(error)):
             return True
-        return any(each.context.run(turn_of_task) is self.turns.get(number) for each in self.gate.failed)
+        return any(each.context.run(get_current_turn) is self.turns.get(number) for each in self.gate.failed)
 
     async def entries(self) -> set[int]:
         """What is stored of the actor."""
@@ -388,7 +388,7 @@ class Turns(OneHost):
             yield "a call with a deadline", name, partial(self.call, name, 200)
 
     def begins(self, worker: Worker, number: int) -> None:
-        self.turns[number] = turn_of_task()
+        self.turns[number] = get_current_turn()
         self.used_ms[worker] = self.loop.now_ms()
 
     async def turn(self, worker: Worker, kind: str) -> None:

@@ -241,4 +241,4 @@ class Actor:
         for name in HOOKS:
             if not inspect.iscoroutinefunction(getattr(cls, name)):
                 raise TypeError(f"{cls.__qualname__}.{name} is not async: methods of actors are")
-        notebooks.class_defined(cls)
+        notebooks.warn_if_redefined(cls)

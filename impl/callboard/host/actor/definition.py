@@ -13,15 +13,21 @@ from attrs import define, field, frozen
 
 from callboard.host.actor.base import HOOKS, Actor
 from callboard.host.actor.state import Persistent
-from callboard.host.actor.turn import turn_of_task
+from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import BadCallError, ResultError
 from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
-from callboard.host.common.validation import name_problem, number_problem
-from callboard.host.serialization.encoding import encode, encode_message, text_about
-from callboard.host.serialization.round_trip import Codec, can_encode, encoding_problem
-from callboard.host.serialization.type_checks import check_plain_defaults, checked_codec
-from callboard.host.serialization.type_hints import bare_type, is_a, substituted, type_arguments, type_parameters
-from callboard.host.serialization.unknown_fields import with_unknown
+from callboard.host.common.validation import find_name_problem, find_number_problem
+from callboard.host.serialization.encoding import encode, encode_message, format_error
+from callboard.host.serialization.round_trip import Codec, can_encode, describe_encoding_error
+from callboard.host.serialization.type_checks import build_codec, check_plain_defaults
+from callboard.host.serialization.type_hints import (
+    get_type_parameters,
+    is_subclass,
+    resolve_type_arguments,
+    substitute,
+    unwrap_annotation,
+)
+from callboard.host.serialization.unknown_fields import merge_unknown_fields
 
 _decode_parts = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 """Takes encoded arguments apart."""
@@ -30,8 +36,8 @@ Function = TypeVar("Function", bound=Callable[..., Coroutine[Any, Any, Any] | As
 
 
 @frozen
-class _Mark:
-    """The options of a method, which `method` stores at the function for `ActorType.of`."""
+class _MethodOptions:
+    """The options of a method, which `method` stores at the function for `ActorType.from_class`."""
 
     interleave: bool
 
@@ -56,7 +62,7 @@ def method(function: Any = None, *, interleave: bool = False) -> Any:
         return functools.partial(method, interleave=interleave)
     if not (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)):
         raise TypeError(f"{function.__qualname__} is not async: methods of actors are")
-    function.__callboard_method__ = _Mark(interleave)
+    function.__callboard_method__ = _MethodOptions(interleave)
     return function
 
 
@@ -84,11 +90,11 @@ class Method:
 
     @positional.default
     def _positional(self) -> tuple[str, ...]:
-        return tuple(each.name for each in self._parameters() if each.kind is each.POSITIONAL_OR_KEYWORD)
+        return tuple(each.name for each in self._list_parameters() if each.kind is each.POSITIONAL_OR_KEYWORD)
 
     @required.default
     def _required(self) -> frozenset[str]:
-        return frozenset(each.name for each in self._parameters() if each.default is each.empty)
+        return frozenset(each.name for each in self._list_parameters() if each.default is each.empty)
 
     @checked.default
     def _checked(self) -> tuple[str, ...]:
@@ -98,34 +104,36 @@ class Method:
     def _takes_objects(self) -> bool:
         return any(codec.has_objects for codec in self.codecs.values())
 
-    def _parameters(self) -> list[inspect.Parameter]:
+    def _list_parameters(self) -> list[inspect.Parameter]:
         return list(self.signature.parameters.values())[1:]
 
     def encode_arguments(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> bytes:
         """Raises BadCallError if they do not fit."""
         values: dict[str, Any] = {}
         try:
-            values = self._bound(arguments, keywords)
+            values = self._bind(arguments, keywords)
             payload = encode_message(values)
         except Exception as error:  # noqa: BLE001  # also what classes of the application raise when they are encoded
             name = next((name for name, value in values.items() if not can_encode(value)), None)
-            raise self._refusal(name, error if name is None else encoding_problem(values[name], error)) from None
+            raise self._make_argument_error(
+                name, error if name is None else describe_encoding_error(values[name], error)
+            ) from None
         for name in self.checked:
             try:
                 if name in values:
                     self.codecs[name].check(values[name])
             except BaseException as error:  # noqa: BLE001  # as in `decode_arguments`: a class may raise SystemExit
-                raise self._refusal(name, error) from None
-        return _passed_on(values, payload, self.decode_arguments) if self.takes_objects else payload
+                raise self._make_argument_error(name, error) from None
+        return _forward_unknown_fields(values, payload, self.decode_arguments) if self.takes_objects else payload
 
-    def _refusal(self, name: str | None, error: BaseException | str) -> BadCallError:
+    def _make_argument_error(self, name: str | None, error: BaseException | str) -> BadCallError:
         """The error of a call whose argument `name`, or all of whose arguments together, do not fit."""
         method_name = self.function.__qualname__
         if name is None:
-            return BadCallError(f"{method_name}: {error}{_about_decorator(self.function)}")
-        return BadCallError(f"argument {name} of {method_name}: {text_about(name, error)}")
+            return BadCallError(f"{method_name}: {error}{_format_decorator_hint(self.function)}")
+        return BadCallError(f"argument {name} of {method_name}: {format_error(name, error)}")
 
-    def _bound(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> dict[str, Any]:
+    def _bind(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> dict[str, Any]:
         """Arguments by the names of their parameters. Raises TypeError if they do not fit the signature."""
         values, given = {}, 0
         for name in self.positional[: len(arguments)]:  # costs half of `dict(zip(...))`
@@ -144,11 +152,11 @@ class Method:
         try:
             values: dict[str, Any] = _decode_parts(payload)
             if values.keys() != self.codecs.keys():
-                self._bound((), values)
+                self._bind((), values)
             for name, value in values.items():
                 values[name] = self.codecs[name].decode(value)
         except BaseException as error:  # noqa: BLE001  # text that is no UTF-8, too deep a nesting, classes that refuse
-            raise self._refusal(name, error) from None
+            raise self._make_argument_error(name, error) from None
         return values
 
     def encode_result(self, result: Any, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
@@ -156,10 +164,10 @@ class Method:
         try:
             own = payload = encode_message(result)
         except Exception as error:
-            raise self._result_error(encoding_problem(result, error)) from error
+            raise self._make_result_error(describe_encoding_error(result, error)) from error
         try:
             if self.result.has_objects:
-                payload = _passed_on(result, own, self.result.decode, is_result=True)
+                payload = _forward_unknown_fields(result, own, self.result.decode, is_result=True)
             if len(payload) > bytes_max:
                 raise ValueError(f"{len(payload)} bytes; the limit is {bytes_max}")
             if self.result.needs_check:
@@ -167,7 +175,7 @@ class Method:
             else:
                 self.result.decode(own)
         except Exception as error:
-            raise self._result_error(error) from error
+            raise self._make_result_error(error) from error
         return payload
 
     def decode_result(self, payload: bytes) -> Any:
@@ -175,10 +183,10 @@ class Method:
         try:
             return self.result.decode(payload)
         except Exception as error:
-            raise self._result_error(error) from error
+            raise self._make_result_error(error) from error
 
-    def _result_error(self, problem: Exception | str) -> ResultError:
-        return ResultError(f"result of {self.function.__qualname__}: {text_about('result', problem)}")
+    def _make_result_error(self, problem: Exception | str) -> ResultError:
+        return ResultError(f"result of {self.function.__qualname__}: {format_error('result', problem)}")
 
 
 @define
@@ -196,22 +204,22 @@ class ActorType:
         return self.actor_class.on_reminder is not Actor.on_reminder
 
     @classmethod
-    def of(cls, actor_class: type[Actor]) -> ActorType:
+    def from_class(cls, actor_class: type[Actor]) -> ActorType:
         """Raises TypeError for a class that no host can run."""
         _check_class(actor_class)
-        made = cls(type_name(actor_class), actor_class)
+        made = cls(get_type_name(actor_class), actor_class)
         for name in dir(actor_class):
-            function = None if name == "__annotations__" else getattr(actor_class, name, None)  # see `_signature`
+            function = None if name == "__annotations__" else getattr(actor_class, name, None)  # see `_get_signature`
             if not inspect.isroutine(function):
                 continue
-            mark: _Mark | None = getattr(function, "__callboard_method__", None)
+            mark: _MethodOptions | None = getattr(function, "__callboard_method__", None)
             if mark is None:
                 if any(getattr(vars(base).get(name), "__callboard_method__", None) for base in actor_class.__mro__):
                     raise TypeError(f"{function.__qualname__} overrides a method and needs @method too")
                 continue
             if isinstance(inspect.getattr_static(actor_class, name), staticmethod | classmethod):
                 raise TypeError(f"{function.__qualname__} is a static or class method: calls run in one actor")
-            made.methods[name] = _method(actor_class, name, function, mark)
+            made.methods[name] = _inspect_method(actor_class, name, function, mark)
         declared = [each for _, each in inspect.getmembers_static(actor_class) if isinstance(each, Persistent)]
         if len(declared) > 1:
             names = ", ".join(each.name for each in declared)
@@ -221,12 +229,12 @@ class ActorType:
         if declared and declared[0].attribute == "context":
             raise TypeError(f"{declared[0].name}: the host sets `context`; give the persistent attribute another name")
         if declared:
-            made.persistent = declared[0].with_types(type_arguments(actor_class).get(declared[0].owner, {}))
+            made.persistent = declared[0].with_types(resolve_type_arguments(actor_class).get(declared[0].owner, {}))
             return made
         for hidden in (each for base in actor_class.__mro__ for each in vars(base).values()):
             if isinstance(hidden, Persistent):
                 raise TypeError(f"{actor_class.__qualname__} overrides {hidden.name}, which would then not be stored")
-        for parameter in _signature(actor_class).parameters.values():
+        for parameter in _get_signature(actor_class).parameters.values():
             if isinstance(parameter.default, Persistent):  # attrs and slots take the defaults of fields off the class
                 raise TypeError(
                     f"{actor_class.__qualname__}.{parameter.name} became a field of the class, which no host would "
@@ -235,7 +243,7 @@ class ActorType:
         return made
 
 
-def _signature(function: Callable[..., Any]) -> inspect.Signature:
+def _get_signature(function: Callable[..., Any]) -> inspect.Signature:
     """Python 3.14 evaluates annotations when they are read, and some have names that exist only for type checkers."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format
@@ -244,11 +252,11 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def _method(actor_class: type[Actor], name: str, function: Callable[..., Any], mark: _Mark) -> Method:
+def _inspect_method(actor_class: type[Actor], name: str, function: Callable[..., Any], mark: _MethodOptions) -> Method:
     """Read the signature of a method. Raises TypeError if no call could fit it."""
-    title, signature = function.__qualname__, _signature(function)
+    title, signature = function.__qualname__, _get_signature(function)
     try:
-        hints = get_type_hints(function, localns=type_parameters(actor_class) or None, include_extras=True)
+        hints = get_type_hints(function, localns=get_type_parameters(actor_class) or None, include_extras=True)
     except NameError as error:
         raise TypeError(f"{title}: {error}; annotations need names of their module") from None
     if not signature.parameters:
@@ -264,30 +272,30 @@ def _method(actor_class: type[Actor], name: str, function: Callable[..., Any], m
         check_plain_defaults(title, signature)
     missing = [each.name for each in parameters if each.name not in hints]
     if missing or "return" not in hints:
-        advice = _about_decorator(function) if missing else advice
+        advice = _format_decorator_hint(function) if missing else advice
         raise TypeError(f"{title} needs annotations for {', '.join(missing) or 'its result'}{advice}")
     streams = inspect.isasyncgenfunction(function)
-    returned, _ = bare_type(hints["return"])
-    if streams != is_a(get_origin(returned) or returned, AsyncIterable) and returned is not Any:
+    returned, _ = unwrap_annotation(hints["return"])
+    if streams != is_subclass(get_origin(returned) or returned, AsyncIterable) and returned is not Any:
         lacking = (
             "the result AsyncIterator[...], because it has `yield`" if streams else "`yield` to stream its results"
         )
         raise TypeError(f"{title} needs {lacking}")
     if streams:
         hints["return"] = (*get_args(returned), Any)[0]
-    types = type_arguments(actor_class)[next(base for base in actor_class.__mro__ if name in vars(base))]
+    types = resolve_type_arguments(actor_class)[next(base for base in actor_class.__mro__ if name in vars(base))]
     codecs = {}
     for key in (*(each.name for each in parameters), "return"):
         try:
-            codecs[key] = checked_codec(substituted(hints[key], types))
+            codecs[key] = build_codec(substitute(hints[key], types))
         except Exception as error:
-            what, advice = ("its result", "") if key == "return" else (key, _about_decorator(function))
+            what, advice = ("its result", "") if key == "return" else (key, _format_decorator_hint(function))
             raise TypeError(f"{title}: {what} cannot travel: {error}{advice}") from error
     result = codecs.pop("return")
     return Method(name, function, signature, codecs, result, streams, mark.interleave)
 
 
-def _about_decorator(function: Callable[..., Any]) -> str:
+def _format_decorator_hint(function: Callable[..., Any]) -> str:
     """Advice for an error about the parameters of a method, if a decorator hides which ones callers have to pass."""
     if not hasattr(function, "__wrapped__") or hasattr(function, "__signature__"):
         return ""
@@ -301,34 +309,34 @@ def _check_class(actor_class: object) -> None:
     if not isinstance(actor_class, type) or not issubclass(actor_class, Actor) or actor_class is Actor:
         raise TypeError(f"{actor_class!r:.80} is no class that extends Actor")
     name = actor_class.__qualname__
-    problems = [name_problem(f"{name}.type_name", type_name(actor_class))]
+    problems = [find_name_problem(f"{name}.type_name", get_type_name(actor_class))]
     for attribute, least in (("reentrancy_depth_max", 0), ("idle_timeout_ms", 0), ("mailbox_max", 0)):
-        problems.append(number_problem(f"{name}.{attribute}", getattr(actor_class, attribute), least))
+        problems.append(find_number_problem(f"{name}.{attribute}", getattr(actor_class, attribute), least))
     for problem in filter(None, problems):
         raise TypeError(problem)
     for hook, parameters in HOOKS.items():
         try:
-            _signature(getattr(actor_class, hook)).bind(*parameters)
+            _get_signature(getattr(actor_class, hook)).bind(*parameters)
         except TypeError:
             raise TypeError(f"{name}.{hook} needs the parameters ({', '.join(parameters)})") from None
     try:
-        _signature(actor_class).bind()
+        _get_signature(actor_class).bind()
     except TypeError as error:
         raise TypeError(f"{name}: hosts make instances without arguments: {error}") from None
 
 
-def type_name(actor_class: type[Actor]) -> str:
+def get_type_name(actor_class: type[Actor]) -> str:
     """The name of the actor type."""
     return vars(actor_class).get("type_name") or actor_class.__name__
 
 
-def actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorType]:
+def build_actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorType]:
     """Actor types by name. Raises TypeError for a class that no host can run, and for two classes of one name."""
     if isinstance(actor_classes, type):
         raise TypeError(f"actors: {actor_classes.__qualname__} is one class, where a list of them is needed")
     kinds: dict[str, ActorType] = {}
     for actor_class in actor_classes:
-        kind = ActorType.of(actor_class)
+        kind = ActorType.from_class(actor_class)
         if inspect.isabstract(actor_class):
             names = ", ".join(sorted(vars(actor_class)["__abstractmethods__"]))
             raise TypeError(f"{actor_class.__qualname__} is abstract, so that no host can run it: it lacks {names}")
@@ -339,16 +347,18 @@ def actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorType]:
     return kinds
 
 
-def _passed_on(value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is_result: bool = False) -> bytes:
+def _forward_unknown_fields(
+    value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is_result: bool = False
+) -> bytes:
     """Return `payload`, the encoding of a value that a turn sends, with the unknown fields that came with its objects
     from a newer release."""
-    turn = turn_of_task()
+    turn = get_current_turn()
     if turn is None:
         return payload
     found = turn.received
     if turn.attribute is not None and (stored := turn.attribute.unknown) is not None:
         found = [*found, stored]
-        # Arguments skip `unsaved_unknown`: it costs as much as a save, and a turn may make thousands of calls.
-        if is_result and stored.may_inherit(value, payload) and (unsaved := turn.attribute.unsaved_unknown()):
+        # Arguments skip `find_unsaved_unknown`: it costs as much as a save, and a turn may make thousands of calls.
+        if is_result and stored.may_inherit(value, payload) and (unsaved := turn.attribute.find_unsaved_unknown()):
             found.append(unsaved)
-    return encode(with_unknown(value, payload, found, decode, is_state=False)) if found else payload
+    return encode(merge_unknown_fields(value, payload, found, decode, is_state=False)) if found else payload

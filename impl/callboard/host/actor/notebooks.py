@@ -11,9 +11,9 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 
 class NotebookHost(Protocol):
@@ -36,18 +36,18 @@ def is_notebook() -> bool:
     return "ipykernel.kernelapp" in sys.modules
 
 
-def class_defined(actor_class: type) -> None:
+def warn_if_redefined(actor_class: type) -> None:
     """Log a warning for each host that runs a former definition of the class."""
-    for host in _outdated([actor_class]):
+    for host in _find_outdated_hosts([actor_class]):
         text = "a host still runs the former definition of this class: start a new Host, which takes its place"
         log.warning(text, host=host.name, actor_class=actor_class.__qualname__)
 
 
-async def host_starts(host: NotebookHost, classes: Sequence[type], leave_timeout_ms: int) -> None:
+async def register_host(host: NotebookHost, classes: Sequence[type], leave_timeout_ms: int) -> None:
     """Have the hosts of the same namespace leave that run former definitions of these classes, and wait for them."""
     if not is_notebook():
         return
-    for former in _outdated(classes):
+    for former in _find_outdated_hosts(classes):
         if former.namespace == host.namespace and (found := _running.pop(former, None)) and not found[0].is_closed():
             leaving = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(former.leave(), found[0]))
             # The present cell may block the former host's event loop.
@@ -55,12 +55,12 @@ async def host_starts(host: NotebookHost, classes: Sequence[type], leave_timeout
     _running[host] = asyncio.get_running_loop(), classes, leave_timeout_ms
 
 
-def host_stopped(host: NotebookHost) -> None:
+def unregister_host(host: NotebookHost) -> None:
     """Forget a host. Idempotent."""
     _running.pop(host, None)
 
 
-def _outdated(classes: Iterable[type]) -> list[NotebookHost]:
+def _find_outdated_hosts(classes: Iterable[type]) -> list[NotebookHost]:
     """Return the hosts that run other classes of the same names."""
     newest = {(each.__module__, each.__qualname__): each for each in classes}
     return [

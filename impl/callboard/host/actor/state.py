@@ -28,11 +28,11 @@ import msgspec
 from attrs import define, field
 
 from callboard.host.common.errors import StoreError
-from callboard.host.serialization.encoding import decode_plain, encode, text_about
-from callboard.host.serialization.round_trip import encoding_problem, stray_attribute, takes_any_attribute
-from callboard.host.serialization.type_checks import checked_codec
-from callboard.host.serialization.type_hints import computed_fields, substituted
-from callboard.host.serialization.unknown_fields import UnknownFields, unknown_fields, with_unknown
+from callboard.host.serialization.encoding import decode_plain, encode, format_error
+from callboard.host.serialization.round_trip import describe_encoding_error, find_stray_attribute, takes_any_attribute
+from callboard.host.serialization.type_checks import build_codec
+from callboard.host.serialization.type_hints import find_computed_fields, substitute
+from callboard.host.serialization.unknown_fields import UnknownFields, find_unknown_fields, merge_unknown_fields
 from callboard.host.stores.base import ActorKey
 
 T = TypeVar("T")
@@ -93,26 +93,28 @@ class Persistent:
                 "make the value a field, with a default, of a dataclass"
             )
         if version < 1:
-            raise TypeError(f"version {version} of {_name(kind)}: versions begin with 1")
+            raise TypeError(f"version {version} of {_format_type(kind)}: versions begin with 1")
         if version > 1 and upgrade is None:
-            raise TypeError(f"version {version} of {_name(kind)} needs `upgrade`, a function for earlier versions")
+            raise TypeError(
+                f"version {version} of {_format_type(kind)} needs `upgrade`, a function for earlier versions"
+            )
         if not isinstance(kind, TypeVar):  # for which a subclass of the actor's class names a type
             try:
-                self.codec = checked_codec(kind, stored=True)
+                self.codec = build_codec(kind, stored=True)
                 self.codec.check(self.decode(None))
                 shape = self.codec.shape
-                self._first_value_is_computed = bool(computed_fields(shape.kind))
-                self._computed_names = {encode(name) for each in shape.kinds for name in computed_fields(each)}
+                self._first_value_is_computed = bool(find_computed_fields(shape.kind))
+                self._computed_names = {encode(name) for each in shape.kinds for name in find_computed_fields(each)}
                 parts = shape.parts.values()
                 self.has_open_parts = any(takes_any_attribute(each) for part in parts for each in part.kinds)
             except Exception as error:
-                text = _line(text_about(_name(kind), error))
-                raise TypeError(f"{_name(kind)}() cannot be the state of a new actor: {text}") from error
+                text = _collapse_whitespace(format_error(_format_type(kind), error))
+                raise TypeError(f"{_format_type(kind)}() cannot be the state of a new actor: {text}") from error
 
     def with_types(self, arguments: Mapping[Any, Any]) -> Persistent:
         """The declaration in a subclass that names types for the type variables of a generic actor class. Raises
         TypeError as `persistent` does."""
-        kind = substituted(self.kind, arguments)
+        kind = substitute(self.kind, arguments)
         if isinstance(kind, TypeVar):
             raise TypeError(f"{self.name} has the type variable {kind.__name__}: only a subclass can name its type")
         if kind is self.kind:
@@ -135,11 +137,11 @@ class Persistent:
         """Raises an exception if the value cannot be encoded."""
         return self._begin + encode(value)
 
-    def has_present_version(self, stored: bytes | None) -> TypeGuard[bytes]:
+    def has_current_version(self, stored: bytes | None) -> TypeGuard[bytes]:
         """Whether there is a stored value, and this version has stored it."""
         return stored is not None and stored.startswith(self._begin)
 
-    def unchanged(self, value: Any, stored: bytes | None) -> bytes:
+    def encode_baseline(self, value: Any, stored: bytes | None) -> bytes:
         """Return the encoding that a loaded value keeps until somebody changes it.
 
         This is not always the stored one, because sets have no order. Values that an earlier version stored count as
@@ -154,17 +156,17 @@ class Persistent:
             return b""  # the stored value lacks a field whose default was just computed
         return self.encode(self.decode(stored))
 
-    def unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:
+    def find_unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:
         """The fields that this release does not know in the value that was just loaded. None if there are none."""
-        if not self.has_present_version(stored):
+        if not self.has_current_version(stored):
             return None
-        return unknown_fields(value, stored[len(self._begin) :], self.codec.decode, is_state=True)
+        return find_unknown_fields(value, stored[len(self._begin) :], self.codec.decode, is_state=True)
 
-    def with_fields(
+    def restore_fields(
         self, found: Collection[UnknownFields], value: Any, encoded: bytes
     ) -> tuple[bytes, UnknownFields | None]:
         """Put unknown fields back into the encoding of a value. Returns it, and the unknown fields that it now has."""
-        plain = with_unknown(value, encoded[len(self._begin) :], found, self.codec.decode, is_state=True)
+        plain = merge_unknown_fields(value, encoded[len(self._begin) :], found, self.codec.decode, is_state=True)
         return self._begin + encode(plain), UnknownFields(value, plain, is_state=True, earlier=found) or None
 
     def check(self, value: Any, encoded: bytes, former: bytes) -> None:
@@ -215,7 +217,7 @@ class StateAccess(Protocol):
 
     async def save(self, value: bytes) -> None: ...
 
-    async def _learn_finish(self) -> None: ...
+    async def _resolve_finish(self) -> None: ...
 
     def _end_outdated(self) -> None: ...
 
@@ -268,11 +270,11 @@ class PersistentAttribute:
     def _set(self) -> None:
         try:
             value = self.declared.decode(self._saved)
-            self._unchanged = self.declared.unchanged(value, self._saved)
-            self.unknown = self.declared.unknown_fields(value, self._saved)
+            self._unchanged = self.declared.encode_baseline(value, self._saved)
+            self.unknown = self.declared.find_unknown_fields(value, self._saved)
         except Exception as error:
-            text = _line(text_about(self.declared.name, error))
-            if self.declared.has_present_version(self._saved):
+            text = _collapse_whitespace(format_error(self.declared.name, error))
+            if self.declared.has_current_version(self._saved):
                 text += ". If you have changed the class, give `persistent` a higher `version` and an `upgrade`"
             raise StateError(f"the stored state of {self.key} does not fit {self.declared.name}: {text}") from error
         setattr(self.actor, self.declared.attribute, value)
@@ -284,13 +286,13 @@ class PersistentAttribute:
             async with self._saving:
                 if not self.context._finishing:
                     return await self._save()
-            await self.context._learn_finish()
+            await self.context._resolve_finish()
 
     async def _save(self) -> None:
         if self.context._deleted:
             return
-        encoded = self._encoded()
-        stored = self._to_store(encoded)
+        encoded = self._encode()
+        stored = self._prepare_write(encoded)
         if stored is None:
             return
         try:
@@ -302,8 +304,8 @@ class PersistentAttribute:
 
     def offer(self) -> bytes | None:
         """Return what the transaction of a reminder has to store; None if nothing has changed. Raises StateError."""
-        encoded = self._encoded()
-        stored = self._to_store(encoded)
+        encoded = self._encode()
+        stored = self._prepare_write(encoded)
         self._offered = stored or self._saved, encoded
         return stored
 
@@ -330,31 +332,35 @@ class PersistentAttribute:
             raise
         return True
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Whether `save` may write. Raises StateError for a value that cannot be encoded."""
         if self.context._deleted:
             return False
-        return self.context._in_doubt or any(self._received.values()) or self._encoded() != self._unchanged
+        return self.context._in_doubt or any(self._received.values()) or self._encode() != self._unchanged
 
-    def unsaved_unknown(self) -> UnknownFields | None:
+    def find_unsaved_unknown(self) -> UnknownFields | None:
         """The unknown fields that the next save gives to the present objects. None if nothing has changed."""
         with suppress(Exception):  # the save reports a state that cannot be stored
-            if self.unknown is not None and (encoded := self._encoded()) != self._unchanged:
+            if self.unknown is not None and (encoded := self._encode()) != self._unchanged:
                 value = getattr(self.actor, self.declared.attribute)
-                found: UnknownFields | None = self.declared.with_fields([self.unknown], value, encoded)[1]
+                found: UnknownFields | None = self.declared.restore_fields([self.unknown], value, encoded)[1]
                 return found
         return None
 
-    def _encoded(self) -> bytes:
+    def _encode(self) -> bytes:
         value = getattr(self.actor, self.declared.attribute)
         if self._names is not None and len(getattr(value, "__dict__", ())) > len(self._names):
             self._check_names(value)
         try:
             encoded: bytes = self.declared.encode(value)
         except Exception as error:
-            raise self._refusal(encoding_problem(value, error)) from error
-        if self.declared.has_open_parts and len(encoded) <= SEARCHED_BYTES_MAX and (problem := stray_attribute(value)):
-            raise self._refusal(f"`${problem}")
+            raise self._make_save_error(describe_encoding_error(value, error)) from error
+        if (
+            self.declared.has_open_parts
+            and len(encoded) <= SEARCHED_BYTES_MAX
+            and (problem := find_stray_attribute(value))
+        ):
+            raise self._make_save_error(f"`${problem}")
         return encoded
 
     def _check_names(self, value: Any) -> None:
@@ -365,18 +371,18 @@ class PersistentAttribute:
                 and not hasattr(type(value), name)
                 and type(value) is self.declared.codec.shape.kind
             ):
-                raise self._refusal(f"`$.{name}` would be lost: {type(value).__qualname__} has no such field")
+                raise self._make_save_error(f"`$.{name}` would be lost: {type(value).__qualname__} has no such field")
 
-    def _to_store(self, encoded: bytes) -> bytes | None:
+    def _prepare_write(self, encoded: bytes) -> bytes | None:
         """What is to be stored; None if the store has it already. Raises StateError."""
         if encoded != self._unchanged or self.context._in_doubt:
-            return self._checked(encoded)
+            return self._validate_and_merge(encoded)
         if not any(self._received.values()):
             return None
-        stored = self._checked(encoded)  # a received object may differ only in fields of a newer release
+        stored = self._validate_and_merge(encoded)  # a received object may differ only in fields of a newer release
         return None if stored in (self._saved, encoded) else stored
 
-    def _checked(self, encoded: bytes) -> bytes:
+    def _validate_and_merge(self, encoded: bytes) -> bytes:
         """Add the unknown fields to the encoded attribute. Raises StateError if it would not be loaded as it is."""
         value = getattr(self.actor, self.declared.attribute)
         try:
@@ -385,18 +391,20 @@ class PersistentAttribute:
             if self.unknown is not None:
                 found.append(self.unknown)  # last: a received object keeps its own fields, whichever one it replaces
             if found:
-                encoded, self.unknown = self.declared.with_fields(found, value, encoded)
+                encoded, self.unknown = self.declared.restore_fields(found, value, encoded)
         except Exception as error:  # noqa: BLE001
             cause = None if "`$" in str(error) else error  # a text with the path of the field says all
-            raise self._refusal(error) from cause
+            raise self._make_save_error(error) from cause
         return encoded
 
-    def _refusal(self, problem: Exception | str) -> StateError:
+    def _make_save_error(self, problem: Exception | str) -> StateError:
         """The error for a value that would not be loaded as it is."""
-        text = _line(text_about(self.declared.name, problem))
+        text = _collapse_whitespace(format_error(self.declared.name, problem))
         return StateError(f"{self.declared.name} of {self.key} cannot be saved: {text}")
 
-    async def after(self, work: Awaitable[Result], received: Collection[UnknownFields], *, follows: bool) -> Result:
+    async def save_after(
+        self, work: Awaitable[Result], received: Collection[UnknownFields], *, follows: bool
+    ) -> Result:
         """Await a turn, then save the attribute. If either raises, undo what has changed since the last save, unless
         other turns run too. `received`: unknown fields in what the turn receives, also later.
 
@@ -426,9 +434,9 @@ class PersistentAttribute:
         return result
 
 
-def _name(kind: Any) -> str:
+def _format_type(kind: Any) -> str:
     return kind.__qualname__ if isinstance(kind, type) else repr(kind)
 
 
-def _line(text: str) -> str:
+def _collapse_whitespace(text: str) -> str:
     return " ".join(text.split())

@@ -12,7 +12,7 @@ from attrs import define, field
 
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.common.invocation import NO_CHAIN, NO_OPTIONS, CallOptions, Chain
-from callboard.host.serialization.unknown_fields import UnknownFields, unknown_fields
+from callboard.host.serialization.unknown_fields import UnknownFields, find_unknown_fields
 from callboard.host.stores.base import ActorKey
 
 RECEIVED_MAX = 1_000
@@ -88,7 +88,7 @@ class Turn:
         """Whether the method has returned, and the turn only saves its change."""
         return self.began and self.attribute is not None and self.task in self.attribute.ending
 
-    def chain_of_calls(self, token: Callable[[], str]) -> Chain:
+    def extend_chain(self, token: Callable[[], str]) -> Chain:
         """The chain to which the calls of this turn belong. `token` names a new one."""
         if not self.chain.chain_id:
             self.chain = Chain(token())
@@ -98,7 +98,7 @@ class Turn:
     def receive(self, value: Any, payload: bytes, decode: Callable[[bytes], Any]) -> None:
         """Remember the unknown fields in arguments or in a result: the turn may store them or pass them on."""
         with suppress(ValueError):  # of a Struct that is sent as an array, what is unknown has no name
-            unknown = unknown_fields(value, payload, decode, is_state=False)
+            unknown = find_unknown_fields(value, payload, decode, is_state=False)
             if unknown is not None:
                 self.received.append(unknown)
                 del self.received[:-RECEIVED_MAX]
@@ -111,7 +111,7 @@ class Turn:
         else:
             self.over = True  # asyncio would drop a task that has not run yet, and the turn would never end
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """The caller waits no more: cancel the method, or do not begin it. `on_activate` goes on, since the actor's
         next call needs it as well. The save after the method has SAVE_GRACE_MS more."""
         if not self.began:
@@ -142,5 +142,5 @@ _current_turn: contextvars.ContextVar[Turn | None] = contextvars.ContextVar("cal
 
 enter_turn = _current_turn.set
 """Notes that this task, and the tasks that it starts, run for a turn."""
-turn_of_task = _current_turn.get
+get_current_turn = _current_turn.get
 """Returns the turn that this task runs for, or that started it. None outside of actors."""

@@ -13,16 +13,16 @@ from attrs import define, field, frozen
 from callboard.core.state.slot_records import slot_of
 from callboard.core.state.table_view import HostEntry, TableView
 from callboard.host.actor.base import Actor
-from callboard.host.actor.definition import ActorType, type_name
-from callboard.host.actor.turn import turn_of_task
+from callboard.host.actor.definition import ActorType, get_type_name
+from callboard.host.actor.turn import get_current_turn
 from callboard.host.client import tracing as spans
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.client.proxy import ActorProxy
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import BadCallError, NotOwnerError, NotServedError, StoreError
 from callboard.host.common.invocation import NO_CHAIN, CallOptions, Invocation, check_options
-from callboard.host.common.limits import answer_ms
-from callboard.host.common.logs import library_logger
+from callboard.host.common.limits import compute_reply_margin_ms
+from callboard.host.common.logs import get_logger
 from callboard.host.common.results import Results
 from callboard.host.common.stats import CallFigures
 from callboard.host.stores.base import ActorKey, check_key
@@ -31,7 +31,7 @@ from callboard.transport.tls import RenewedCertificates
 from callboard.util.forks import check_not_forked
 from callboard.util.log_throttle import Refusals
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 # A client that remembers so many redirections forgets them all: hosts redirect its calls again.
 HINTS_MAX = 10_000
@@ -51,7 +51,7 @@ _slot_of_called = functools.lru_cache(maxsize=1024)(slot_of)
 """Remembers the slots of the actors that were called last: programs call few actors again and again."""
 
 
-class Tables(Protocol):
+class TableSource(Protocol):
     """Has the tables by which a client finds actors: a host's `Membership`, or the `TableWatch` of a router."""
 
     @property
@@ -83,7 +83,7 @@ class Client:
     """Calls actors of one namespace. `local_call`: runs the calls of actors whose owner is this process."""
 
     namespace: str
-    tables: Tables
+    tables: TableSource
     system: System = field(factory=System)
     settings: CallSettings = field(factory=CallSettings)
     certificates: RenewedCertificates | None = None
@@ -94,7 +94,7 @@ class Client:
     is_debugged: bool = field(init=False, default=False)
     """Whether this is the client of a host under `callboard dev`. A breakpoint may move a turn's deadline there, so
     the turn's calls do not inherit that deadline; they are cancelled with the turn."""
-    _traced: bool = field(init=False, factory=spans.are_wanted)
+    _traced: bool = field(init=False, factory=spans.is_enabled)
     other_loop: str = field(init=False, default=OTHER_LOOP)
     """The error for a call in another event loop. A test cluster has other advice."""
     _warned: Refusals = field(init=False, factory=Refusals)
@@ -128,9 +128,11 @@ class Client:
         """
         made = self._references.get(actor_class)
         if made is None:
-            made = self._references[actor_class] = type("ActorProxy", (ActorProxy,), {}, kind=ActorType.of(actor_class))
+            made = self._references[actor_class] = type(
+                "ActorProxy", (ActorProxy,), {}, kind=ActorType.from_class(actor_class)
+            )
         try:
-            check_key(ActorKey(self.namespace, type_name(actor_class), actor_id))
+            check_key(ActorKey(self.namespace, get_type_name(actor_class), actor_id))
         except StoreError as error:
             raise BadCallError(str(error)) from None
         check_options(options)
@@ -191,14 +193,14 @@ class Client:
         now_ms = self.system.clock.now_ms()
         timeout_ms = options.get("timeout_ms")
         deadline_ms = now_ms + (self.settings.timeout_ms if timeout_ms is None else timeout_ms)
-        turn, chain = turn_of_task(), NO_CHAIN
+        turn, chain = get_current_turn(), NO_CHAIN
         if turn is not None and not (turn.over or turn.is_saving or turn.handled):  # a task may outlive its method
-            chain = turn.chain_of_calls(self.system.token)
+            chain = turn.extend_chain(self.system.token)
             if turn.began and turn.deadline_ms is not None and not self.is_debugged:  # not in `on_activate`
                 deadline_ms = min(deadline_ms, turn.deadline_ms)
         call = Invocation(actor_type, actor_id, method, arguments, deadline_ms, chain, limit, results, options)
         if self._traced:
-            return spans.in_call(call, functools.partial(self._call, call, now_ms))
+            return spans.trace_call(call, functools.partial(self._call, call, now_ms))
         return self._call(call, now_ms)
 
     def check_loop(self) -> None:
@@ -220,7 +222,7 @@ class Client:
         Raises:
             CallError: its class says whether the method may have run.
         """
-        until_ms = call.deadline_ms - answer_ms(call.deadline_ms - now_ms)
+        until_ms = call.deadline_ms - compute_reply_margin_ms(call.deadline_ms - now_ms)
         pause_ms, last = self.settings.pause_ms, "the deadline was over before the call was sent"
         at_turn: HostEntry | None = None
         nobody_since_ms = 0
@@ -228,11 +230,11 @@ class Client:
             if self._closed:
                 raise NotServedError(CLOSED)
             view, redirected = self.tables.view, False
-            owner = at_turn or self._owner(call, view)
+            owner = at_turn or self._find_owner(call, view)
             try:
                 if owner is not None:
                     return await self._attempt(owner, call)
-                last = self._nobody(call.actor_type)
+                last = self._explain_missing_owner(call.actor_type)
                 nobody_since_ms = nobody_since_ms or now_ms
                 if now_ms - nobody_since_ms >= NOBODY_MS:
                     self._warn(call, last, now_ms)
@@ -241,7 +243,7 @@ class Client:
                 self.figures.retried += 1
                 if isinstance(error, NotOwnerError):
                     at_turn = error.owner if error.at_turn and at_turn is None else None
-                    redirected = at_turn is not None or self._redirected(error, owner, call)
+                    redirected = at_turn is not None or self._record_redirect(error, owner, call)
                 else:
                     at_turn = None
             now_ms = self.system.clock.now_ms()
@@ -253,7 +255,7 @@ class Client:
         self.figures.unanswered += 1
         raise NotServedError(last)
 
-    def _nobody(self, actor_type: str) -> str:
+    def _explain_missing_owner(self, actor_type: str) -> str:
         """Why the actor has no owner."""
         view = self.tables.view
         if view is None:
@@ -271,7 +273,7 @@ class Client:
         if is_unsaid and self._warned.is_due(call.actor_type, reason, now_ms / 1000):
             log.warning("a call waits", call=f"{call.actor_type}.{call.method}", reason=reason)
 
-    def _owner(self, call: Invocation, view: TableView | None) -> HostEntry | None:
+    def _find_owner(self, call: Invocation, view: TableView | None) -> HostEntry | None:
         """Return the owner by the local table, unless a host with a newer table has named another one."""
         if view is None:
             return None
@@ -280,7 +282,7 @@ class Client:
             return hint.owner
         return view.hosts.get(view.tables[call.actor_type].owners[slot]) if call.actor_type in view.tables else None
 
-    def _redirected(self, error: NotOwnerError, asked: HostEntry | None, call: Invocation) -> bool:
+    def _record_redirect(self, error: NotOwnerError, asked: HostEntry | None, call: Invocation) -> bool:
         """Remember the owner that a host named, if its table is newer than ours. Returns whether to retry there at
         once."""
         view = self.tables.view

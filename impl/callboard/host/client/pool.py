@@ -10,9 +10,9 @@ from typing import cast
 from callboard.core.hosts.leases import stood_still
 from callboard.core.state.table_view import HostEntry
 from callboard.host.client.settings import CallSettings
-from callboard.host.client.stream import CallStream, message_bytes_max
+from callboard.host.client.stream import CallStream, compute_message_limit
 from callboard.host.common.errors import BadCallError, CallError, NotServedError, OutcomeUnknownError
-from callboard.host.common.invocation import Invocation, failure_error
+from callboard.host.common.invocation import Invocation, decode_failure
 from callboard.host.common.results import Results
 from callboard.host.common.stats import CallFigures
 from callboard.system import System
@@ -59,29 +59,31 @@ class ConnectionPool:
         """Make one attempt to run a call on `owner`, and return the encoded result. Raises CallError."""
         timeout_ms = call.deadline_ms - self._system.clock.now_ms()
         try:
-            reply = await self._stream(owner).call(call.request(), timeout_ms, cast("Results | None", call.results))
+            reply = await self._get_stream(owner).call(
+                call.to_request(), timeout_ms, cast("Results | None", call.results)
+            )
         except StatusError as error:
             self._figures.unanswered += error.sent
             if not error.sent and error.code not in REFUSALS:
-                self._note_unreached(owner, error.text)
-            raise _failed(error, owner) from None
+                self._record_unreachable(owner, error.text)
+            raise _convert_status(error, owner) from None
         if self._unreached:
             self._unreached.pop(owner, None)
         if reply.HasField("failure"):
-            raise failure_error(reply.failure)
+            raise decode_failure(reply.failure)
         return reply.result
 
-    def _note_unreached(self, owner: HostEntry, reason: str) -> None:
+    def _record_unreachable(self, owner: HostEntry, reason: str) -> None:
         trouble, _ = self._unreached.get(owner) or (LastingTrouble(UNREACHED_S), "")
         trouble.failed(self._system.clock.now_ms() / 1000)
         self._unreached[owner] = trouble, reason
 
-    def unreached(self) -> dict[str, str]:
+    def list_unreachable(self) -> dict[str, str]:
         """By name, the hosts that calls have not reached for UNREACHED_S, and why."""
         now_s = self._system.clock.now_ms() / 1000
         return {owner.name: reason for owner, (trouble, reason) in self._unreached.items() if trouble.lasts(now_s)}
 
-    def _stream(self, owner: HostEntry) -> CallStream:
+    def _get_stream(self, owner: HostEntry) -> CallStream:
         """The stream for new calls to a host; another one after the last has ended or the TLS files were renewed."""
         stream = self._streams.get(owner)
         certificates = self._certificates.current() if self._certificates is not None else None
@@ -92,16 +94,16 @@ class ConnectionPool:
         limit = self._settings.payload_bytes_max
         channel = self._system.wire.dial(
             self._settings.dial.get(owner.address, owner.address),
-            message_bytes=message_bytes_max(limit),
+            message_bytes=compute_message_limit(limit),
             certificates=self._certificates,
             expects=HostIdentity(self._namespace, owner.name),
         )
-        stream = CallStream(channel, self._namespace, limit, certificates, self._ended)
+        stream = CallStream(channel, self._namespace, limit, certificates, self._on_stream_ended)
         self._streams[owner] = stream
         self._open[stream] = owner
         return stream
 
-    def _ended(self, stream: CallStream) -> None:
+    def _on_stream_ended(self, stream: CallStream) -> None:
         owner = self._open.pop(stream)
         if self._streams.get(owner) is stream:
             del self._streams[owner]
@@ -112,19 +114,19 @@ class ConnectionPool:
         self._unreached = {owner: why for owner, why in self._unreached.items() if _identify(owner) in stay}
         for owner in self._open.values():  # in this order, and not in a set's: a simulation is the same in each process
             if _identify(owner) not in stay and owner not in self._gone:
-                self._give_up_in(leave_ms + GONE_MS, owner)
+                self._schedule_abort(leave_ms + GONE_MS, owner)
 
-    def _give_up_in(self, patience_ms: int, owner: HostEntry) -> None:
+    def _schedule_abort(self, patience_ms: int, owner: HostEntry) -> None:
         due_ms = self._system.clock.now_ms() + patience_ms
-        self._gone[owner] = asyncio.get_running_loop().call_later(patience_ms / 1000, self._give_up, owner, due_ms)
+        self._gone[owner] = asyncio.get_running_loop().call_later(patience_ms / 1000, self._abort, owner, due_ms)
 
-    def _give_up(self, owner: HostEntry, due_ms: int) -> None:
+    def _abort(self, owner: HostEntry, due_ms: int) -> None:
         if stood_still(due_ms, self._system.clock.now_ms()):
-            self._give_up_in(GONE_MS, owner)
+            self._schedule_abort(GONE_MS, owner)
             return
         self._gone.pop(owner, None)
         for stream in [each for each, to in self._open.items() if to == owner]:
-            stream.give_up()
+            stream.abort()
 
     async def close(self, grace_ms: int) -> None:
         """Wait up to `grace_ms` for calls in flight, then close all streams. Idempotent."""
@@ -134,7 +136,7 @@ class ConnectionPool:
         await asyncio.gather(*(stream.close(grace_ms) for stream in list(self._open)))
 
 
-def _failed(error: StatusError, owner: HostEntry) -> CallError:
+def _convert_status(error: StatusError, owner: HostEntry) -> CallError:
     """Return the error for a call that ended with a gRPC status instead of the host's reply."""
     host = f"host {owner.name} at {owner.address}"
     if error.code in REFUSALS:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from callboard.host.actor.definition import ActorType, Method
-from callboard.host.actor.turn import turn_of_task
+from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import ActorFailedError, ResultError
 from callboard.host.common.invocation import CallOptions
 from callboard.host.common.results import Results
@@ -31,7 +31,7 @@ class ActorProxy:
         `await` was forgotten."""
         cls.__kind = kind
         for name, called in kind.methods.items():
-            makes_call = cls.__streaming(called) if called.streams else cls.__returning(called)
+            makes_call = cls.__make_streaming_method(called) if called.streams else cls.__make_unary_method(called)
             setattr(cls, name, functools.wraps(called.function)(makes_call))
 
     def __init__(self, invoke: Invoke, actor_id: str, options: CallOptions) -> None:
@@ -65,16 +65,16 @@ class ActorProxy:
         return list(self.__kind.methods)
 
     @staticmethod
-    def __returning(called: Method) -> Callable[..., Any]:
+    def __make_unary_method(called: Method) -> Callable[..., Any]:
         async def call(self: ActorProxy, /, *arguments: Any, **keywords: Any) -> Any:
             payload = called.encode_arguments(arguments, keywords)
             invoke, actor_type, actor_id, options = self.__target
-            return _decoded(called, await invoke(actor_type, actor_id, called.name, payload, options, None))
+            return _decode_result(called, await invoke(actor_type, actor_id, called.name, payload, options, None))
 
         return call
 
     @staticmethod
-    def __streaming(called: Method) -> Callable[..., Any]:
+    def __make_streaming_method(called: Method) -> Callable[..., Any]:
         """The call ends with the last result, or when the reader stops."""
 
         async def call(self: ActorProxy, /, *arguments: Any, **keywords: Any) -> AsyncIterator[Any]:
@@ -85,7 +85,7 @@ class ActorProxy:
             call.add_done_callback(lambda _: results.end())
             try:
                 while (result := await results.take()) is not None:
-                    yield _decoded(called, result)
+                    yield _decode_result(called, result)
                 await call
             finally:
                 call.cancel()
@@ -98,12 +98,12 @@ class ActorProxy:
         return f"<reference to actor {actor_type}/{actor_id}>"
 
 
-def _decoded(called: Method, result: bytes) -> Any:
+def _decode_result(called: Method, result: bytes) -> Any:
     """Raises ActorFailedError if the result does not fit the annotation, which may be another one in the host."""
     try:
         value = called.decode_result(result)
     except ResultError as error:
         raise ActorFailedError(type(error).__name__, str(error)) from error
-    if called.result.has_objects and (turn := turn_of_task()) is not None:
+    if called.result.has_objects and (turn := get_current_turn()) is not None:
         turn.receive(value, result, called.result.decode)
     return value

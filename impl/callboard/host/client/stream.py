@@ -1,5 +1,5 @@
-"""A process sends all its calls to one host over one gRPC stream: `CallStream` is the caller's end, `ServedCalls` the
-host's.
+"""A process sends all its calls to one host over one gRPC stream: `CallStream` is the caller's end,
+`ServerCallStream` the host's.
 
 Each message carries the calls or replies that came together while the previous message was written.
 
@@ -18,8 +18,8 @@ from typing import TypeAlias
 from attrs import define
 from google.protobuf.message import DecodeError
 
-from callboard.host.common.limits import answer_ms
-from callboard.host.common.logs import library_logger
+from callboard.host.common.limits import compute_reply_margin_ms
+from callboard.host.common.logs import get_logger
 from callboard.host.common.results import Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, StreamCall
@@ -27,7 +27,7 @@ from callboard.transport.tls import Certificates
 from callboard.util.byte_window import ByteWindow
 from callboard.util.futures import TimeLimit, fail
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 EXCHANGE = "/callboard.actors.v1.Actors/Exchange"
 OPEN_MS = 1_000
@@ -64,13 +64,13 @@ waits for it; and at once for a result that came with a change of the actor's st
 TIMEOUT_MS_MAX = 2**32 - 1
 
 
-def message_bytes_max(payload_bytes_max: int) -> int:
+def compute_message_limit(payload_bytes_max: int) -> int:
     """The size of a message whose largest payload has so many bytes."""
     return payload_bytes_max + FAILURE_BYTES_MAX + BATCH_BYTES
 
 
 @define(eq=False)
-class _Waiting:
+class _PendingCall:
     """A call without its reply. `timer`: ends it at its deadline."""
 
     reply: asyncio.Future[InvokeReply]
@@ -100,9 +100,9 @@ class CallStream:
         self.payload_bytes_max = payload_bytes_max
         """Of arguments that the host accepts, once the stream is open."""
         self._channel = channel
-        self._ended = ended
+        self._on_ended = ended
         self._opening = CallerMessage(namespace=namespace, payload_bytes_max=payload_bytes_max)
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _PendingCall] = {}
         self._number = 0
         self._written = 0
         """The number of the newest call that may have reached the host."""
@@ -124,23 +124,23 @@ class CallStream:
         if not self._opened.done():
             await asyncio.wait((self._opened,), timeout=timeout_ms / 1000)
             if not self._opened.done():
-                raise _not_sent("the server accepts no connection")
+                raise _make_unsent_error("the server accepts no connection")
         self._opened.result()
         if self.over:
-            raise _not_sent("the host takes no more calls")
+            raise _make_unsent_error("the host takes no more calls")
         size = request.ByteSize()
         if len(request.arguments) > self.payload_bytes_max or size > self.payload_bytes_max + FAILURE_BYTES_MAX:
             text = f"the call has {size} bytes; the host accepts arguments of {self.payload_bytes_max}"
             raise StatusError(Code.INVALID_ARGUMENT, text, sent=False)
         if len(self._waiting) >= CALLS_MAX:
-            raise _not_sent(f"{len(self._waiting)} calls are open already")
+            raise _make_unsent_error(f"{len(self._waiting)} calls are open already")
         return await self._exchange(request, ends, results)
 
     async def _exchange(self, request: InvokeRequest, ends: float, results: Results | None) -> InvokeReply:
         loop = asyncio.get_running_loop()
         self._number = number = request.number = self._number + 1
         request.timeout_ms = min(max(0, round((ends - loop.time()) * 1000)), TIMEOUT_MS_MAX)
-        call = _Waiting(loop.create_future(), results, loop.call_at(ends, self._expire, number))
+        call = _PendingCall(loop.create_future(), results, loop.call_at(ends, self._expire, number))
         if results is not None:
             request.results_wait_ms = min(results.wait_ms, TIMEOUT_MS_MAX)
             results.report = lambda: self._take(number, call, results)
@@ -154,11 +154,11 @@ class CallStream:
             call.timer.cancel()
             del self._waiting[number]
             if call.reply.cancelled():
-                self._give_up(number)
+                self._abandon(number)
             if self.over and not self._waiting:
                 self._news.set()
 
-    def _give_up(self, number: int) -> None:
+    def _abandon(self, number: int) -> None:
         if number <= self._written:
             self._given_up.append(number)
             self._news.set()
@@ -169,9 +169,9 @@ class CallStream:
         call = self._waiting[number]
         if not call.reply.done():
             fail(call.reply, StatusError(Code.DEADLINE_EXCEEDED, "no answer in time", sent=number <= self._written))
-            self._give_up(number)
+            self._abandon(number)
 
-    def _take(self, number: int, call: _Waiting, results: Results) -> None:
+    def _take(self, number: int, call: _PendingCall, results: Results) -> None:
         """The reader has taken a streamed result."""
         call.taken += 1
         if number in self._waiting:
@@ -183,7 +183,7 @@ class CallStream:
                 call.taken, call.reported_s = 0, now_s
                 self._news.set()
 
-    def _renew(self, number: int, call: _Waiting, results: Results) -> None:
+    def _renew(self, number: int, call: _PendingCall, results: Results) -> None:
         """Restart the call's timer, since a streamed result arrived or was read."""
         call.timer.cancel()
         call.timer = asyncio.get_running_loop().call_later(results.wait_ms / 1000, self._expire, number)
@@ -195,7 +195,7 @@ class CallStream:
         self.over = True
         self._news.set()
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """End the stream at once: the calls that run fail with an unknown outcome. Idempotent."""
         self.over = True
         self._task.cancel()
@@ -205,7 +205,7 @@ class CallStream:
         self.retire()
         if grace_ms:
             await asyncio.wait((self._task,), timeout=grace_ms / 1000)
-        self.give_up()
+        self.abort()
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
@@ -217,10 +217,10 @@ class CallStream:
             end = StatusError(Code.UNAVAILABLE, error.text)
         finally:
             self.over = True
-            fail(self._opened, _not_sent(end.text))
+            fail(self._opened, _make_unsent_error(end.text))
             for number, call in self._waiting.items():
                 fail(call.reply, StatusError(end.code, end.text, sent=number <= self._written))
-            self._ended(self)
+            self._on_ended(self)
             await self._channel.close()
 
     async def _open_and_read(self) -> None:
@@ -243,7 +243,7 @@ class CallStream:
             writer = asyncio.ensure_future(self._write(stream))
             self._opened.set_result(None)
             while (payload := await stream.read()) is not None:
-                self._received(HostMessage.FromString(payload))
+                self._handle_message(HostMessage.FromString(payload))
         except DecodeError:
             raise StatusError(Code.INTERNAL, "the host sent what is no HostMessage") from None
         finally:
@@ -253,7 +253,7 @@ class CallStream:
             if stream is not None:
                 stream.close()
 
-    def _received(self, message: HostMessage) -> None:
+    def _handle_message(self, message: HostMessage) -> None:
         self._asked_s = math.inf
         for payload in message.replies:
             reply = InvokeReply.FromString(payload)
@@ -264,22 +264,22 @@ class CallStream:
                 call.reply.set_result(reply)
             elif call.results is not None:
                 self._renew(reply.number, call, call.results)
-                call.results.arrived(reply.streamed, changed=reply.changed)
+                call.results.put_nowait(reply.streamed, changed=reply.changed)
         if message.HasField("last_call"):
             self.retire()
             for number, call in self._waiting.items():
                 if number > message.last_call:
-                    fail(call.reply, _not_sent("the host takes no more calls"))
+                    fail(call.reply, _make_unsent_error("the host takes no more calls"))
 
     async def _write(self, stream: StreamCall) -> None:
         while self._waiting or not self.over:
             await self._news.wait()
             self._news.clear()
             while self._unsent or self._given_up or self._taken:
-                await stream.write(self._next_message())
+                await stream.write(self._build_message())
         await stream.end_writing()
 
-    def _next_message(self) -> bytes:
+    def _build_message(self) -> bytes:
         message, size = CallerMessage(given_up=self._given_up, taken=self._taken), 0
         self._given_up, self._taken = [], []
         while self._unsent and size < BATCH_BYTES:
@@ -292,7 +292,7 @@ class CallStream:
         return message.SerializeToString()
 
 
-def _not_sent(text: str) -> StatusError:
+def _make_unsent_error(text: str) -> StatusError:
     return StatusError(Code.UNAVAILABLE, text, sent=False)
 
 
@@ -303,23 +303,23 @@ Answer = Callable[[InvokeRequest, int, Sink | None], Awaitable[InvokeReply]]
 streamed results."""
 
 
-class _Streamed(Sink):
+class _RemoteSink(Sink):
     """Sends the results of a turn to the caller's process."""
 
-    def __init__(self, calls: ServedCalls, number: int, wait_ms: int) -> None:
+    def __init__(self, calls: ServerCallStream, number: int, wait_ms: int) -> None:
         super().__init__(wait_ms)
         self._calls = calls
         self._number = number
 
     async def put(self, result: bytes, *, changed: bool = False) -> None:
-        await self.room()
+        await self.wait_for_capacity()
         self.count(changed=changed)
         reply = InvokeReply(number=self._number, streamed=result, changed=changed)
-        await self._calls.send_when_there_is_room(reply)
+        await self._calls.send_streamed(reply)
 
 
 @define(eq=False)
-class _Room:
+class _Reservation:
     """Bytes that a call holds for its reply. `is_guess`: its method had never returned when the size was chosen."""
 
     window: ByteWindow
@@ -339,7 +339,7 @@ class ReplySize:
     expected_bytes: int = 0
     largest_bytes: int = 0
 
-    def note(self, size_bytes: int) -> None:
+    def record(self, size_bytes: int) -> None:
         """A larger reply raises the expected size at once. A smaller one halves it, down to a share of the largest."""
         self.largest_bytes = max(self.largest_bytes, size_bytes)
         self.expected_bytes = max(size_bytes, self.expected_bytes // 2, self.largest_bytes // SHRINKS_MAX)
@@ -350,7 +350,7 @@ ReplySizes: TypeAlias = "dict[tuple[str, str], ReplySize]"
 entries than the host's actor classes have methods."""
 
 
-class ServedCalls:
+class ServerCallStream:
     """The host's end. `answer` runs each call; it is cancelled if the caller gives the call up, or is gone.
 
     A call takes room for its reply before it begins, as much as the last replies of its method took (`sizes`, which all
@@ -373,7 +373,7 @@ class ServedCalls:
         self._argument_bytes = 0
         self._reading_limit: asyncio.Timeout | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._streamed: dict[int, _Streamed] = {}
+        self._streamed: dict[int, _RemoteSink] = {}
         self._newest = 0
         self._retired = False
         self._complete = False
@@ -431,7 +431,7 @@ class ServedCalls:
         """Raises StatusError for messages that no caller sends."""
         try:
             while (payload := await self._stream.read()) is not None:
-                self._received(CallerMessage.FromString(payload))
+                self._handle_message(CallerMessage.FromString(payload))
                 while self._unread_bytes > REPLY_BYTES_MAX or self._argument_bytes > ARGUMENT_BYTES_MAX:
                     self._less.clear()
                     await self._less.wait()
@@ -441,7 +441,7 @@ class ServedCalls:
             self._complete = True
             self._news.set()
 
-    def _received(self, message: CallerMessage) -> None:
+    def _handle_message(self, message: CallerMessage) -> None:
         for number in message.given_up:
             if number in self._running:
                 self._running[number].cancel()
@@ -450,7 +450,7 @@ class ServedCalls:
                 self._begin(InvokeRequest.FromString(payload), len(payload))
         for number in message.taken:
             if number in self._streamed:
-                self._streamed[number].taken()
+                self._streamed[number].mark_taken()
 
     def _begin(self, request: InvokeRequest, size: int) -> None:
         if request.number <= self._newest:
@@ -458,30 +458,30 @@ class ServedCalls:
         self._newest = request.number
         if len(self._running) < CALLS_MAX:
             self._argument_bytes += size
-            task = self._running[request.number] = asyncio.ensure_future(self._answered(request))
+            task = self._running[request.number] = asyncio.ensure_future(self._handle_call(request))
             # Not in a `finally` of the task: asyncio runs nothing of a task that is cancelled before its first step.
-            task.add_done_callback(lambda _: self._ended(request.number, size))
+            task.add_done_callback(lambda _: self._on_ended(request.number, size))
         else:
             busy = Failure(kind=Failure.BUSY, text=f"{len(self._running)} calls of this caller run already")
             self._send(request, InvokeReply(number=request.number, failure=busy).SerializeToString())
 
-    def _ended(self, number: int, size: int) -> None:
+    def _on_ended(self, number: int, size: int) -> None:
         del self._running[number]
         self._argument_bytes -= size
         self._less.set()
         if self._complete or self._retired:
             self._news.set()
 
-    async def _answered(self, request: InvokeRequest) -> None:
+    async def _handle_call(self, request: InvokeRequest) -> None:
         number, sink = request.number, None
         if request.results_wait_ms:
-            wait_ms = request.results_wait_ms - answer_ms(request.results_wait_ms)
-            sink = self._streamed[number] = _Streamed(self, number, wait_ms)
+            wait_ms = request.results_wait_ms - compute_reply_margin_ms(request.results_wait_ms)
+            sink = self._streamed[number] = _RemoteSink(self, number, wait_ms)
         room = first = None
         try:
-            room = self._small_room(request) or await self._wait_for_room(request)
+            room = self._reserve_small(request) or await self._reserve(request)
             if room is None:
-                reply = InvokeReply(failure=self._no_room(request))
+                reply = InvokeReply(failure=self._make_busy_failure(request))
             else:
                 if room.is_guess:
                     first = asyncio.get_running_loop().call_later(FIRST_CALLS_MS / 1000, room.release)
@@ -489,7 +489,7 @@ class ServedCalls:
             reply.number = number
             payload = reply.SerializeToString()
             if not reply.HasField("failure") or reply.failure.kind == Failure.ACTOR_FAILED:
-                self._sizes.setdefault((request.actor_type, request.method), ReplySize()).note(len(payload))
+                self._sizes.setdefault((request.actor_type, request.method), ReplySize()).record(len(payload))
             self._send(request, payload)
         finally:
             if first is not None:
@@ -498,53 +498,57 @@ class ServedCalls:
                 room.release()
             self._streamed.pop(number, None)
 
-    def _window(self, request: InvokeRequest) -> ByteWindow:
+    def _get_window(self, request: InvokeRequest) -> ByteWindow:
         return self._replies[min(request.depth, DEPTHS_MAX - 1)]
 
-    def _needed(self, request: InvokeRequest) -> _Room:
+    def _estimate_reservation(self, request: InvokeRequest) -> _Reservation:
         """Return the room that a call needs for its reply, not taken yet."""
         if request.results_wait_ms:  # each streamed result waits for room of its own
-            return _Room(self._window(request), 0, is_guess=False)
+            return _Reservation(self._get_window(request), 0, is_guess=False)
         known = self._sizes.get((request.actor_type, request.method))
         size_bytes = self._caller_bytes_max if known is None else known.expected_bytes
-        return _Room(self._window(request), min(size_bytes, ROOM_BYTES_MAX), is_guess=known is None)
+        return _Reservation(self._get_window(request), min(size_bytes, ROOM_BYTES_MAX), is_guess=known is None)
 
-    def _small_room(self, request: InvokeRequest) -> _Room | None:
+    def _reserve_small(self, request: InvokeRequest) -> _Reservation | None:
         """Return room for a small reply at once, as long as the caller reads; None if the call has to wait."""
-        room = self._needed(request)
+        room = self._estimate_reservation(request)
         if room.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes > REPLY_BYTES_MAX:
             return None
         room.window.overdraw(room.size_bytes)
         return room
 
-    async def _wait_for_room(self, request: InvokeRequest) -> _Room | None:
+    async def _reserve(self, request: InvokeRequest) -> _Reservation | None:
         """Return room for the reply, and take the wait off the call's timeout; None if the timeout ends first."""
         loop = asyncio.get_running_loop()
-        came_s, first_in_line = loop.time(), self._first_in_line[self._window(request)]
+        came_s, first_in_line = loop.time(), self._first_in_line[self._get_window(request)]
         try:
-            async with TimeLimit((request.timeout_ms - answer_ms(request.timeout_ms)) / 1000), first_in_line:
-                if (room := self._small_room(request)) is None:
-                    room = self._needed(request)
+            async with (
+                TimeLimit((request.timeout_ms - compute_reply_margin_ms(request.timeout_ms)) / 1000),
+                first_in_line,
+            ):
+                if (room := self._reserve_small(request)) is None:
+                    room = self._estimate_reservation(request)
                     await room.window.acquire(room.size_bytes)
         except TimeoutError:
             return None
         request.timeout_ms = max(0, request.timeout_ms - round((loop.time() - came_s) * 1000))
         return room
 
-    def _no_room(self, request: InvokeRequest) -> Failure:
+    def _make_busy_failure(self, request: InvokeRequest) -> Failure:
         text = (
             f"{request.actor_type}.{request.method} got no room for its result before the deadline: it needs "
-            f"{self._needed(request).size_bytes} bytes, and this caller's other calls fill {REPLY_BYTES_MAX}"
+            f"{self._estimate_reservation(request).size_bytes} bytes, and this caller's other calls fill "
+            f"{REPLY_BYTES_MAX}"
         )
         return Failure(kind=Failure.BUSY, text=text)
 
     def _send(self, request: InvokeRequest, payload: bytes) -> None:
         """Send a reply with the next message."""
-        window = self._window(request)
+        window = self._get_window(request)
         window.overdraw(len(payload))
         self._queue(payload, window)
 
-    async def send_when_there_is_room(self, reply: InvokeReply) -> None:
+    async def send_streamed(self, reply: InvokeReply) -> None:
         """Send a streamed result with the next message, once the caller has read enough of those before."""
         payload = reply.SerializeToString()
         await self._results.acquire(len(payload))

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
-def are_wanted() -> bool:
+def is_enabled() -> bool:
     """Whether the application has set up a tracer provider. Hosts and clients ask when they are made."""
     try:
         from opentelemetry import trace
@@ -29,7 +29,7 @@ def are_wanted() -> bool:
     return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
-async def in_call(call: Invocation, attempts: Callable[[], Awaitable[Result]]) -> Result:
+async def trace_call(call: Invocation, attempts: Callable[[], Awaitable[Result]]) -> Result:
     """Make a call in a span of its own. The call carries the span's context, by which the turn continues the trace."""
     from opentelemetry import propagate
     from opentelemetry.trace import SpanKind
@@ -40,10 +40,10 @@ async def in_call(call: Invocation, attempts: Callable[[], Awaitable[Result]]) -
         call.trace_context = carrier
         return await attempts()
 
-    return await _in_span(f"{call.actor_type}/{call.method}", SpanKind.CLIENT, None, with_context)
+    return await _run_in_span(f"{call.actor_type}/{call.method}", SpanKind.CLIENT, None, with_context)
 
 
-async def in_turn(turn: Turn, work: Awaitable[Result]) -> Result:
+async def trace_turn(turn: Turn, work: Awaitable[Result]) -> Result:
     """Run the work of a turn in a span of its own. Timers and reminders begin a trace."""
     from opentelemetry import propagate
     from opentelemetry.context import Context
@@ -53,10 +53,12 @@ async def in_turn(turn: Turn, work: Awaitable[Result]) -> Result:
         return await work
 
     parent = propagate.extract(turn.trace_context or {}, Context())
-    return await _in_span(f"{turn.key.actor_type}/{turn.method}", SpanKind.SERVER, parent, run)
+    return await _run_in_span(f"{turn.key.actor_type}/{turn.method}", SpanKind.SERVER, parent, run)
 
 
-async def _in_span(name: str, kind: SpanKind, parent: Context | None, work: Callable[[], Awaitable[Result]]) -> Result:
+async def _run_in_span(
+    name: str, kind: SpanKind, parent: Context | None, work: Callable[[], Awaitable[Result]]
+) -> Result:
     from opentelemetry import trace
 
     attributes = {"rpc.system.name": "callboard", "rpc.method": name}

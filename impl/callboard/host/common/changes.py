@@ -7,7 +7,7 @@ import asyncio
 from callboard.util.futures import TimeLimit
 
 
-class Changes:
+class ChangeNotifier:
     """Wakes the tasks that wait for a change."""
 
     def __init__(self) -> None:

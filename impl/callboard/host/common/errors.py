@@ -19,7 +19,7 @@ ran and failed.
 from __future__ import annotations
 
 from callboard.core.state.table_view import HostEntry
-from callboard.host.common.remote_errors import Raised, sendable
+from callboard.host.common.remote_errors import SerializedException, sanitize_text
 from callboard.util.log_throttle import NotYetError
 
 
@@ -29,7 +29,7 @@ class CallError(Exception):
     definite = False
 
     def __init__(self, text: str) -> None:
-        super().__init__(sendable(text))
+        super().__init__(sanitize_text(text))
 
 
 class NotServedError(CallError):
@@ -86,14 +86,14 @@ class ActorFailedError(CallError):
     actor's host.
     """
 
-    raised = Raised()
+    raised = SerializedException()
 
-    def __init__(self, error_type: str, text: str, raised: Raised | None = None) -> None:
+    def __init__(self, error_type: str, text: str, raised: SerializedException | None = None) -> None:
         super().__init__(f"{error_type}: {text}")
-        self.error_type = sendable(error_type)
-        self.text = sendable(text)
+        self.error_type = sanitize_text(error_type)
+        self.text = sanitize_text(text)
         if raised is not None:
-            self.raised, self.__cause__ = raised, raised.exception()
+            self.raised, self.__cause__ = raised, raised.to_exception()
         if self.traceback:
             self.add_note(f"Traceback in the actor's host:\n{self.traceback}")
 

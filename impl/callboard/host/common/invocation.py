@@ -23,7 +23,7 @@ from callboard.host.common.errors import (
     OutcomeUnknownError,
     ReentrancyError,
 )
-from callboard.host.common.remote_errors import Raised
+from callboard.host.common.remote_errors import SerializedException
 from callboard.host.common.results import Sink
 from callboard.protos.generated import actors_pb2
 from callboard.protos.generated.actors_pb2 import InvokeRequest
@@ -92,7 +92,7 @@ class Invocation:
     clock_error_ms: int = 0
 
     @classmethod
-    def received(
+    def from_request(
         cls, request: InvokeRequest, deadline_ms: int, clock_error_ms: int, result_bytes_max: int, results: Sink | None
     ) -> Invocation:
         """Make the record of a call from another process, whose deadline is converted to this process's clock."""
@@ -112,7 +112,7 @@ class Invocation:
             clock_error_ms,
         )
 
-    def request(self) -> InvokeRequest:
+    def to_request(self) -> InvokeRequest:
         """The call on its way to another process."""
         return InvokeRequest(
             actor_type=self.actor_type,
@@ -134,20 +134,20 @@ _ERRORS: dict[int, type[CallError]] = {
 }
 
 
-def failure_error(failure: actors_pb2.Failure) -> CallError:
+def decode_failure(failure: actors_pb2.Failure) -> CallError:
     """The error that a failure on the wire stands for."""
     if failure.kind == actors_pb2.Failure.NOT_OWNER:
         owner = HostEntry(failure.owner, failure.owner_name, failure.owner_address) if failure.owner else None
         return NotOwnerError(failure.text, failure.version, owner, at_turn=failure.at_turn)
     if failure.kind in {actors_pb2.Failure.ACTOR_FAILED, actors_pb2.Failure.ACTIVATION_FAILED}:
         before = failure.kind == actors_pb2.Failure.ACTIVATION_FAILED
-        raised = Raised(failure.error_class, failure.error_state, failure.traceback)
+        raised = SerializedException(failure.error_class, failure.error_state, failure.traceback)
         return (ActivationFailedError if before else ActorFailedError)(failure.error_type, failure.text, raised)
     return _ERRORS.get(failure.kind, OutcomeUnknownError)(failure.text)
 
 
-def failure_message(error: CallError) -> actors_pb2.Failure:
-    """The inverse of `failure_error`."""
+def encode_failure(error: CallError) -> actors_pb2.Failure:
+    """The inverse of `decode_failure`."""
     if isinstance(error, NotOwnerError):
         failure = actors_pb2.Failure(kind=actors_pb2.Failure.NOT_OWNER, text=str(error), version=error.version)
         if error.owner is not None:

@@ -35,13 +35,13 @@ LOST_MAX_MS = 3_600_000
 """The longest pause after lost attempts."""
 
 
-def answer_ms(timeout_ms: int) -> int:
+def compute_reply_margin_ms(timeout_ms: int) -> int:
     """How long before a call's deadline the host answers, whatever the outcome, and the caller stops retrying: a later
     attempt could only end with an unknown outcome."""
     return ANSWER_MS if timeout_ms > 10 * ANSWER_MS else timeout_ms // 10
 
 
-def surely_within(duration_ms: int, rate_error_ppm: int) -> int:
+def shorten_for_drift(duration_ms: int, rate_error_ppm: int) -> int:
     """Return a shorter duration, which is over by this process's clock before `duration_ms` is over by another's."""
     return duration_ms * (PARTS_PER_MILLION - rate_error_ppm) // (PARTS_PER_MILLION + rate_error_ppm)
 
@@ -70,7 +70,7 @@ class ReminderSettings:
         counts = ("page", "loaded_max", "deliveries_max", "accesses_max")
         check_numbers(self, above_0=("scan_ms", "retry_ms", *counts))
 
-    def lost_pause_ms(self, attempts: int) -> int:
+    def compute_crash_backoff_ms(self, attempts: int) -> int:
         """The pause before a reminder is delivered again, after its host went away during so many attempts in a row."""
         return min(self.retry_ms << min(4 * (attempts - 1), 32), LOST_MAX_MS) if attempts else 0
 
@@ -113,7 +113,7 @@ class Figures:
     store_trouble: tuple[int, str] = (0, "")
     """When an access to the state store last failed, and why."""
 
-    def call_failed(self, method: str, error: CallError) -> None:
+    def record_failed_call(self, method: str, error: CallError) -> None:
         """Count a failed call of TYPE.METHOD, unless its caller tries again by itself."""
         reason = next((FAILURES[each] for each in type(error).__mro__ if each in FAILURES), None)
         if reason is not None:

@@ -11,7 +11,7 @@ from typing import Any
 from attrs import define, field
 
 from callboard.host.common.errors import RightLostError, StaleFenceError, StoreUnavailableError
-from callboard.host.common.remote_errors import traceback_text
+from callboard.host.common.remote_errors import format_traceback
 from callboard.util.log_throttle import Refusals
 
 WARNINGS_PER_MINUTE = 60
@@ -24,10 +24,10 @@ class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
         error = kwargs.pop("traceback_of", None)
         fields = " ".join(f"{name}={value!r}" for name, value in kwargs.items())
         line = f"{msg}: {fields}" if fields else msg
-        return line if error is None else f"{line}\n{traceback_text(error)}", {}
+        return line if error is None else f"{line}\n{format_traceback(error)}", {}
 
 
-def library_logger(name: str) -> Any:
+def get_logger(name: str) -> Any:
     """A logger with fields, on top of the standard logger of that name: nothing below WARNING unless configured."""
     return _FieldsLogger(logging.getLogger(name), {})
 
@@ -49,7 +49,7 @@ class _LastResort(logging.Handler):
 
 
 logging.getLogger("callboard").addHandler(_LastResort(logging.WARNING))
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 
 @define(eq=False)
@@ -60,7 +60,7 @@ class TurnWarnings:
     _minute: asyncio.TimerHandle | None = field(init=False, default=None)
     _outages: Refusals = field(init=False, factory=Refusals)
 
-    def failed(self, turn: str, error: BaseException) -> None:
+    def log_failure(self, turn: str, error: BaseException) -> None:
         """Log the exception that ended a turn. A lost right and an unavailable store are no bugs of the actor: their
         lines have no traceback. The store fails many turns for one cause, which is logged once a minute."""
         if isinstance(error, StoreUnavailableError):
@@ -74,12 +74,12 @@ class TurnWarnings:
     def warn(self, text: str, **fields: object) -> None:
         """Log a warning, unless there were too many in this minute."""
         if self._minute is None:
-            self._minute = asyncio.get_running_loop().call_later(60, self.minute_over)
+            self._minute = asyncio.get_running_loop().call_later(60, self.flush)
         self._count += 1
         if self._count <= WARNINGS_PER_MINUTE:
             log.warning(text, **fields)
 
-    def minute_over(self) -> None:
+    def flush(self) -> None:
         """Log how many warnings were left out since the minute began, and begin anew. Idempotent."""
         if self._minute is not None:
             self._minute.cancel()

@@ -30,13 +30,13 @@ _SCALARS = (Decimal, UUID, datetime, date, time, timedelta)
 """Values of these classes, and members of enums, travel with the name of their class: no annotation names it."""
 
 
-def sendable(text: str) -> str:
+def sanitize_text(text: str) -> str:
     """The text as it can be sent: valid Unicode, and cut after TEXT_BYTES_MAX."""
     return text.encode(errors="backslashreplace")[:TEXT_BYTES_MAX].decode(errors="ignore")
 
 
 @frozen
-class Raised:
+class SerializedException:
     """An exception of an actor, as it travels.
 
     `class_name`: "module:Class". `state`: its arguments and its attributes, as msgpack. `traceback`: of the turn, as
@@ -47,20 +47,22 @@ class Raised:
     state: bytes = b""
     traceback: str = ""
 
-    def exception(self) -> BaseException | None:
+    def to_exception(self) -> BaseException | None:
         """An exception of the same class, arguments and attributes; None if this program has not imported the class, or
         could not print the exception."""
-        found = _class(self.class_name)
+        found = _find_class(self.class_name)
         if found is None or not issubclass(found, BaseException):
             return None
         try:
             arguments, attributes = _decode(self.state)
             if issubclass(found, BaseExceptionGroup):
-                arguments[1] = [Raised(*part).exception() or Exception(part[0]) for part in arguments[1]]
+                arguments[1] = [
+                    SerializedException(*part).to_exception() or Exception(part[0]) for part in arguments[1]
+                ]
             error = found.__new__(found, *arguments)
             with suppress(TypeError):  # OSError, for instance, keeps what its text needs in fields of its own
-                _builtin(found).__init__(error, *arguments)
-            slots = _slots(found)
+                _find_builtin_base(found).__init__(error, *arguments)
+            slots = _list_slots(found)
             for name, value in attributes.items():
                 if name in slots:
                     slots[name].__set__(error, value)
@@ -75,7 +77,7 @@ class Raised:
         return error
 
 
-def text_of(error: BaseException) -> str:
+def format_message(error: BaseException) -> str:
     """What `str` gives for an exception, also if the application's class cannot say what it is."""
     try:
         return str(error)
@@ -83,71 +85,75 @@ def text_of(error: BaseException) -> str:
         return f"its text cannot be made: {type(failure).__name__}"
 
 
-def raised(error: BaseException, text: str) -> Raised:
+def serialize_exception(error: BaseException, text: str) -> SerializedException:
     """The exception as it travels. `text`: what `str` gives for it."""
     kind = type(error)
     attributes = dict(getattr(error, "__dict__", {}))
-    for name, slot in _slots(kind).items():
+    for name, slot in _list_slots(kind).items():
         with suppress(AttributeError):  # the slot is empty
             attributes[name] = slot.__get__(error)
     attributes.pop("__notes__", None)
-    arguments = list(_builtin(kind).__reduce__(error)[1])  # `args`, and the file of an OSError
+    arguments = list(_find_builtin_base(kind).__reduce__(error)[1])  # `args`, and the file of an OSError
     if isinstance(error, BaseExceptionGroup):  # as a TaskGroup raises it
-        parts = [raised(each, text_of(each)) for each in error.exceptions]
+        parts = [serialize_exception(each, format_message(each)) for each in error.exceptions]
         arguments = [error.message, [[part.class_name, part.state] for part in parts]]
-    kept = {name: value for name, value in attributes.items() if _encoded(value)}
-    state = _encoded([arguments if _encoded(arguments) else [text], kept | _note_of_loss(attributes.keys() - kept)])
-    state = state or _encoded([[sendable(text)[: STATE_BYTES_MAX // 8]], _note_of_loss(set(attributes))])
-    return Raised(_class_name(kind), state, traceback_text(error))
+    kept = {name: value for name, value in attributes.items() if _encode_value(value)}
+    state = _encode_value(
+        [arguments if _encode_value(arguments) else [text], kept | _describe_lost_attributes(attributes.keys() - kept)]
+    )
+    state = state or _encode_value(
+        [[sanitize_text(text)[: STATE_BYTES_MAX // 8]], _describe_lost_attributes(set(attributes))]
+    )
+    return SerializedException(_format_class_name(kind), state, format_traceback(error))
 
 
-def _note_of_loss(names: set[str]) -> dict[str, list[str]]:
+def _describe_lost_attributes(names: set[str]) -> dict[str, list[str]]:
     """Return the attribute with which an exception names its lost attributes when it is printed."""
     note = f"The actor's host could not send these attributes: {', '.join(sorted(map(str, names))):.1000}"
-    return {"__notes__": [sendable(note)]} if names else {}
+    return {"__notes__": [sanitize_text(note)]} if names else {}
 
 
-def _builtin(kind: type[BaseException]) -> Any:
+def _find_builtin_base(kind: type[BaseException]) -> Any:
     """The class of Python that an exception class extends."""
     return next(each for each in kind.__mro__ if each.__module__ == "builtins")
 
 
-def _slots(kind: type[BaseException]) -> dict[str, MemberDescriptorType]:
+def _list_slots(kind: type[BaseException]) -> dict[str, MemberDescriptorType]:
     """The attributes that an exception class of an application keeps in `__slots__`, as `attrs.define` makes it do."""
     members = (item for each in kind.__mro__[::-1] if "__slots__" in vars(each) for item in vars(each).items())
     return {name: member for name, member in members if isinstance(member, MemberDescriptorType)}
 
 
-def _encoded(value: Any) -> bytes:
+def _encode_value(value: Any) -> bytes:
     """Encode a value. Returns b"" if the value is too large, or would not arrive equal."""
     try:
-        payload = msgspec.msgpack.encode(_tagged(value, iter(range(STATE_BYTES_MAX))))
+        payload = msgspec.msgpack.encode(_tag(value, iter(range(STATE_BYTES_MAX))))
         return payload if len(payload) <= STATE_BYTES_MAX and _decode(payload) == value else b""
     except Exception:  # noqa: BLE001  # no msgpack for it, no UTF-8, too many parts, an application's __eq__
         return b""
 
 
-def _tagged(value: Any, budget: Iterator[int]) -> Any:
+def _tag(value: Any, budget: Iterator[int]) -> Any:
     """Add the name of its class to each part of a value that msgpack would change. Each part uses one of `budget`."""
     next(budget)
     kind = next((each for each in _SCALARS + _CONTAINERS if isinstance(value, each)), type(value))
     if isinstance(value, Enum):
-        kind, value = type(value), _tagged(value.value, budget)
+        kind, value = type(value), _tag(value.value, budget)
     elif isinstance(value, list):
-        return [_tagged(each, budget) for each in value]
+        return [_tag(each, budget) for each in value]
     elif kind is dict and all(type(key) is str for key in value):
-        return {key: _tagged(each, budget) for key, each in value.items()}
+        return {key: _tag(each, budget) for key, each in value.items()}
     elif kind in _CONTAINERS and not hasattr(value, "_fields"):
-        value = [_tagged(each, budget) for each in (map(list, value.items()) if kind is dict else value)]
+        value = [_tag(each, budget) for each in (map(list, value.items()) if kind is dict else value)]
     elif kind not in _SCALARS:
         return value
-    return msgspec.msgpack.Ext(0, msgspec.msgpack.encode([_class_name(kind), value]))
+    return msgspec.msgpack.Ext(0, msgspec.msgpack.encode([_format_class_name(kind), value]))
 
 
-def _untagged(_code: int, content: memoryview) -> Any:
-    """Reverse `_tagged`. A member of an enum arrives as its value if this program does not have the member."""
+def _untag(_code: int, content: memoryview) -> Any:
+    """Reverse `_tag`. A member of an enum arrives as its value if this program does not have the member."""
     name, value = _decode(content)
-    kind: Any = _class(name)
+    kind: Any = _find_class(name)
     if kind in _SCALARS:
         return msgspec.convert(value, kind)
     if kind in _CONTAINERS or isinstance(kind, EnumType):
@@ -157,31 +163,34 @@ def _untagged(_code: int, content: memoryview) -> Any:
 
 
 def _decode(payload: bytes | memoryview) -> Any:
-    return msgspec.msgpack.decode(payload, ext_hook=_untagged)
+    return msgspec.msgpack.decode(payload, ext_hook=_untag)
 
 
-def traceback_text(error: BaseException) -> str:
+def format_traceback(error: BaseException) -> str:
     """The traceback from the actor's own code on; the end of a long one."""
     step = error.__traceback__
-    while step is not None and step.tb_next is not None and _is_ours(step.tb_frame.f_globals.get("__name__")):
+    while step is not None and step.tb_next is not None and _is_library_module(step.tb_frame.f_globals.get("__name__")):
         step = step.tb_next
     try:
         lines = traceback.format_exception(type(error), error, step)
     except Exception:  # noqa: BLE001  # an application's __str__ or __repr__ failed
         lines = traceback.format_tb(step)
-    return sendable("".join(lines).rstrip()[-TRACEBACK_CHARACTERS_MAX:])
+    return sanitize_text("".join(lines).rstrip()[-TRACEBACK_CHARACTERS_MAX:])
 
 
-def _is_ours(module: str | None) -> bool:
+def _is_library_module(module: str | None) -> bool:
     return module is not None and module.startswith("callboard.host.")
 
 
-def _class(name: str) -> type | None:
+def _find_class(name: str) -> type | None:
     """The class "module:Class", if that module is imported here."""
     module_name, _, path = name.partition(":")
     main = sys.modules.get("__main__")
     # A console script often has the name of the module that it imports.
-    for module in (main if main and module_name == _name_of_main(main) else None, sys.modules.get(module_name)):
+    for module in (
+        main if main and module_name == _find_main_module_name(main) else None,
+        sys.modules.get(module_name),
+    ):
         found: Any = module
         for part in path.split("."):
             found = getattr(found, part, None)
@@ -190,14 +199,14 @@ def _class(name: str) -> type | None:
     return None
 
 
-def _class_name(kind: type) -> str:
+def _format_class_name(kind: type) -> str:
     """Return "module:Class", with the name under which others import the module."""
     main = sys.modules.get("__main__")
-    module = _name_of_main(main) if main is not None and kind.__module__ == "__main__" else kind.__module__
+    module = _find_main_module_name(main) if main is not None and kind.__module__ == "__main__" else kind.__module__
     return f"{module}:{kind.__qualname__}"
 
 
-def _name_of_main(main: ModuleType) -> str:
+def _find_main_module_name(main: ModuleType) -> str:
     """The name under which others import the program that Python was started with."""
     if main.__spec__ is not None:
         return main.__spec__.name

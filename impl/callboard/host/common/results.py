@@ -32,18 +32,18 @@ class Sink(ABC):
     async def put(self, result: bytes, *, changed: bool = False) -> None:
         """Hand over an encoded result. Returns when there is room for it. `changed`: it comes with a change."""
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Return when the turn may put another result."""
         while self._ahead >= AHEAD_MAX:
-            await self._next_taken()
+            await self._wait_for_reader()
 
-    async def change_read(self, on_taken: Callable[[], object]) -> None:
+    async def wait_until_change_read(self, on_taken: Callable[[], object]) -> None:
         """Return when the reader has taken the last result that came with a change, and asks for another one.
 
         Calls `on_taken` whenever the reader has taken results meanwhile.
         """
         while self.to_change > 0:
-            await self._next_taken()
+            await self._wait_for_reader()
             on_taken()
 
     def count(self, *, changed: bool) -> None:
@@ -54,13 +54,13 @@ class Sink(ABC):
         if changed:
             self.to_change = self._ahead
 
-    def taken(self) -> None:
+    def mark_taken(self) -> None:
         """Note that the reader has taken a result, and asks for another one."""
         self._ahead = max(0, self._ahead - 1)  # whatever the other process reports
         self.to_change -= 1
         self._read.set()
 
-    async def _next_taken(self) -> None:
+    async def _wait_for_reader(self) -> None:
         self._read.clear()
         await self._read.wait()
 
@@ -78,10 +78,10 @@ class Results(Sink):
         self._reads = False
 
     async def put(self, result: bytes, *, changed: bool = False) -> None:
-        await self.room()
-        self.arrived(result, changed=changed)
+        await self.wait_for_capacity()
+        self.put_nowait(result, changed=changed)
 
-    def arrived(self, result: bytes, *, changed: bool = False) -> None:
+    def put_nowait(self, result: bytes, *, changed: bool = False) -> None:
         """Keep a result until it is taken. Raises StatusError if its host sends more than the reader has room for."""
         self.count(changed=changed)
         self._unread.append(result)
@@ -95,7 +95,7 @@ class Results(Sink):
     async def take(self) -> bytes | None:
         """The next result; None after the last one."""
         if self._reads:
-            self.taken()
+            self.mark_taken()
             self.report()
         self._reads = True
         while not self._unread:

@@ -13,7 +13,7 @@ BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5
 
 
 @define
-class Durations:
+class Histogram:
     """A histogram of times in seconds."""
 
     counts: list[int] = field(factory=lambda: [0] * (len(BOUNDS_S) + 1))
@@ -23,7 +23,7 @@ class Durations:
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.total_s += seconds
 
-    def buckets(self) -> list[tuple[str, float]]:
+    def list_buckets(self) -> list[tuple[str, float]]:
         """Upper bounds, and how many times are not above each."""
         return list(zip((*map(str, BOUNDS_S), "+Inf"), map(float, accumulate(self.counts)), strict=True))
 
@@ -32,7 +32,7 @@ class Durations:
 class MethodFigures:
     """Turns of one method: how long they ran, and how many raised."""
 
-    runs: Durations = field(factory=Durations)
+    runs: Histogram = field(factory=Histogram)
     failed: int = 0
 
 
@@ -44,7 +44,7 @@ class TypeFigures:
 
     active: int = 0
     waiting: int = 0
-    waits: Durations = field(factory=Durations)
+    waits: Histogram = field(factory=Histogram)
     methods: defaultdict[str, MethodFigures] = field(factory=lambda: defaultdict(MethodFigures))
 
 

@@ -14,14 +14,14 @@ class SettingError(ValueError):
     """An application gave a host or router a value that it cannot use. The message is one line: field, value, cause."""
 
 
-def name_problem(field: str, value: object) -> str | None:
+def find_name_problem(field: str, value: object) -> str | None:
     """Why a host, namespace or actor type cannot have this name, or None if it can."""
     if isinstance(value, str) and value.isprintable() and 1 <= len(value.encode()) <= NAME_BYTES_MAX:
         return None
     return f"{field}: {value!r:.80} is not a name of 1 to {NAME_BYTES_MAX} bytes without control characters"
 
 
-def number_problem(field: str, value: object, least: int) -> str | None:
+def find_number_problem(field: str, value: object, least: int) -> str | None:
     """Why a field cannot have this value, or None if it is a whole number from `least` on."""
     if isinstance(value, int) and not isinstance(value, bool) and value >= least:
         return None
@@ -34,7 +34,7 @@ def check_numbers(settings: Any, *, above_0: Collection[str] = ()) -> None:
     Raises SettingError if a field has another value."""
     for field in attrs.fields(type(settings)):
         if isinstance(field.default, int):
-            problem = number_problem(field.name, getattr(settings, field.name), int(field.name in above_0))
+            problem = find_number_problem(field.name, getattr(settings, field.name), int(field.name in above_0))
             if problem:
                 raise SettingError(problem)
 

@@ -13,7 +13,7 @@ from callboard.core.hosts.host_events import Right
 from callboard.host.actor.base import Actor, DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.state import PersistentAttribute
-from callboard.host.actor.turn import Turn, turn_of_task
+from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import BusyError, NotOwnerError, NotServedError, ReentrancyError
 from callboard.host.common.invocation import Chain
 from callboard.host.common.stats import TypeFigures
@@ -151,7 +151,7 @@ class Activation:
         through = (*self.running.chain.path, self.name)  # a call of another branch waits, instead of failing
         return chain.path[: len(through)] == through
 
-    def takes_in(self, called: Method, chain: Chain) -> bool:
+    def accepts_during_turn(self, called: Method, chain: Chain) -> bool:
         """Whether a call belongs within or beside a turn that runs, also if the actor has moved."""
         if self.busy_with is None or self.deactivates:
             return False
@@ -173,11 +173,11 @@ class Activation:
             )
         return True
 
-    def others_run(self) -> bool:
+    def has_other_turns(self) -> bool:
         """Whether other turns than the present task's run. Interleaving methods that stream do not count: they may last
         as long as the activation."""
         beside = (turn for turn, streams in self.beside.items() if not streams)
-        present = turn_of_task()
+        present = get_current_turn()
         return any(turn is not present for turn in (*self.turns, *beside))
 
     def has_only_timers(self, now_ms: int) -> bool:
@@ -192,7 +192,7 @@ class Activation:
             turn.cancel()
         return len(running)
 
-    def has_place_for(self, turn: Turn) -> bool:
+    def can_start(self, turn: Turn) -> bool:
         """Whether a turn may begin at once, and need not wait in the mailbox. Raises ReentrancyError."""
         return (self.running is None and self.closing is None) or self.reenters(turn.chain)
 
@@ -224,12 +224,12 @@ class Activation:
         self.figures.waits.add(self.loop.time() - since_s)
         return body
 
-    def keeping(self, turn: Turn, work: Awaitable[Result]) -> Awaitable[Result]:
+    def wrap_with_save(self, turn: Turn, work: Awaitable[Result]) -> Awaitable[Result]:
         """Extend a turn's work: save the persistent attribute after it, or undo the changes if the work raises."""
         turn.attribute = self.attribute
         if self.attribute is None:
             return work
-        return self.attribute.after(work, turn.received, follows=self.beside.get(turn, False))
+        return self.attribute.save_after(work, turn.received, follows=self.beside.get(turn, False))
 
     def refuse_waiting(self, error: Exception) -> None:
         """Fail all calls that wait for a turn."""

@@ -11,7 +11,7 @@ from attrs import frozen
 
 from callboard.host.actor.base import Actor, ActorContext, DeactivationReason
 from callboard.host.actor.state import MARK, PersistentAttribute, StateError
-from callboard.host.actor.turn import turn_of_task
+from callboard.host.actor.turn import get_current_turn
 from callboard.host.client.client import Client
 from callboard.host.common.errors import StoreError, StoreUnavailableError, VersionConflictError
 from callboard.host.common.invocation import CallOptions
@@ -19,7 +19,7 @@ from callboard.host.runtime.activation import Activation, Delivery
 from callboard.host.runtime.admission import Admission
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.service import Reminders
-from callboard.host.runtime.reminders.times import Times
+from callboard.host.runtime.reminders.times import ReminderTiming
 from callboard.host.runtime.store_access import StoreAccess
 from callboard.host.runtime.timers import Timers
 from callboard.host.stores.base import Finish, Reminder, check_value
@@ -56,7 +56,7 @@ class ActivationContext(ActorContext):
         """Whether one of these writes deletes the state."""
         if activation.kind.persistent is not None:
             activation.attribute = PersistentAttribute(
-                activation.kind.persistent, activation.actor, activation.key, self, activation.others_run
+                activation.kind.persistent, activation.actor, activation.key, self, activation.has_other_turns
             )
 
     @property
@@ -77,22 +77,22 @@ class ActivationContext(ActorContext):
 
     @property
     def due(self) -> datetime:
-        return datetime.fromtimestamp(self._delivery("context.due").reminder.due_at_ms / 1000, UTC)
+        return datetime.fromtimestamp(self._require_delivery("context.due").reminder.due_at_ms / 1000, UTC)
 
     @property
     def attempt(self) -> int:
-        return self._delivery("context.attempt").reminder.attempts
+        return self._require_delivery("context.attempt").reminder.attempts
 
-    def _delivery(self, what: str) -> Delivery:
+    def _require_delivery(self, what: str) -> Delivery:
         delivery = self._activation.delivery
-        if delivery is None or turn_of_task() in self._activation.beside:
+        if delivery is None or get_current_turn() in self._activation.beside:
             raise RuntimeError(f"{what} is only for on_reminder, and {self._activation.key} is not in it")
         return delivery
 
     def _begin_finish(self) -> Finish:
-        # For `finish` of the stores. From here on the application may commit at any moment, until `_learn_finish`.
-        activation, delivery = self._activation, self._delivery("finish")
-        self._services.access.store_at_gate(activation)
+        # For `finish` of the stores. From here on the application may commit at any moment, until `_resolve_finish`.
+        activation, delivery = self._activation, self._require_delivery("finish")
+        self._services.access.get_checked_store(activation)
         value = None if activation.attribute is None else activation.attribute.offer()
         if value is not None:
             check_value(activation.key, value)
@@ -100,7 +100,7 @@ class ActivationContext(ActorContext):
             delivery.offered = asyncio.Event()
         delivery.required = delivery.stored
         present, reminders = delivery.stored or delivery.reminder, self._services.reminders
-        following = delivery.successor or reminders.delivery.following(present)
+        following = delivery.successor or reminders.delivery.compute_next(present)
         version = self._version + min(self._writes_in_doubt, 1)  # an interleaving method may be saving
         return Finish(present, following, delivery.required is not None, value, version)
 
@@ -110,14 +110,14 @@ class ActivationContext(ActorContext):
         delivery = self._activation.delivery
         return delivery is not None and delivery.is_finishing
 
-    async def _learn_finish(self) -> None:
+    async def _resolve_finish(self) -> None:
         # Find out what the transaction has stored. Interleaving methods leave that to the reminder's own turn.
         delivery = self._activation.delivery
         assert delivery is not None and delivery.offered is not None, "finishing"  # noqa: PT018
-        if turn_of_task() in self._activation.beside:
+        if get_current_turn() in self._activation.beside:
             await delivery.offered.wait()
         else:
-            await self._services.reminders.delivery.learn_finish(self._activation, delivery)
+            await self._services.reminders.delivery.resolve_finish(self._activation, delivery)
 
     def now(self) -> datetime:
         return datetime.fromtimestamp(self._services.clock.wall_ms() / 1000, UTC)
@@ -135,7 +135,7 @@ class ActivationContext(ActorContext):
     async def _load(self, *, replaces_memory: bool = True) -> bytes | None:
         # `replaces_memory`: the actor adopts the loaded state, so its next save may expect the loaded version.
         async with self._access:
-            store = self._services.access.store_at_gate(self._activation)
+            store = self._services.access.get_checked_store(self._activation)
             stored = await self._services.access.run(self._activation, store.load(self._activation.key, self.fence))
             if self._activation.attribute is None and (stored.value or b"").startswith(MARK):
                 text = "which this host's class does not declare: only a newer release can use it"
@@ -164,13 +164,13 @@ class ActivationContext(ActorContext):
         key, fence = self._activation.key, self.fence
         may_arrive = self._writes_in_doubt if self._in_doubt else 0
         while True:
-            store = self._services.access.store_at_gate(self._activation)
+            store = self._services.access.get_checked_store(self._activation)
             if self._in_doubt:
                 stored = await store.load(key, fence)
                 if self._deletes and stored.value is None and stored.version != self._version:
                     self._activation.deleted = True
                 self._version = stored.version
-                store = self._services.access.store_at_gate(self._activation)
+                store = self._services.access.get_checked_store(self._activation)
             self._writes_in_doubt += 1
             try:
                 self._version = await store.save(key, value, expected_version=self._version, fence=fence)
@@ -210,7 +210,7 @@ class ActivationContext(ActorContext):
         if not self._activation.activated:
             raise RuntimeError(f"{self._activation.key} cannot be deleted in on_activate: reset its state instead")
         async with self._access:
-            store = self._services.access.store_at_gate(self._activation)
+            store = self._services.access.get_checked_store(self._activation)
             self._writes_in_doubt += 1
             self._deletes = True
             try:
@@ -243,11 +243,13 @@ class ActivationContext(ActorContext):
         payload: bytes = b"",
     ) -> None:
         self._services.client.check_loop()
-        await self._services.reminders.save(self._activation, name, Times(due_ms, period_ms, schedule), payload)
+        await self._services.reminders.save(
+            self._activation, name, ReminderTiming(due_ms, period_ms, schedule), payload
+        )
 
     async def reminders(self) -> tuple[Reminder, ...]:
         self._services.client.check_loop()
-        return await self._services.reminders.list_own(self._activation)
+        return await self._services.reminders.list_for(self._activation)
 
     async def cancel_reminder(self, name: str) -> bool:
         self._services.client.check_loop()

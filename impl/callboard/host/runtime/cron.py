@@ -12,7 +12,7 @@ FIELDS = 5
 """Minute, hour, day of the month, month, day of the week."""
 
 
-def next_time_ms(schedule: str, after_ms: int) -> int:
+def compute_next_time_ms(schedule: str, after_ms: int) -> int:
     """The first time of a schedule after `after_ms` (milliseconds since 1970).
 
     `schedule`: the five fields of cron and the name of a time zone, as in "0 9 * * MON-FRI Europe/Berlin".

@@ -64,26 +64,26 @@ class Dispatcher:
         is, and at the call's deadline, which each streamed result moves. Raises CallError; its class says whether the
         method may have run."""
         try:
-            called = self._called(call)
+            called = self._resolve_method(call)
             arguments = called.decode_arguments(call.arguments)
             while True:
-                activation = self._activation_for(call, called)
+                activation = self._find_activation(call, called)
                 if not isinstance(activation, Activation):
-                    activation = await self._granted_soon(call, called)
+                    activation = await self._wait_for_grant(call, called)
                 turn = Turn(activation.key, call.method, call.chain, call.deadline_ms, call.trace_context, call.options)
                 body = partial(self._executor.run_method, turn, activation, called, arguments, call)
                 try:
                     if called.interleaves:
-                        await self._activated(activation, call, called)
+                        await self._wait_until_activated(activation, call, called)
                     result: bytes = await self._executor.run(activation, turn, body, beside=called.interleaves)
                     return result
                 except ActivationEndedError:
                     continue
         except CallError as error:
-            self._figures.call_failed(f"{call.actor_type}.{call.method}", error)
+            self._figures.record_failed_call(f"{call.actor_type}.{call.method}", error)
             raise
 
-    def _called(self, call: Invocation) -> Method:
+    def _resolve_method(self, call: Invocation) -> Method:
         """The method of a call. Raises BadCallError, ReentrancyError for a call that no host runs."""
         if len(call.actor_id) > ID_BYTES_MAX:
             raise BadCallError(f"an actor id has {len(call.actor_id)} characters; the limit is {ID_BYTES_MAX}")
@@ -100,7 +100,7 @@ class Dispatcher:
             raise BadCallError(f"method {called.name} of actor type {kind.name} {how} its results")
         return called
 
-    def _activation_for(self, call: Invocation, called: Method) -> Activation | NotAdmitted:
+    def _find_activation(self, call: Invocation, called: Method) -> Activation | NotAdmitted:
         """Return the activation that may run this call now: the actor's present one, which may be about to end, or a
         new one. If this host owns the slot but may not serve the actor yet, return why.
 
@@ -118,7 +118,7 @@ class Dispatcher:
             if present is not None and present.right is admitted:
                 return present
             return self._table.get_or_create(self._kinds[kind], actor_id, slot, admitted)
-        within = present is not None and present.takes_in(called, call.chain)
+        within = present is not None and present.accepts_during_turn(called, call.chain)
         if present is not None and within and self._admission.admits_within(present, now_ms):
             return present
         if admitted is NotAdmitted.RETAINED and (called.interleaves or f"{kind}/{actor_id}" in call.chain.path):
@@ -129,20 +129,20 @@ class Dispatcher:
             raise NotOwnerError(f"{kind}/{actor_id} {admitted.value}")
         return admitted
 
-    async def _granted_soon(self, call: Invocation, called: Method) -> Activation:
+    async def _wait_for_grant(self, call: Invocation, called: Method) -> Activation:
         """Return the actor's activation once this host may serve it. Wait for `early_wait_ms` at most: the slot may
         have moved again, and the caller may learn the new owner sooner than this host, which may be cut off."""
         kind, slot = call.actor_type, slot_of(call.actor_type, call.actor_id, self._placement.slot_bits)
         now_ms = self._clock.now_ms()
         until_ms = min(call.deadline_ms, now_ms + self._limits.early_wait_ms)
-        while isinstance(found := self._activation_for(call, called), NotAdmitted):
+        while isinstance(found := self._find_activation(call, called), NotAdmitted):
             if now_ms >= until_ms:
                 raise NotServedError(f"{kind}/{call.actor_id} {found.value}")
             await self._early.wait(kind, slot, until_ms - now_ms)
             now_ms = self._clock.now_ms()
         return found
 
-    async def _activated(self, activation: Activation, call: Invocation, called: Method) -> None:
+    async def _wait_until_activated(self, activation: Activation, call: Invocation, called: Method) -> None:
         """Wait until the actor is activated, so that an interleaving method may begin. Activate it if no other call
         does. Raises BusyError if `mailbox_max` such calls run by then, and ActivationEndedError if the activation ends
         first: the caller has to make another one."""

@@ -48,9 +48,9 @@ from callboard.core.state.slot_records import NativeHostRecord
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
-from callboard.host.common.changes import Changes
-from callboard.host.common.logs import library_logger
-from callboard.host.runtime.stalls import LateTimers
+from callboard.host.common.changes import ChangeNotifier
+from callboard.host.common.logs import get_logger
+from callboard.host.runtime.stalls import StallDetector
 from callboard.host.stores.base import StateStore
 from callboard.host.stores.ownership import check_floor, find_floor, set_floor
 from callboard.protos import convert
@@ -63,7 +63,7 @@ from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import LastingTrouble
 from callboard.util.tick_timer import TickTimer
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 Result = TypeVar("Result")
 
@@ -118,9 +118,9 @@ class HostRunner:
         """Whether the last welcome came from `callboard dev`."""
         self._events = deque[ConnectionEvent]()
         """The event whose effects `handle` is carrying out, then the events that came meanwhile."""
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
         self._timer = TickTimer(self._tick)
-        self._late_timers = LateTimers(self._system)
+        self._late_timers = StallDetector(self._system)
         self._speaks_for_dead = farewell_of is not None
         self.no_contact = ""
         """Why the last stream ended, as long as no replica has welcomed this host since."""
@@ -153,7 +153,7 @@ class HostRunner:
     async def start(self) -> None:
         """Connect and become a member. Raises HostRefusedError, also if another process took the name meanwhile."""
         self.handle(Tick())
-        await self._until(lambda: self._has_joined or self._is_over())
+        await self._wait_until(lambda: self._has_joined or self._is_over())
         if not self._has_joined and self.connection.over is not None:
             await self.stop()
             raise HostRefusedError(self.connection.over.reason)
@@ -167,12 +167,12 @@ class HostRunner:
         FAREWELL_MS at most for the leader, and not at all if every replica refuses connections.
         """
         self.handle(LeaveRequested("the application stops"))
-        await self._until(lambda: self._is_hurried or self._is_over(), timeout_ms)
+        await self._wait_until(lambda: self._is_hurried or self._is_over(), timeout_ms)
         done = self._is_over()
         if not done:
             shuts_ms = self._system.clock.now_ms() + CUT_OFF_MS
             self._carry_out_in_host(CancelTurns(self.protocol.live_runs(), shuts_ms))
-            await self._until(self._is_over, CUT_OFF_MS)
+            await self._wait_until(self._is_over, CUT_OFF_MS)
         if self._is_over():
             await self.say_farewell(min(timeout_ms, FAREWELL_MS))
         await self.stop()
@@ -180,18 +180,18 @@ class HostRunner:
 
     async def say_farewell(self, timeout_ms: int) -> None:
         """Wait until a leader has confirmed this host's farewell, or every replica refuses connections."""
-        await self._until(lambda: self.connection.has_left, timeout_ms)
+        await self._wait_until(lambda: self.connection.has_left, timeout_ms)
         if not self.connection.has_left:
             log.info("nobody answered the farewell", host=self.connection.record.name)
 
-    def hurry(self) -> None:
+    def skip_drain(self) -> None:
         """Have `leave` cancel turns instead of waiting for them. Idempotent."""
         self._is_hurried = True
         self._changes.notify()
 
     async def stopped(self) -> Stopped:
         """Return why this host is out for good, once it has left or must not serve any more. Cancel-safe."""
-        await self._until(self._is_over)
+        await self._wait_until(self._is_over)
         assert self.connection.over is not None
         return self.connection.over
 
@@ -207,7 +207,7 @@ class HostRunner:
     def _is_over(self) -> bool:
         return self.connection.over is not None
 
-    async def _until(self, condition: Callable[[], bool], timeout_ms: int | None = None) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], timeout_ms: int | None = None) -> None:
         """Wait until the condition holds, or the time is over."""
         with suppress(TimeoutError):
             async with TimeLimit(None if timeout_ms is None else timeout_ms / 1000):
@@ -234,7 +234,7 @@ class HostRunner:
         self._timer.set(self.connection.next_deadline_ms(), self._system.clock.now_ms())
 
     def _tick(self) -> None:
-        self._late_timers.fired(self._timer.due_ms, self.connection.record.name)
+        self._late_timers.record_tick(self._timer.due_ms, self.connection.record.name)
         self.handle(Tick())
 
     def _carry_out(self, effect: ConnectionEffect) -> None:
@@ -245,8 +245,8 @@ class HostRunner:
                 return
             case Dial():
                 self._outgoing = asyncio.Queue(OUTGOING_MAX)
-                self._talking = asyncio.ensure_future(self._talk(effect, self._outgoing))
-                self._talking.add_done_callback(partial(self._disconnected, effect))
+                self._talking = asyncio.ensure_future(self._run_stream(effect, self._outgoing))
+                self._talking.add_done_callback(partial(self._on_disconnected, effect))
                 return
             case EndStream(reason):
                 self._end_stream(reason)
@@ -286,11 +286,13 @@ class HostRunner:
             self._outgoing, self._ending = None, reason
             self._talking.cancel()
 
-    async def _talk(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
+    async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
         """Open a stream to a replica, and take in messages until the replica ends it. Returns its reason."""
         floor = None
         if self._store is not None and self.connection.joins:
-            floor = await self._ask_store(partial(find_floor, self._store, self.protocol, self._system.clock.wall_ms()))
+            floor = await self._retry_store(
+                partial(find_floor, self._store, self.protocol, self._system.clock.wall_ms())
+            )
         channel = self._system.wire.dial(
             dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
@@ -300,7 +302,7 @@ class HostRunner:
             self.handle(Connected(dial.connection, floor))
             while (payload := await call.read()) is not None:
                 try:
-                    message = _decoded(payload)
+                    message = _decode_message(payload)
                     event = convert.host_event(dial.connection, message)
                     if isinstance(event, WelcomeReceived):
                         check_floor(event.welcome, self._system.clock.wall_ms())
@@ -339,7 +341,7 @@ class HostRunner:
         while True:
             await call.write((await outgoing.get()).SerializeToString())
 
-    def _disconnected(self, dial: Dial, talking: asyncio.Task[Disconnected]) -> None:
+    def _on_disconnected(self, dial: Dial, talking: asyncio.Task[Disconnected]) -> None:
         """Report the end of a stream to the protocol, which then dials the next replica."""
         if self._is_stopped:
             return
@@ -369,7 +371,7 @@ class HostRunner:
         """Before a joining host takes in its welcome, set the floor that this names in the state store."""
         if self._store is not None and self.connection.joins:
             self.handle(StoreAwaited(event.connection))
-            if not await self._ask_store(partial(set_floor, self._store, self.protocol, event.welcome)):
+            if not await self._retry_store(partial(set_floor, self._store, self.protocol, event.welcome)):
                 text = "another placement cluster took the state store"
                 return GoneReceived(event.connection, Gone(NO_INCARNATION, text))
         return event
@@ -388,7 +390,7 @@ class HostRunner:
                 gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
                 self.handle(GoneReceived(self.connection.streams_ended + 1, gone))
 
-    async def _ask_store(self, access: Callable[[], Awaitable[Result]]) -> Result:
+    async def _retry_store(self, access: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat an access to the state store until the store answers."""
         while True:
             result = await self._try_store(access, "this host cannot join without its state store")
@@ -434,7 +436,7 @@ async def say_farewell(
     return runner.farewell_confirmed
 
 
-def _decoded(payload: bytes) -> host_pb2.ServerMessage:
+def _decode_message(payload: bytes) -> host_pb2.ServerMessage:
     """Raises ValueError for bytes that are no ServerMessage."""
     try:
         return host_pb2.ServerMessage.FromString(payload)

@@ -28,16 +28,16 @@ from callboard.host.common.errors import (
     OutcomeUnknownError,
 )
 from callboard.host.common.invocation import Invocation
-from callboard.host.common.logs import TurnWarnings, library_logger
+from callboard.host.common.logs import TurnWarnings, get_logger
 from callboard.host.runtime.activation import STAYING, Activation, ActivationEndedError, Body
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.failures import TurnFailures
-from callboard.host.runtime.stalls import recent_stalls, watched
+from callboard.host.runtime.stalls import list_recent_stalls, monitor_stalls
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
 from callboard.util.futures import TimeLimit, fail
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 Result = TypeVar("Result")
 
@@ -75,7 +75,7 @@ class TurnExecutor:
         self._warnings = warnings
         self._call_timeout_ms = call_timeout_ms
         self._loading = asyncio.Semaphore(LOADS_MAX)
-        self._traced = spans.are_wanted()
+        self._traced = spans.is_enabled()
         self.is_leaving = False
 
     @types.coroutine
@@ -89,7 +89,7 @@ class TurnExecutor:
         """
         turn.reply = reply = activation.loop.create_future()
         try:
-            if beside or activation.has_place_for(turn):
+            if beside or activation.can_start(turn):
                 self._start(activation, turn, body, beside=beside)
                 yield  # as `asyncio.sleep(0)`: the turn's task runs first, and has the reply if it waits for nothing
             else:
@@ -99,10 +99,12 @@ class TurnExecutor:
         except asyncio.CancelledError:
             if turn in activation.waiting:
                 activation.dequeue(turn)
-            turn.give_up()
+            turn.abandon()
             raise
 
-    async def own_turn(self, activation: Activation, what: str, body: Callable[[], Awaitable[Result]]) -> Result:
+    async def run_internal_turn(
+        self, activation: Activation, what: str, body: Callable[[], Awaitable[Result]]
+    ) -> Result:
         """Run `body` as a turn for a timer or reminder. `what`: the turn's name in messages. Raises CallError."""
         if activation.closing in STAYING:  # nothing has moved: the next activation takes the turn
             await activation.closed.wait()
@@ -144,11 +146,11 @@ class TurnExecutor:
                 result = called.encode_result(item, call.result_bytes_max)
                 if not renew_deadline():
                     await end_unread()
-                changed = attribute is not None and attribute.changed()
+                changed = attribute is not None and attribute.has_changed()
                 if attribute is not None and changed:
                     undone = attribute.undone
                     if not called.interleaves:  # else save at once: the change may be another turn's, which may undo it
-                        await results.change_read(renew_deadline)
+                        await results.wait_until_change_read(renew_deadline)
                     await attribute.save()
                     if attribute.undone != undone:
                         raise OutcomeUnknownError(f"a turn of {activation.key} failed, and its changes were undone")
@@ -156,10 +158,10 @@ class TurnExecutor:
                 await results.put(result, changed=changed)
                 renew_deadline()
         turn.handled = True
-        if attribute is not None and not called.interleaves and attribute.changed():
+        if attribute is not None and not called.interleaves and attribute.has_changed():
             if results.to_change > 0 and turn.reply.done():  # the method has caught its cancellation
                 await end_unread()
-            await results.change_read(renew_deadline)  # the turn's end saves a change too
+            await results.wait_until_change_read(renew_deadline)  # the turn's end saves a change too
 
     def _start(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> None:
         """Begin a turn, in a task that has the context variables of the activation, and none of the caller."""
@@ -170,10 +172,10 @@ class TurnExecutor:
             activation.running = activation.running or turn
             activation.turns[turn] = None
         activation.loop.create_task(
-            self._steps(activation, turn, body), name=turn.method, context=activation.variables.copy()
+            self._run_turn(activation, turn, body), name=turn.method, context=activation.variables.copy()
         )
 
-    async def _steps(self, activation: Activation, turn: Turn, body: Body) -> None:
+    async def _run_turn(self, activation: Activation, turn: Turn, body: Body) -> None:
         """Run a turn, give its caller the result or the error, and begin the actor's next turn."""
         if activation.loop.get_task_factory() is not None:
             await asyncio.sleep(0)  # an eager task would run within `_start`, so each turn within the one before
@@ -182,13 +184,13 @@ class TurnExecutor:
         turn.since_ms = began_ms = self._clock.now_ms()
         try:
             if activation.deactivates:
-                await self._last_turn(activation, turn)
+                await self._deactivate(activation, turn)
             elif self._traced:
-                await spans.in_turn(turn, self._work(activation, turn, body, began_ms))
+                await spans.trace_turn(turn, self._run_body(activation, turn, body, began_ms))
             else:
-                await self._work(activation, turn, body, began_ms)
+                await self._run_body(activation, turn, body, began_ms)
         except asyncio.CancelledError:
-            fail(turn.reply, self._cancelled(activation, turn))
+            fail(turn.reply, self._make_cancelled_error(activation, turn))
         except Exception as error:  # noqa: BLE001  # for the caller, without the turn's frames and objects
             fail(turn.reply, error.with_traceback(None))
         else:
@@ -202,23 +204,27 @@ class TurnExecutor:
             activation.last_used_ms = max(began_ms, turn.stepped_ms)
         elif activation.has_only_timers(self._clock.now_ms()):  # `_close_idle` skips actors whose turn runs
             self.begin_closing(activation, DeactivationReason.IDLE)
-        self._turn_ended(activation, turn)
+        self._on_turn_ended(activation, turn)
 
-    async def _work(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
+    async def _run_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
         """Activate the actor if need be, and run `body`."""
         if not activation.activated:
             await self._activate(activation, turn)
             began_ms = self._clock.now_ms()
         if turn.over or (
-            turn.deadline_ms is not None and began_ms >= turn.deadline_ms and not self._was_debugged(turn)
+            turn.deadline_ms is not None and began_ms >= turn.deadline_ms and not self._extend_after_breakpoint(turn)
         ):
-            raise self._too_late(turn)  # the event loop or `on_activate` took too long since the turn was admitted
+            raise self._make_deadline_error(
+                turn
+            )  # the event loop or `on_activate` took too long since the turn was admitted
         if not self._admission.gate_open(activation, began_ms):
-            raise self._moved(turn)
+            raise self._make_moved_error(turn)
         turn.began = True
         failed = None
         try:
-            await watched(activation.keeping(turn, body()), turn, began_ms, self._clock, self._limit)
+            await monitor_stalls(
+                activation.wrap_with_save(turn, body()), turn, began_ms, self._clock, self._arm_deadline
+            )
         except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the turn was ended from outside
             failed = self._failures.convert(ActorFailedError, turn, error)
         finally:
@@ -227,7 +233,7 @@ class TurnExecutor:
         if failed is not None:
             raise failed
 
-    def _limit(self, turn: Turn) -> None:
+    def _arm_deadline(self, turn: Turn) -> None:
         """Start the timer for the call's deadline, as the turn waits for something. Most turns never do. The turn of an
         actor's timer has no deadline, and is only logged if it lasts long."""
         if turn.timer is None and turn.deadline_ms is not None:
@@ -238,19 +244,19 @@ class TurnExecutor:
             warn = partial(self._warnings.warn, text, turn=turn.name, ms=OVERDUE_MS)
             turn.timer = asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, warn)
 
-    def _was_debugged(self, turn: Turn) -> bool:
+    def _extend_after_breakpoint(self, turn: Turn) -> bool:
         """At a turn's deadline: under `callboard dev`, give the turn the time of a whole call after the last stall of
         its event loop, as at a breakpoint. Returns whether the turn has a new deadline."""
         now_ms = self._clock.now_ms()
-        stalls = recent_stalls(now_ms) if self._placement.is_debugged else []
+        stalls = list_recent_stalls(now_ms) if self._placement.is_debugged else []
         if not stalls or stalls[-1].ended_ms <= turn.since_ms:
             return False
         deadline_ms = stalls[-1].ended_ms + self._call_timeout_ms
         return deadline_ms > now_ms and turn.extend(deadline_ms)
 
     def _expire(self, turn: Turn) -> None:
-        if self._was_debugged(turn):
-            self._limit(turn)
+        if self._extend_after_breakpoint(turn):
+            self._arm_deadline(turn)
             return
         if turn.began:
             text = f"{turn.name} still ran at the call's deadline, and was cancelled"
@@ -260,13 +266,13 @@ class TurnExecutor:
             fail(turn.reply, OutcomeUnknownError(text))
             asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, self._check_ended, turn)
         else:
-            fail(turn.reply, self._too_late(turn))
-        turn.give_up()
+            fail(turn.reply, self._make_deadline_error(turn))
+        turn.abandon()
 
     async def _activate(self, activation: Activation, turn: Turn) -> None:
         if activation.closing is not None or not self._admission.gate_open(activation, self._clock.now_ms()):
-            raise self._moved(turn)
-        self._limit(turn)
+            raise self._make_moved_error(turn)
+        self._arm_deadline(turn)
         failed, before = None, copy_context()
         try:
             if activation.attribute is not None:
@@ -275,12 +281,16 @@ class TurnExecutor:
                         self.begin_closing(activation, DeactivationReason.IDLE)
                         return
                     await activation.attribute.load(rewrite=self._table.has_late_write(activation.key))
-            await self._run_hook(turn, "on_activate", activation.keeping(turn, activation.actor.on_activate()), HOOK_MS)
+            await self._run_hook(
+                turn, "on_activate", activation.wrap_with_save(turn, activation.actor.on_activate()), HOOK_MS
+            )
         except BaseException as error:  # noqa: BLE001  # as above
             self.begin_closing(activation, DeactivationReason.IDLE)
             failed = self._failures.convert(ActivationFailedError, turn, error)
         if failed is not None:
-            raise failed if self._admission.gate_open(activation, self._clock.now_ms()) else self._moved(turn)
+            raise (
+                failed if self._admission.gate_open(activation, self._clock.now_ms()) else self._make_moved_error(turn)
+            )
         for variable, value in copy_context().items():  # without those of this turn, such as its span
             if variable not in before or before[variable] is not value:
                 activation.variables.run(variable.set, value)
@@ -295,16 +305,16 @@ class TurnExecutor:
             self._warnings.warn(text, turn=turn.name, ms=OVERDUE_MS)
             turn.cancel()
 
-    def _too_late(self, turn: Turn) -> NotServedError:
+    def _make_deadline_error(self, turn: Turn) -> NotServedError:
         return NotServedError(f"{turn.name} had not begun at the call's deadline")
 
-    def _moved(self, turn: Turn) -> NotOwnerError:
+    def _make_moved_error(self, turn: Turn) -> NotOwnerError:
         return NotOwnerError(f"{turn.name} did not begin: its host may not serve the actor any more")
 
-    def _cancelled(self, activation: Activation, turn: Turn) -> NotOwnerError | OutcomeUnknownError:
+    def _make_cancelled_error(self, activation: Activation, turn: Turn) -> NotOwnerError | OutcomeUnknownError:
         """Return the error that the caller gets after this host cancelled the turn."""
         if not turn.began:
-            return self._moved(turn)
+            return self._make_moved_error(turn)
         cause = "its activation ended" if activation.closing in STAYING else "the actor has moved to another host"
         if self.is_leaving:
             cause = "its host stops"
@@ -313,7 +323,7 @@ class TurnExecutor:
         cause = cause if activation.cancelled_ms is None else "an operator cancelled the turn"
         return OutcomeUnknownError(f"{turn.name} was cancelled: {cause}")
 
-    def _turn_ended(self, activation: Activation, turn: Turn) -> None:
+    def _on_turn_ended(self, activation: Activation, turn: Turn) -> None:
         if turn in activation.beside:
             del activation.beside[turn]
             if activation.closing is not None and activation.running is None:
@@ -361,7 +371,7 @@ class TurnExecutor:
         turn.reply = activation.loop.create_future()
         self._start(activation, turn, do_nothing)
 
-    async def _last_turn(self, activation: Activation, turn: Turn) -> None:
+    async def _deactivate(self, activation: Activation, turn: Turn) -> None:
         """Run `on_deactivate`, if the actor was activated and its host still has the right."""
         if (
             not activation.activated
@@ -371,7 +381,7 @@ class TurnExecutor:
             return
         ends_ms = activation.last_turn_ends_ms
         try:
-            last = activation.keeping(turn, activation.actor.on_deactivate(activation.closing))
+            last = activation.wrap_with_save(turn, activation.actor.on_deactivate(activation.closing))
             await self._run_hook(turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - turn.since_ms)
         except BaseException as error:  # noqa: BLE001  # an actor does not end its host
             self._failures.record(turn, error)
@@ -380,7 +390,7 @@ class TurnExecutor:
         """Run a hook of an actor. Cancel it after `limit_ms`, and raise a TimeoutError that says so."""
         try:
             async with TimeLimit(limit_ms / 1000) as limit:
-                await watched(hook, turn, self._clock.now_ms(), self._clock, self._limit)
+                await monitor_stalls(hook, turn, self._clock.now_ms(), self._clock, self._arm_deadline)
         except TimeoutError as error:
             if not limit.expired():
                 raise

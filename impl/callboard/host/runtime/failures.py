@@ -8,7 +8,7 @@ from callboard.host.actor.turn import Turn
 from callboard.host.common.errors import ActorFailedError
 from callboard.host.common.limits import Figures
 from callboard.host.common.logs import TurnWarnings
-from callboard.host.common.remote_errors import raised, text_of
+from callboard.host.common.remote_errors import format_message, serialize_exception
 
 
 class TurnFailures:
@@ -22,7 +22,7 @@ class TurnFailures:
         """Return the error that the caller gets after the actor raised `error`. It has a copy of `error`, also within
         one process: raise it outside of `except`, or Python adds the original. Raises what `record` does."""
         text = self.record(turn, error)
-        return kind(type(error).__name__, text, raised(error, text))
+        return kind(type(error).__name__, text, serialize_exception(error, text))
 
     def record(self, turn: Turn, error: BaseException) -> str:
         """Log an exception that an actor raised, and return its text. Raises it again if it ends the turn from outside:
@@ -35,7 +35,9 @@ class TurnFailures:
         if isinstance(error, GeneratorExit) and (task is None or asyncio.current_task(task.get_loop()) is not task):
             raise error
         self._figures.types[turn.key.actor_type].methods[turn.method].failed += 1
-        self._warnings.failed(turn.name, error)
+        self._warnings.log_failure(turn.name, error)
         if isinstance(error, asyncio.CancelledError):
-            return text_of(error) or "code in the actor cancelled the turn's task, or a task that the turn awaited"
-        return text_of(error)
+            return (
+                format_message(error) or "code in the actor cancelled the turn's task, or a task that the turn awaited"
+            )
+        return format_message(error)

@@ -1,8 +1,8 @@
 """Applies changes of slot ownership to activations.
 
 When a slot moves, `stop_admitting` lets running turns finish; callers of waiting ones retry at the new owner. If
-turns take too long, `retained` moves all actors but the busy ones, or `cancel` cancels the turns. When a lease is
-about to end, `cancel` comes first. Last comes `ended`: the gate is shut, and turns that still run are cut off.
+turns take too long, `retain` moves all actors but the busy ones, or `cancel` cancels the turns. When a lease is
+about to end, `cancel` comes first. Last comes `drop_slots`: the gate is shut, and turns that still run are cut off.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from callboard.core.hosts.host_events import (
 from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.common.limits import Figures, RuntimeLimits
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import NAMED_MAX, Activation, describe_turns
 from callboard.host.runtime.admission import Placement, iter_slots
 from callboard.host.runtime.early_calls import EarlyCalls
@@ -35,7 +35,7 @@ from callboard.host.runtime.reminders.scanner import ReminderScanner
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 MOVED_NAMED_MAX = 100
 """The most turns of moved actors that a host reports to operators."""
@@ -71,7 +71,7 @@ class Handoff:
         """Former rights to slots, each kept alive only by actors whose last turn still runs here, with the timer that
         cancels these turns."""
 
-    def granted(self, effect: Granted) -> None:
+    def handle_grant(self, effect: Granted) -> None:
         """Begin to serve these slots."""
         self._draining.difference_update(iter_slots(effect.spans))
         self._scanner.add_spans(effect.spans)
@@ -81,7 +81,7 @@ class Handoff:
         """Let the turns in these slots end, deactivate the actors, and report each slot that is empty."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEAVING if self._executor.is_leaving else DeactivationReason.MOVED
-        here = self._in(effect.spans, TurnsOf.DRAINING)
+        here = self._select_activations(effect.spans, TurnsOf.DRAINING)
         occupied = {(activation.key.actor_type, activation.slot) for activation in here}
         self._draining |= occupied
         for activation in here:
@@ -95,21 +95,21 @@ class Handoff:
 
     def report_turns(self, effect: ReportTurns) -> None:
         """Report to the host's protocol which actors in these slots are still busy."""
-        for right in dict.fromkeys(each.right for each in self._in(effect.spans, TurnsOf.DRAINING)):
+        for right in dict.fromkeys(each.right for each in self._select_activations(effect.spans, TurnsOf.DRAINING)):
             self._report(right)
 
     def _report(self, right: Right) -> None:
         self._placement.handle(TurnsLeft(right, tuple(each.key.actor_id for each in self._table.list_under(right))))
 
-    def retained(self, effect: Retained) -> None:
+    def retain(self, effect: Retained) -> None:
         """This host has released a slot except for its busy actors: cancel their turns after `retain_ms`."""
         right = effect.right
         self._draining.discard((right.actor_type, right.slot))
-        self._cancel_retained_in(right, self._limits.retain_ms)
+        self._schedule_cancellation(right, self._limits.retain_ms)
         turns = ", ".join(each.turn_name for each in self._table.list_under(right)[:NAMED_MAX])
         log.info("actors move when their turns are over, and the others of their slot now", turns=turns)
 
-    def _cancel_retained_in(self, right: Right, delay_ms: int) -> None:
+    def _schedule_cancellation(self, right: Right, delay_ms: int) -> None:
         self._retained[right] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._cancel_retained, right)
 
     def _cancel_retained(self, right: Right) -> None:
@@ -118,9 +118,9 @@ class Handoff:
         for activation in self._table.list_under(right):
             log.warning("an actor has moved, and its turn is cancelled: it took too long", turn=activation.turn_name)
             self._figures.cancelled += activation.cancel()
-        self._cancel_retained_in(right, CANCEL_AGAIN_MS)
+        self._schedule_cancellation(right, CANCEL_AGAIN_MS)
 
-    def moved_turns(self) -> list[tuple[str, str, str, int]]:
+    def list_moved_turns(self) -> list[tuple[str, str, str, int]]:
         """Turns that still run here although their actors have moved, the longest first: actor type and id, method, and
         milliseconds since it began."""
         now_ms = self._clock.now_ms()
@@ -148,7 +148,7 @@ class Handoff:
     def cancel(self, effect: CancelTurns) -> None:
         """Cancel the turns that still run in these slots. In activations that are ending, `on_deactivate` then has half
         of the time until the gate shuts."""
-        now, activations = self._clock.now_ms(), self._in(effect.spans, effect.turns_of)
+        now, activations = self._clock.now_ms(), self._select_activations(effect.spans, effect.turns_of)
         turns = describe_turns(activations)
         for activation in activations:
             if activation.closing is not None:  # the others live on if the lease is renewed after all
@@ -159,19 +159,19 @@ class Handoff:
         if turns:
             log.warning("turns are cancelled: their time in this host is over", turns=turns)
 
-    def ended(self, effect: Ended) -> None:
+    def drop_slots(self, effect: Ended) -> None:
         """The gate of these slots is shut: cancel running turns, and drop the activations without `on_deactivate`."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEASE if effect.reason is EndReason.LEASE else DeactivationReason.MOVED
         turns_of = TurnsOf.DRAINING if effect.reason is EndReason.RELEASED else TurnsOf.ALL
-        for activation in self._in(effect.spans, turns_of):
+        for activation in self._select_activations(effect.spans, turns_of):
             activation.closing = reason
             activation.cancel()
             self._table.remove(activation)
         self._draining.difference_update(iter_slots(effect.spans))
         self._early.wake()
 
-    def _in(self, spans: Iterable[SlotRun], turns_of: TurnsOf) -> list[Activation]:
+    def _select_activations(self, spans: Iterable[SlotRun], turns_of: TurnsOf) -> list[Activation]:
         here = self._table.list_in(spans)
         return [each for each in here if turns_of is TurnsOf.ALL or each.right not in self._retained]
 

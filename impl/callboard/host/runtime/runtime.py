@@ -92,7 +92,7 @@ class Runtime:
         self._access = StoreAccess(
             store=store, clock=clock, figures=self.figures, admission=self.admission, executor=self.executor
         )
-        self._timers = Timers(self.executor.own_turn, limits.timers_per_actor_max)
+        self._timers = Timers(self.executor.run_internal_turn, limits.timers_per_actor_max)
         self.reminders = Reminders(
             namespace=namespace,
             types=frozenset(name for name, kind in kinds.items() if kind.has_reminders),
@@ -133,19 +133,19 @@ class Runtime:
         match effect:
             case Granted():
                 self._access.handle_grant(effect)
-                self.handoff.granted(effect)
+                self.handoff.handle_grant(effect)
             case StopAdmitting():
                 self.handoff.stop_admitting(effect)
             case ReportTurns():
                 self.handoff.report_turns(effect)
             case Retained():
-                self.handoff.retained(effect)
+                self.handoff.retain(effect)
             case CancelTurns():
                 self.handoff.cancel(effect)
             case CancelTurn(actor_type, actor_id):
                 self.handoff.cancel_turn(actor_type, actor_id)
             case Ended():
-                self.handoff.ended(effect)
+                self.handoff.drop_slots(effect)
             case TableInstalled() | LeaseRenewed() | Stopped():
                 self.early.wake()
 
@@ -154,7 +154,7 @@ class Runtime:
         self.executor.begin_leaving()
         self.table.close()
         self.early.wake()
-        self._warnings.minute_over()
+        self._warnings.flush()
         await self._timers.close()
         await self.reminders.close()
         await self.executor.close()

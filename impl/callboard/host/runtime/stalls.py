@@ -13,11 +13,11 @@ from attrs import define, field, frozen
 
 from callboard.core.hosts.leases import BLOCKED_MS
 from callboard.host.actor.turn import Turn
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.system import Clock, System
 from callboard.util.forks import end_forked
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 _ENDED = object()
 STALLS_KEPT = 100
@@ -60,17 +60,17 @@ class Stalls:
 _of_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, Stalls] = WeakKeyDictionary()
 
 
-def stalls_of_loop() -> Stalls:
+def get_loop_stalls() -> Stalls:
     """The stalls of the running event loop, which several hosts may share."""
     return _of_loops.setdefault(asyncio.get_running_loop(), Stalls())
 
 
-def recent_stalls(now_ms: int) -> list[Stall]:
+def list_recent_stalls(now_ms: int) -> list[Stall]:
     """The running event loop's stalls within STALLS_KEPT_MS, the oldest first."""
-    return [each for each in stalls_of_loop().newest if 0 <= now_ms - each.ended_ms < STALLS_KEPT_MS]
+    return [each for each in get_loop_stalls().newest if 0 <= now_ms - each.ended_ms < STALLS_KEPT_MS]
 
 
-class LateTimers:
+class StallDetector:
     """Notices stalls outside of turns by a timer of the host, and tells their causes apart by the processor time."""
 
     def __init__(self, system: System) -> None:
@@ -80,7 +80,7 @@ class LateTimers:
         self._usual_share = 0.0
         """Of a processor, between the last two timers that were on time."""
 
-    def fired(self, due_ms: int, host: str) -> None:
+    def record_tick(self, due_ms: int, host: str) -> None:
         """Log and remember a stall if the timer fired BLOCKED_MS late or later, and no turn was the cause."""
         now_ms, total_ms = self._system.clock.now_ms(), 1000 * self._system.processor_s()
         before_ms, used_ms = self._fired_ms, total_ms - self._used_ms
@@ -91,7 +91,7 @@ class LateTimers:
         if late_ms < BLOCKED_MS:
             self._usual_share = used_ms / max(1, now_ms - before_ms)
             return
-        stalls = stalls_of_loop()
+        stalls = get_loop_stalls()
         if stalls.newest and stalls.newest[-1].cause == "turn" and stalls.newest[-1].ended_ms > due_ms:
             return
         used_ms = min(late_ms, max(0.0, used_ms - self._usual_share * (due_ms - before_ms)))
@@ -102,13 +102,13 @@ class LateTimers:
             host=host,
             at_least_seconds=round(late_ms / 1000, 1),  # the stall may have begun before the timer was due
             processor_seconds=round(used_ms / 1000, 1),
-            times_in_10_minutes=len(recent_stalls(now_ms)),
+            times_in_10_minutes=len(list_recent_stalls(now_ms)),
             cause=CAUSES[cause],
         )
 
 
 @types.coroutine
-def watched(
+def monitor_stalls(
     work: Awaitable[None], turn: Turn, now_ms: int, clock: Clock, waits: Callable[[Turn], None]
 ) -> Generator[Any, Any, None]:
     """Await `work` of a turn, and log it if it runs for BLOCKED_MS or longer between two waits. Calls `waits` each time
@@ -125,7 +125,7 @@ def watched(
             turn.stepped_ms = clock.now_ms()
             if turn.stepped_ms - now_ms >= BLOCKED_MS:
                 method = f"{turn.key.actor_type}.{turn.method}"
-                stalls_of_loop().add(Stall(turn.stepped_ms, turn.stepped_ms - now_ms, "turn", method))
+                get_loop_stalls().add(Stall(turn.stepped_ms, turn.stepped_ms - now_ms, "turn", method))
                 text = "a turn held the event loop, so that its host did nothing else (asyncio.to_thread avoids that)"
                 log.warning(text, turn=turn.name, ms=turn.stepped_ms - now_ms)
         if waits_for is _ENDED:

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from attrs import define, field
 
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.system import Clock
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 STEP_MS = 2_000
 """A host follows smaller changes of its wall clock at once."""
@@ -50,10 +50,10 @@ class SteadyClock:
             self._doubted = offset_ms, now_ms
             ahead_s = round((offset_ms - self._offset_ms) / 1000)
             log.warning("the clock has jumped: reminders follow it only if it stays so", ahead_s=ahead_s)
-            self._check_soon()
+            self._schedule_check()
         return now_ms + self._offset_ms
 
-    def _check_soon(self) -> None:
+    def _schedule_check(self) -> None:
         self.close()
         self._check = asyncio.get_running_loop().call_later(CLOCK_CHECK_MS / 1000, self._follow)
 
@@ -63,7 +63,7 @@ class SteadyClock:
             return
         offset_ms, doubted_ms = self._doubted
         if self.clock.now_ms() - doubted_ms < min(DOUBT_MS, doubted_ms - self._since_ms):
-            self._check_soon()
+            self._schedule_check()
             return
         log.warning("the clock has stayed as it was set: reminders follow it now")
         self._offset_ms, self._since_ms, self._doubted = offset_ms, doubted_ms, None

@@ -10,14 +10,14 @@ from callboard.core.state.versions import COUNTER_BITS
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, StoreUnavailableError
 from callboard.host.common.limits import Figures
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.stores.base import StateStore
 from callboard.system import Clock
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 Result = TypeVar("Result")
 
@@ -36,7 +36,7 @@ class StoreAccess:
         self._refused_generation: int | None = None
         """The generation whose fences the store refuses, because another cluster has taken the store."""
 
-    def store_at_gate(self, activation: Activation) -> StateStore:
+    def get_checked_store(self, activation: Activation) -> StateStore:
         """Return the store, for one access now. Raises OutcomeUnknownError if the gate is shut, StoreError if the
         activation has ended or the actor has deleted its state."""
         self._admission.pass_gate(activation, self._clock.now_ms())

@@ -94,12 +94,12 @@ class ActivationTable:
         """The actor's activation under this right, made if there is none. It may be about to end."""
         activation = self._activations.get((kind.name, actor_id))
         if activation is None:
-            return self._make(kind, actor_id, slot, right)
+            return self._create(kind, actor_id, slot, right)
         if activation.right is not right:
             raise NotOwnerError(f"{activation.name} has moved away and back, and still ends its last turn")
         return activation
 
-    def _make(self, kind: ActorType, actor_id: str, slot: int, right: Right) -> Activation:
+    def _create(self, kind: ActorType, actor_id: str, slot: int, right: Right) -> Activation:
         if len(self._activations) >= self._limits.activations_max:
             raise BusyError(f"this host has {len(self._activations)} activations, the most allowed")
         key = ActorKey(self._namespace, kind.name, actor_id)
@@ -117,7 +117,7 @@ class ActivationTable:
         self._activations[kind.name, actor_id] = activation
         self._by_slot.setdefault((kind.name, slot), {})[activation] = None
         figures.active += 1
-        self._look_for_idle(kind.actor_class.idle_timeout_ms)
+        self._schedule_idle_check(kind.actor_class.idle_timeout_ms)
         return activation
 
     def refuse_waiting(self, activation: Activation) -> None:
@@ -151,7 +151,7 @@ class ActivationTable:
             self._by_slot.pop(place, None)
         self._on_removed(activation)
 
-    def _look_for_idle(self, in_ms: int) -> None:
+    def _schedule_idle_check(self, in_ms: int) -> None:
         """Plan to look for idle activations in `in_ms`, unless an earlier look is planned."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + max(in_ms, self._limits.idle_check_ms) / 1000
@@ -173,7 +173,7 @@ class ActivationTable:
             else:  # a long turn or stream, which must not cause a look through all activations every few seconds
                 left_ms.append(timeout_ms)
         if left_ms:
-            self._look_for_idle(min(left_ms))
+            self._schedule_idle_check(min(left_ms))
 
     def close(self) -> None:
         """Stop idle eviction, and mark the table as closed to new calls. Idempotent."""

@@ -10,11 +10,11 @@ from typing import Any
 from attrs import define, field
 
 from callboard.host.common.errors import ActorFailedError, CallError, NotOwnerError
-from callboard.host.common.logs import library_logger
-from callboard.host.common.validation import number_problem
+from callboard.host.common.logs import get_logger
+from callboard.host.common.validation import find_number_problem
 from callboard.host.runtime.activation import Activation
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 AGAIN_MS = 200
 """A timer without a period waits so long for its next attempt, if its turn could not begin."""
@@ -22,21 +22,21 @@ AGAIN_MS = 200
 
 @define(eq=False)
 class Timers:
-    """Starts timers. `own_turn`: see `TurnExecutor.own_turn`. `per_actor_max`: the most timers of one actor.
+    """Starts timers. `run_internal_turn`: see `TurnExecutor`. `per_actor_max`: the most timers of one actor.
 
     A periodic timer starts anew when its turn is over, so that its turns never pile up. If no turn may begin when the
     timer fires (the lease is nearly over), that turn is left out; a timer without a period tries again after AGAIN_MS.
     """
 
-    own_turn: Callable[[Activation, str, Callable[[], Awaitable[None]]], Awaitable[None]]
+    run_internal_turn: Callable[[Activation, str, Callable[[], Awaitable[None]]], Awaitable[None]]
     per_actor_max: int
     _firing: set[asyncio.Task[None]] = field(init=False, factory=set)
 
     def start(
         self, activation: Activation, name: str, callback: Callable[[], Any], due_ms: int, period_ms: int | None
     ) -> None:
-        problem = number_problem("due_ms", due_ms, 0) or (
-            period_ms is not None and number_problem("period_ms", period_ms, 1)
+        problem = find_number_problem("due_ms", due_ms, 0) or (
+            period_ms is not None and find_number_problem("period_ms", period_ms, 1)
         )
         if problem:
             raise ValueError(f"timer {name!r} of {activation.key}: {problem}")
@@ -81,7 +81,7 @@ class Timers:
                 await result
 
         try:
-            await self.own_turn(activation, f"timer {name!r}", body)
+            await self.run_internal_turn(activation, f"timer {name!r}", body)
         except NotOwnerError:
             again_ms = period_ms or AGAIN_MS
         except ActorFailedError:

@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from callboard.host.serialization.type_hints import Shape, is_a, is_model, shape_of
+from callboard.host.serialization.type_hints import Shape, build_shape, is_model, is_subclass
 
 Payload = bytes | msgspec.Raw
 SIMPLE: tuple[Any, ...] = (str, int, float)
@@ -43,7 +43,7 @@ def encode(value: Any) -> bytes:
     try:
         return _encode(value)
     except OverflowError:
-        return _with_large_numbers(value, _plain)
+        return _encode_large_integers(value, _to_plain)
 
 
 def encode_message(value: Any) -> bytes:
@@ -52,17 +52,17 @@ def encode_message(value: Any) -> bytes:
     try:
         return _encode_message(value)
     except OverflowError:
-        return _with_large_numbers(value, _plain_in_message)
+        return _encode_large_integers(value, _to_plain_in_message)
 
 
-def decoder(shape: Shape) -> Callable[[Payload], Any]:
+def make_decoder(shape: Shape) -> Callable[[Payload], Any]:
     """Return a function that decodes values of an annotation, and raises an exception if a payload does not fit.
 
     Raises TypeError if the annotation cannot be decoded: a union whose members look alike, for instance.
     """
-    if pydantic_decodes(shape):
-        return lambda payload: _validated(shape.annotation, decode_plain(payload))
-    typed = msgspec.msgpack.Decoder(shape.annotation, dec_hook=_make_object, ext_hook=_from_extension).decode
+    if needs_pydantic(shape):
+        return lambda payload: _validate(shape.annotation, decode_plain(payload))
+    typed = msgspec.msgpack.Decoder(shape.annotation, dec_hook=_make_object, ext_hook=_decode_extension).decode
 
     def decode(payload: Payload) -> Any:
         try:
@@ -75,24 +75,24 @@ def decoder(shape: Shape) -> Callable[[Payload], Any]:
     return decode
 
 
-def decoder_of_parts(annotation: Any) -> Callable[[Payload], Any]:
+def make_shallow_decoder(annotation: Any) -> Callable[[Payload], Any]:
     """Return a function that decodes a list or a dict, but leaves its items encoded (`msgspec.Raw`)."""
-    return msgspec.msgpack.Decoder(annotation, ext_hook=_from_extension).decode
+    return msgspec.msgpack.Decoder(annotation, ext_hook=_decode_extension).decode
 
 
-def pydantic_decodes(shape: Shape) -> bool:
+def needs_pydantic(shape: Shape) -> bool:
     """Whether pydantic decodes the whole annotation, because msgspec cannot, as with a union of models or
     `AwareDatetime`, or would ignore a rule of pydantic."""
-    parts = list(shape.within(models=False))
-    own = [each.kind for each in parts if is_of_pydantic(each.kind)]
+    parts = list(shape.walk(models=False))
+    own = [each.kind for each in parts if has_pydantic_schema(each.kind)]
     if all(map(is_model, own)) and not any(map(has_pydantic_rules, parts)):
-        if not own and not any(is_of_pydantic(mark) for each in parts for mark in each.metadata):
+        if not own and not any(has_pydantic_schema(mark) for each in parts for mark in each.metadata):
             return False
         with suppress(TypeError):
             msgspec.msgpack.Decoder(shape.annotation)
             return False
     try:
-        adapter(shape.annotation)
+        get_adapter(shape.annotation)
     except Exception:  # noqa: BLE001  # the annotation has a class of attrs or msgspec, too
         return False
     return True
@@ -112,35 +112,35 @@ def _is_rule(mark: Any) -> bool:
     if kind.__name__ in _ENCODED_INPUT or kind.__name__.endswith("Serializer"):
         return False
     is_constraint = any(base.__module__ in ("annotated_types", "pydantic._internal._fields") for base in kind.__mro__)
-    return is_constraint or is_of_pydantic(mark)
+    return is_constraint or has_pydantic_schema(mark)
 
 
-def is_of_pydantic(kind: Any) -> bool:
+def has_pydantic_schema(kind: Any) -> bool:
     """Whether a class tells pydantic how its values are made."""
     return hasattr(kind, "__get_pydantic_core_schema__") and "pydantic" in sys.modules
 
 
-def adapter(annotation: Any) -> Any:
+def get_adapter(annotation: Any) -> Any:
     """Pydantic's `TypeAdapter`. Only annotations of pydantic need one, so the application has imported pydantic."""
     try:
-        return _adapter(annotation)
+        return _create_adapter(annotation)
     except TypeError:  # metadata without a hash
-        return _adapter.__wrapped__(annotation)
+        return _create_adapter.__wrapped__(annotation)
 
 
 @cache
-def _adapter(annotation: Any) -> Any:
+def _create_adapter(annotation: Any) -> Any:
     return sys.modules["pydantic"].TypeAdapter(annotation)
 
 
-def text_about(name: str, error: BaseException | str) -> str:
+def format_error(name: str, error: BaseException | str) -> str:
     """The error's text, with `name` in place of the `$` by which msgspec calls the whole value."""
     return str(error).replace("`$", f"`{name}")
 
 
-def _validated(annotation: Any, plain: Any) -> Any:
+def _validate(annotation: Any, plain: Any) -> Any:
     """Have pydantic make a value. It is not `strict`, because times and decimal numbers arrive as text."""
-    validator = annotation.__pydantic_validator__ if is_model(annotation) else adapter(annotation)
+    validator = annotation.__pydantic_validator__ if is_model(annotation) else get_adapter(annotation)
     try:
         return validator.validate_python(plain, strict=False, by_alias=False, by_name=True)
     except sys.modules["pydantic"].ValidationError as error:  # whose own text has many lines, and secrets
@@ -151,20 +151,20 @@ def _validated(annotation: Any, plain: Any) -> Any:
 def _make_object(annotation: Any, plain: Any) -> Any:
     """Make a value of a type that msgspec does not know."""
     kind = get_origin(annotation) or annotation
-    if is_of_pydantic(kind):
-        return _validated(annotation, plain)
-    if not isinstance(plain, kind) and is_a(kind, TEXTS + SIMPLE):
+    if has_pydantic_schema(kind):
+        return _validate(annotation, plain)
+    if not isinstance(plain, kind) and is_subclass(kind, TEXTS + SIMPLE):
         return kind(plain)
     return plain  # msgspec refuses a value of another type
 
 
-def _plain(value: Any) -> Any:
+def _to_plain(value: Any) -> Any:
     """What msgspec can encode in place of a value that it cannot."""
-    return _plain_maker(value.__class__)(value)
+    return _make_converter(value.__class__)(value)
 
 
-def _plain_in_message(value: Any) -> Any:
-    plain = _plain(value)
+def _to_plain_in_message(value: Any) -> Any:
+    plain = _to_plain(value)
     if is_model(type(value)) and not value.__pydantic_root_model__:
         given, fields = value.__pydantic_fields_set__, value.__pydantic_fields__
         return {
@@ -176,10 +176,10 @@ def _plain_in_message(value: Any) -> Any:
 
 
 @cache
-def _plain_maker(kind: Any) -> Callable[[Any], Any]:
-    """The function that `_plain` uses for the objects of a class. A large state has thousands of one class."""
+def _make_converter(kind: Any) -> Callable[[Any], Any]:
+    """The function that `_to_plain` uses for the objects of a class. A large state has thousands of one class."""
     if is_model(kind):
-        return _fields_maker(kind)
+        return _make_field_getter(kind)
     if kind is re.Pattern:
         return lambda value: msgspec.msgpack.Ext(_PATTERN, _encode((value.pattern, value.flags)))
     if hasattr(kind, "get_secret_value"):
@@ -193,19 +193,19 @@ def _plain_maker(kind: Any) -> Callable[[Any], Any]:
         return str
     if kind is deque:
         return list
-    if is_of_pydantic(kind):
-        return partial(adapter(kind).dump_python, mode="json")
+    if has_pydantic_schema(kind):
+        return partial(get_adapter(kind).dump_python, mode="json")
     return _refuse
 
 
-def _fields_maker(model: Any) -> Callable[[Any], Any]:
+def _make_field_getter(model: Any) -> Callable[[Any], Any]:
     """The function that returns the fields of an object of a pydantic model."""
-    parts = shape_of(model).parts
+    parts = build_shape(model).parts
     dumps = {
-        name: partial(adapter(part.annotation).dump_python, round_trip=True, by_alias=False, warnings=False)
+        name: partial(get_adapter(part.annotation).dump_python, round_trip=True, by_alias=False, warnings=False)
         for name, part in parts.items()
-        if any(type(mark).__name__ in _ENCODED_INPUT for each in part.within(models=False) for mark in each.metadata)
-        or any(getattr(kind, "__name__", "") == "Json" and is_of_pydantic(kind) for kind in part.kinds)
+        if any(type(mark).__name__ in _ENCODED_INPUT for each in part.walk(models=False) for mark in each.metadata)
+        or any(getattr(kind, "__name__", "") == "Json" and has_pydantic_schema(kind) for kind in part.kinds)
     }
     names, is_root = parts.keys(), model.__pydantic_root_model__
     is_usual = not dumps and not is_root and model.model_config.get("extra") != "allow"
@@ -228,7 +228,7 @@ def _refuse(value: Any) -> Any:
     raise TypeError(f"values of type {type(value).__qualname__} cannot be encoded")
 
 
-def _with_large_numbers(value: Any, hook: Callable[[Any], Any]) -> bytes:
+def _encode_large_integers(value: Any, hook: Callable[[Any], Any]) -> bytes:
     """Encode a value that has whole numbers beyond the 64 bits of msgpack."""
 
     def extended(part: Any) -> Any:
@@ -250,7 +250,7 @@ class _Key:
         self.plain = plain
 
 
-def _from_extension(code: int, content: memoryview) -> Any:
+def _decode_extension(code: int, content: memoryview) -> Any:
     if code == _LARGE_NUMBER:
         return int.from_bytes(content, signed=True)
     if code == _PATTERN:
@@ -258,7 +258,7 @@ def _from_extension(code: int, content: memoryview) -> Any:
     return msgspec.msgpack.Ext(code, bytes(content))
 
 
-_encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode
-_encode_message = msgspec.msgpack.Encoder(enc_hook=_plain_in_message).encode
-decode_plain = msgspec.msgpack.Decoder(ext_hook=_from_extension).decode
+_encode = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
+_encode_message = msgspec.msgpack.Encoder(enc_hook=_to_plain_in_message).encode
+decode_plain = msgspec.msgpack.Decoder(ext_hook=_decode_extension).decode
 """Decodes a value without an annotation: as dicts, lists, texts and numbers."""

@@ -24,25 +24,25 @@ import msgspec
 
 from callboard.host.serialization.encoding import (
     Payload,
-    decoder,
-    decoder_of_parts,
     encode,
     encode_message,
-    is_of_pydantic,
+    has_pydantic_schema,
+    make_decoder,
+    make_shallow_decoder,
 )
 from callboard.host.serialization.type_hints import (
     ANY,
     Shape,
-    attributes,
-    is_a,
+    build_shape,
+    get_attributes,
     is_model,
+    is_subclass,
     is_typed_dict,
-    shape_of,
-    type_arguments,
+    resolve_type_arguments,
 )
 
-_split_list = decoder_of_parts(list[msgspec.Raw])
-_split_dict = decoder_of_parts(dict[Any, msgspec.Raw])
+_split_list = make_shallow_decoder(list[msgspec.Raw])
+_split_dict = make_shallow_decoder(dict[Any, msgspec.Raw])
 _OWN_SCHEMA = ("__get_pydantic_core_schema__", "__get_validators__")
 _DECORATED = "PydanticDescriptorProxy"
 _ORDERED = (list, tuple, deque)
@@ -57,14 +57,14 @@ class Codec:
     """
 
     def __init__(self, annotation: Any, *, stored: bool = False) -> None:
-        self.shape = shape_of(annotation)
+        self.shape = build_shape(annotation)
         self.stored = stored
-        self.decode = decoder(self.shape)
+        self.decode = make_decoder(self.shape)
         self.encode: Callable[[Any], bytes] = encode if stored else encode_message
-        self.has_objects = any(each.has_fields for each in self.shape.within())
+        self.has_objects = any(each.has_fields for each in self.shape.walk())
         """Whether values may have fields that only another release knows."""
         self.needs_check = self.has_objects or any(
-            kind in (Any, time) or is_of_pydantic(kind) for kind in self.shape.kinds
+            kind in (Any, time) or has_pydantic_schema(kind) for kind in self.shape.kinds
         )
         """Whether a value that fits the annotation may still come back as another one."""
 
@@ -72,45 +72,50 @@ class Codec:
         """Raises an exception if the value, whose encoding is `payload`, would not come back equal. The text calls the
         value `$`."""
         back = self.decode(self.encode(value) if payload is None else payload)
-        problem = difference(value, back, self.shape, stored=self.stored)
+        problem = find_difference(value, back, self.shape, stored=self.stored)
         if problem is not None:
             raise TypeError(f"`${problem}")
 
     def check_change(self, value: Any, payload: Payload, former: Payload) -> None:
         """`check` for the parts of a value whose encoding differs from `former`, which has passed the check."""
-        self.check(_changed(value, self.shape, payload, former))
+        self.check(_extract_changes(value, self.shape, payload, former))
 
 
-def difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
+def find_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
     """Say where and how `back` differs from `value`: the path, a backtick, and the rest of a sentence. None if nowhere.
 
     An argument or a result may arrive as the type that its annotation names, a tuple as a list for instance. A state
     must keep its types, because the actor goes on with the value itself until it moves.
     """
-    named, shape, kind = shape.member(value), shape.member(back), type(value)
+    named, shape, kind = shape.find_member(value), shape.find_member(back), type(value)
     if time in shape.kinds and any(map(_loses_zone, value if isinstance(value, AbstractSet | Mapping) else (value,))):
         return "` has a time of day with a named zone, which would be lost: keep the ZoneInfo beside the time"
-    if _equality_suffices(shape.kinds, stored) and _equal(value, back):
+    if _equality_suffices(shape.kinds, stored) and _is_equal(value, back):
         return None
-    if kind in (dict, list) and _same_plain(value, back):
+    if kind in (dict, list) and _is_same_plain(value, back):
         return None
-    if _class_of(value) is not _class_of(back):
-        if shape.kind is not Any and isinstance(value, int | float | str | bytes) and _equal(value, back):
+    if _get_class(value) is not _get_class(back):
+        if shape.kind is not Any and isinstance(value, int | float | str | bytes) and _is_equal(value, back):
             return None
         is_container = isinstance(value, (*_ITEMS, Mapping)) and named is shape
-        if stored or attributes(value.__class__) or shape.kind is Any or (is_a(kind, named.kind) and not is_container):
-            return _other_type(value, back, shape)
+        if (
+            stored
+            or get_attributes(value.__class__)
+            or shape.kind is Any
+            or (is_subclass(kind, named.kind) and not is_container)
+        ):
+            return _describe_type_mismatch(value, back, shape)
         if not any(isinstance(value, family) and isinstance(back, family) for family in (Mapping, _ORDERED)):
             return None
     if stored and _loses_factory(value, back):
         advice = "annotate its values with Annotated[..., Field(default_factory=...)], and use that function"
         return f"` is a defaultdict, which would come back with another factory: use dict, or {advice}"
-    return _difference_of_parts(value, back, shape, stored=stored)
+    return _find_nested_difference(value, back, shape, stored=stored)
 
 
-def _difference_of_parts(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
+def _find_nested_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
     parts: list[tuple[Any, Any, Any]]
-    if (names := attributes(value.__class__)) is not None:
+    if (names := get_attributes(value.__class__)) is not None:
         extra = getattr(value, "__pydantic_extra__", None) or ()
         parts = [(name, getattr(value, name, None), getattr(back, name, None)) for name in (*names, *extra)]
     elif isinstance(value, Mapping):
@@ -124,14 +129,14 @@ def _difference_of_parts(value: Any, back: Any, shape: Shape, *, stored: bool) -
         if stored and getattr(value, "maxlen", None) != getattr(back, "maxlen", None):
             return "` is a deque, which would come back without its maxlen"
         parts = list(zip(count(), value, back))
-    elif _equal(value, back):
+    elif _is_equal(value, back):
         return None
     else:
         return f"` is {value!r:.60}, and would come back as {back!r:.60}"
     for key, part, part_back in parts:
-        problem = difference(part, part_back, shape.part(key), stored=stored)
+        problem = find_difference(part, part_back, shape.get_part(key), stored=stored)
         if problem is not None:
-            return _step(value, key) + problem
+            return _format_path_step(value, key) + problem
     return None
 
 
@@ -140,7 +145,7 @@ def _loses_factory(value: Any, back: Any) -> bool:
     if not isinstance(value, defaultdict) or value.default_factory in (None, back.default_factory):
         return False
     made = [each.default_factory() for each in (value, back) if each.default_factory]
-    return len(made) < 2 or difference(made[0], made[1], ANY, stored=True) is not None
+    return len(made) < 2 or find_difference(made[0], made[1], ANY, stored=True) is not None
 
 
 def _loses_zone(value: Any) -> bool:
@@ -148,7 +153,7 @@ def _loses_zone(value: Any) -> bool:
     return isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None
 
 
-def _same_plain(value: Any, back: Any) -> bool:
+def _is_same_plain(value: Any, back: Any) -> bool:
     """Whether two values are the same and have only Python's basic types: quick also for a megabyte of JSON."""
     try:
         return marshal.dumps(value, 2) == marshal.dumps(back, 2)  # version 2 does not note which parts are one object
@@ -156,7 +161,7 @@ def _same_plain(value: Any, back: Any) -> bool:
         return False
 
 
-def _class_of(value: Any) -> Any:
+def _get_class(value: Any) -> Any:
     """The class of a value. Pydantic makes a class for each `Page[int]`, whose objects are equal to those of `Page`."""
     return getattr(type(value), "__pydantic_generic_metadata__", {}).get("origin") or type(value)
 
@@ -168,7 +173,7 @@ def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
     (`_loses_zone`), and if a class compares only some fields, as by an id."""
     if Any in kinds or time in kinds or (stored and not kinds.isdisjoint((dict, Mapping, deque, defaultdict))):
         return False
-    classes = [kind for kind in kinds if isinstance(kind, type) and attributes(kind) is not None]
+    classes = [kind for kind in kinds if isinstance(kind, type) and get_attributes(kind) is not None]
     return not any(
         _has_own_equality(kind) or (is_model(kind) and kind.model_config.get("extra") == "allow")  # type: ignore[attr-defined]
         for kind in classes
@@ -186,7 +191,7 @@ def _has_own_equality(kind: type) -> bool:
     return not is_generated and not kind.__eq__.__module__.startswith("pydantic.")
 
 
-def _equal(value: Any, back: Any) -> bool:
+def _is_equal(value: Any, back: Any) -> bool:
     if isinstance(value, float | Decimal | complex) and repr(value) == repr(back):  # nan is not equal to itself
         return True
     if isinstance(value, datetime) and isinstance(back, datetime) and value.tzinfo and back.tzinfo:
@@ -197,41 +202,41 @@ def _equal(value: Any, back: Any) -> bool:
         return False
 
 
-def _other_type(value: Any, back: Any, shape: Shape) -> str:
-    own, other = attributes(value.__class__), attributes(back.__class__)
+def _describe_type_mismatch(value: Any, back: Any, shape: Shape) -> str:
+    own, other = get_attributes(value.__class__), get_attributes(back.__class__)
     if own is not None and other is not None and (lost := [name for name in own if name not in other]):
         return f".{lost[0]}` would be lost: the class that the annotation names has no such field"
     advice = ": annotate it with its type instead of Any" if shape.kind is Any else ""
     return f"` has type {type(value).__qualname__}, and would come back as {type(back).__qualname__}{advice}"
 
 
-def _step(container: Any, key: object) -> str:
+def _format_path_step(container: Any, key: object) -> str:
     return "[...]" if isinstance(container, _ITEMS) else f".{key}"
 
 
-def encoding_problem(value: Any, error: BaseException) -> str:
+def describe_encoding_error(value: Any, error: BaseException) -> str:
     """The text of an error that `encode` has raised, with the path of the part that it cannot encode."""
     path = ""
     while not isinstance(error, RecursionError):
-        names = attributes(value.__class__)
+        names = get_attributes(value.__class__)
         parts: Iterable[tuple[Any, Any]] = enumerate(value) if isinstance(value, _ITEMS) else ()
         if names is not None or isinstance(value, Mapping):
             parts = value.items() if names is None else ((name, getattr(value, name, None)) for name in names)
         failing = next(((key, part) for key, part in parts if not can_encode(part)), None)
         if failing is None or len(path) > 200:
             return f"{error} - at `${path}`" if path else str(error)
-        path, value = path + _step(value, failing[0]), failing[1]
+        path, value = path + _format_path_step(value, failing[0]), failing[1]
     return "it has itself as a part, or is nested too deeply"
 
 
 def takes_any_attribute(kind: Any) -> bool:
     """Whether objects of this class accept attributes that are no fields. False if the class has `__post_init__`."""
-    if attributes(kind) is None or is_model(kind):
+    if get_attributes(kind) is None or is_model(kind):
         return False
     return bool(kind.__dictoffset__) and not _checks_itself(kind)
 
 
-def stray_attribute(value: Any) -> str | None:
+def find_stray_attribute(value: Any) -> str | None:
     """Return a message about the first nested object that has an attribute which is no field, such as a misspelt one.
     The message begins with the attribute's path. None if there is no such object."""
     parts: Iterable[tuple[Any, Any]] = ()
@@ -239,17 +244,21 @@ def stray_attribute(value: Any) -> str | None:
         parts = value.items()
     elif isinstance(value, _ORDERED):
         parts = enumerate(value)
-    elif (names := attributes(value.__class__)) and not _checks_itself(value.__class__):  # a hook may set attributes
+    elif (names := get_attributes(value.__class__)) and not _checks_itself(
+        value.__class__
+    ):  # a hook may set attributes
         parts = [(name, getattr(value, name, None)) for name in names]
     for key, part in parts:
         if (kind := part.__class__) in _WITHOUT_PARTS:
             continue
-        if (names := attributes(kind)) is not None:
+        if (names := get_attributes(kind)) is not None:
             for name in getattr(part, "__dict__", ()):
                 if name not in names and name[:1] != "_" and not hasattr(kind, name) and takes_any_attribute(kind):
-                    return f"{_step(value, key)}.{name}` would be lost: {kind.__qualname__} has no such field"
-        if (problem := stray_attribute(part)) is not None:
-            return _step(value, key) + problem
+                    return (
+                        f"{_format_path_step(value, key)}.{name}` would be lost: {kind.__qualname__} has no such field"
+                    )
+        if (problem := find_stray_attribute(part)) is not None:
+            return _format_path_step(value, key) + problem
     return None
 
 
@@ -262,31 +271,33 @@ def can_encode(value: Any) -> bool:
     return True
 
 
-def _changed(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
+def _extract_changes(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
     """Return a copy of a value whose lists and dicts have only the items that `former` did not have."""
-    outer, shape, kind, form = shape, shape.member(value), type(value), _header(payload)[0]
-    if form is None or _is_constrained(outer, value) or form is not _header(former)[0]:
+    outer, shape, kind, form = shape, shape.find_member(value), type(value), _read_header(payload)[0]
+    if form is None or _is_constrained(outer, value) or form is not _read_header(former)[0]:
         return value  # a constraint, such as a least length, is about the whole value
-    if _members(outer, form) > 1:
+    if _count_members(outer, form) > 1:
         return value  # what has not changed may have passed the check as a part of another member
-    if not shape.has_fields and (shape.kind is Any or is_a(kind, shape.kind)):
+    if not shape.has_fields and (shape.kind is Any or is_subclass(kind, shape.kind)):
         if kind is list or kind is dict:
-            return _changed_items(value, shape, payload, former)
+            return _extract_changed_items(value, shape, payload, former)
         return kind() if kind in (set, frozenset) and payload == former else value
     if shape.kind is not kind and not (kind is dict and is_typed_dict(shape.kind)):
         return value
     if _checks_itself(kind) or _has_other_constraints(shape.kind):
         return value
     if getattr(kind, "__pydantic_root_model__", False):
-        return value.model_copy(update={"root": _changed(value.root, shape.part("root"), payload, former)})
+        return value.model_copy(update={"root": _extract_changes(value.root, shape.get_part("root"), payload, former)})
     if form is not dict:
         return value
     fields, before, reduced = _split_dict(payload), _split_dict(former), copy.copy(value)
     set_field: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
     get_field, set_field = (getitem, setitem) if kind is dict else (getattr, set_field)
-    for name, key in (attributes(kind) or {name: name for name in shape.parts}).items():
+    for name, key in (get_attributes(kind) or {name: name for name in shape.parts}).items():
         if key in fields and key in before:
-            set_field(reduced, name, _changed(get_field(value, name), shape.part(name), fields[key], before[key]))
+            set_field(
+                reduced, name, _extract_changes(get_field(value, name), shape.get_part(name), fields[key], before[key])
+            )
     return reduced
 
 
@@ -296,18 +307,18 @@ def _is_constrained(shape: Shape, value: Any) -> bool:
     if shape.metadata or isinstance(shape.annotation, TypeVar):
         return True
     members = shape.parts.values() if shape.kind is Union else ()
-    return any(_is_constrained(each, value) for each in members if each.member(value) is shape.member(value))
+    return any(_is_constrained(each, value) for each in members if each.find_member(value) is shape.find_member(value))
 
 
-def _members(shape: Shape, form: type) -> int:
+def _count_members(shape: Shape, form: type) -> int:
     """How many members of a union may be encoded as a `list`, or as a `dict`. At most 1 for what is no union."""
     if shape.kind is Union:
-        return sum(_members(each, form) for each in shape.parts.values())
+        return sum(_count_members(each, form) for each in shape.parts.values())
     return bool(shape.parts) and shape.kind is not (dict if form is list else list)
 
 
-def _changed_items(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
-    (_, begin, _), (_, former_begin, former_length) = _header(payload), _header(former)
+def _extract_changed_items(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
+    (_, begin, _), (_, former_begin, former_length) = _read_header(payload), _read_header(former)
     if bytes(payload).startswith(memoryview(former)[former_begin:], begin):  # items were added at the end, or none
         if isinstance(value, list):
             return value[former_length:]
@@ -318,19 +329,23 @@ def _changed_items(value: Any, shape: Shape, payload: Payload, former: Payload) 
             return value
         differ = map(ne, entries.values(), map(before.get, entries))
         return {
-            key: _changed(value[key], shape.part(key), part, before[stored]) if stored in before else value[key]
+            key: _extract_changes(value[key], shape.get_part(key), part, before[stored])
+            if stored in before
+            else value[key]
             for key, (stored, part) in compress(zip(value, entries.items(), strict=True), differ)
         }
     parts, old = _split_list(payload), _split_list(former)
     places = list(compress(count(), map(ne, parts, old)))
     if len(places) <= len(parts) // 2 + 1:
-        return [_changed(value[at], shape.part(at), parts[at], old[at]) for at in places] + value[len(old) :]
+        return [_extract_changes(value[at], shape.get_part(at), parts[at], old[at]) for at in places] + value[
+            len(old) :
+        ]
     encoded = list(map(bytes, parts))  # items have moved
     added = Counter(encoded) - Counter(map(bytes, old))
     return list(compress(value, map(added.__contains__, encoded)))
 
 
-def _header(payload: Payload) -> tuple[type | None, int, int]:
+def _read_header(payload: Payload) -> tuple[type | None, int, int]:
     """Read the first bytes of msgpack: whether it is a list or a dict, where its items begin, and their number."""
     view = memoryview(payload)
     if 0x80 <= view[0] <= 0x9F:
@@ -345,7 +360,7 @@ def _header(payload: Payload) -> tuple[type | None, int, int]:
 def _has_other_constraints(kind: Any) -> bool:
     """Whether a class may have constraints outside of its annotations. Pydantic takes them from a schema that the class
     makes, from decorators in a dataclass or a TypedDict, and from the `metadata` or default of a dataclass's field."""
-    for base in type_arguments(kind):  # unlike `__mro__`, this has the bases of a TypedDict
+    for base in resolve_type_arguments(kind):  # unlike `__mro__`, this has the bases of a TypedDict
         own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
         if own.keys() & _OWN_SCHEMA or any(type(each).__name__ == _DECORATED for each in own.values()):
             return True

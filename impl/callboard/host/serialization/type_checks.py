@@ -29,15 +29,23 @@ import msgspec
 from callboard.host.serialization.encoding import (
     SIMPLE,
     TEXTS,
-    adapter,
-    decoder,
+    format_error,
+    get_adapter,
     has_pydantic_rules,
-    is_of_pydantic,
-    pydantic_decodes,
-    text_about,
+    has_pydantic_schema,
+    make_decoder,
+    needs_pydantic,
 )
-from callboard.host.serialization.round_trip import Codec, can_encode, encoding_problem
-from callboard.host.serialization.type_hints import ANY, Shape, attributes, is_a, is_model, is_typed_dict, shape_of
+from callboard.host.serialization.round_trip import Codec, can_encode, describe_encoding_error
+from callboard.host.serialization.type_hints import (
+    ANY,
+    Shape,
+    build_shape,
+    get_attributes,
+    is_model,
+    is_subclass,
+    is_typed_dict,
+)
 
 SAMPLES: dict[Any, list[Any]] = {
     Any: [7],
@@ -89,7 +97,7 @@ SAMPLES_MAX = 50
 """How many values of a class the classes around it are tried with."""
 
 
-def checked_codec(annotation: Any, *, stored: bool = False) -> Codec:
+def build_codec(annotation: Any, *, stored: bool = False) -> Codec:
     """Return the codec of an annotation. `stored`: for a state.
 
     Raises TypeError, which names the class and its field, if values with this annotation may come back as others.
@@ -97,12 +105,12 @@ def checked_codec(annotation: Any, *, stored: bool = False) -> Codec:
     try:
         hash(annotation)
     except TypeError:
-        return _checked_codec.__wrapped__(annotation, stored)
-    return _checked_codec(annotation, stored)
+        return _build_codec.__wrapped__(annotation, stored)
+    return _build_codec(annotation, stored)
 
 
 @lru_cache(maxsize=1000, typed=True)  # each host, and each client, registers a class anew
-def _checked_codec(annotation: Any, stored: bool) -> Codec:
+def _build_codec(annotation: Any, stored: bool) -> Codec:
     try:
         codec = Codec(annotation, stored=stored)
     except NameError as error:
@@ -110,25 +118,25 @@ def _checked_codec(annotation: Any, stored: bool) -> Codec:
     except RecursionError:
         raise TypeError("an alias that has itself as a part works only within a pydantic model") from None
     except (TypeError, NotImplementedError) as error:
-        raise TypeError(f"{_undecodable_field(shape_of(annotation))}{error}") from None
-    trial = _Trial(stored)
-    trial.check(codec, trial.samples(codec.shape, "", by_pydantic=pydantic_decodes(codec.shape)), "value")
+        raise TypeError(f"{_find_undecodable_field(build_shape(annotation))}{error}") from None
+    trial = _RoundTripChecker(stored)
+    trial.check(codec, trial.generate_samples(codec.shape, "", by_pydantic=needs_pydantic(codec.shape)), "value")
     return codec
 
 
-def _undecodable_field(shape: Shape) -> str:
+def _find_undecodable_field(shape: Shape) -> str:
     """Return "Class.field: " for the innermost field that msgspec refuses, whose own errors name none."""
-    for each in reversed(list(shape.within(models=False))):
+    for each in reversed(list(shape.walk(models=False))):
         for name, part in each.parts.items() if each.has_fields and not is_model(each.kind) else ():
             try:
-                decoder(part)
+                make_decoder(part)
             except (TypeError, NotImplementedError):
                 return f"{each.kind.__qualname__}.{name}: "
     return ""
 
 
 @attrs.define
-class _Trial:
+class _RoundTripChecker:
     """Makes up values of the parts of one annotation, and checks them. `stored`: as a state."""
 
     stored: bool
@@ -141,43 +149,48 @@ class _Trial:
             try:
                 codec.check(value)
             except Exception as error:
-                text = text_about(name, error if can_encode(value) else encoding_problem(value, error))
+                text = format_error(name, error if can_encode(value) else describe_encoding_error(value, error))
                 raise TypeError(text if f"`{name}" in text else f"{name} would not come back: {text}") from error
 
-    def samples(self, shape: Shape, field: str, *, by_pydantic: bool, validated: bool = False) -> list[Any]:
+    def generate_samples(self, shape: Shape, field: str, *, by_pydantic: bool, validated: bool = False) -> list[Any]:
         """Make up values of an annotation. Raises TypeError for one that cannot be stored or sent.
 
         `field`: "Class.field: " if a field has the annotation. `by_pydantic`: pydantic decodes the values.
         `validated`: a model validates the samples before they are used; else they would break constraints unnoticed.
         """
-        kind, inner = shape.kind, partial(self.samples, field=field, by_pydantic=by_pydantic, validated=validated)
+        kind, inner = (
+            shape.kind,
+            partial(self.generate_samples, field=field, by_pydantic=by_pydantic, validated=validated),
+        )
         for mark in (kind, *shape.metadata) if self.stored else ():
             if problem := PASSING.get(getattr(mark, "__name__", type(mark).__name__)):
                 raise TypeError(f"{field}the state could not be loaded {problem}")
         _check_rules(shape, field, by_pydantic=by_pydantic)
-        if is_a(kind, abc.Mapping) and any(map(_is_encoded_as_dict, shape.parts.get(0, ANY).kinds)):
+        if is_subclass(kind, abc.Mapping) and any(map(_is_encoded_as_dict, shape.parts.get(0, ANY).kinds)):
             raise TypeError(f"{field}objects with fields cannot be keys of a dict: use a tuple or a NamedTuple")
         if shape in self._begun:  # a class or an alias that has itself as a part
             return []
         self._begun.add(shape)
         if shape.has_fields:
-            found = self._of_class(shape, by_pydantic=by_pydantic or is_model(kind))[:SAMPLES_MAX]
+            found = self._generate_instances(shape, by_pydantic=by_pydantic or is_model(kind))[:SAMPLES_MAX]
         else:
-            found = _made_up(shape, inner, field, by_pydantic=by_pydantic)
+            found = _generate_values(shape, inner, field, by_pydantic=by_pydantic)
         self._begun.remove(shape)
         return found if validated or not shape.metadata else []
 
-    def _of_class(self, shape: Shape, *, by_pydantic: bool) -> list[Any]:
+    def _generate_instances(self, shape: Shape, *, by_pydantic: bool) -> list[Any]:
         """Make up objects of a class with fields, and check them."""
         key, kind = (shape, by_pydantic), shape.kind
         if key in self._of_classes:
             return self._of_classes[key]
         _check_declaration(kind, stored=self.stored)
         given = {
-            name: self.samples(part, f"{kind.__qualname__}.{name}: ", by_pydantic=by_pydantic, validated=is_model(kind))
+            name: self.generate_samples(
+                part, f"{kind.__qualname__}.{name}: ", by_pydantic=by_pydantic, validated=is_model(kind)
+            )
             for name, part in shape.parts.items()
         }
-        found = self._of_classes[key] = list(_objects(kind, given))
+        found = self._of_classes[key] = list(_generate_objects(kind, given))
         if self.stored and not is_typed_dict(kind):
             _check_defaults(shape, found[0] if found else None)
         if is_model(kind) or not by_pydantic:
@@ -208,22 +221,29 @@ def _check_rules(shape: Shape, field: str, *, by_pydantic: bool) -> None:
         )
 
 
-def _made_up(shape: Shape, samples: Callable[[Shape], list[Any]], field: str, *, by_pydantic: bool) -> list[Any]:
+def _generate_values(
+    shape: Shape, samples: Callable[[Shape], list[Any]], field: str, *, by_pydantic: bool
+) -> list[Any]:
     """Make up values of an annotation that is no class with fields. `samples` makes up those of its parts."""
     kind = shape.kind
-    if kind is Literal or is_a(kind, Enum):
+    if kind is Literal or is_subclass(kind, Enum):
         return list(shape.choices or islice(kind, SAMPLES_MAX))
     if kind is Union:
         return [value for part in shape.parts.values() for value in samples(part)]
-    if kind in CONTAINERS or (by_pydantic and is_a(kind, (dict, deque)) and not is_a(kind, OrderedDict)):
-        made = CONTAINERS.get(kind, dict if is_a(kind, dict) else deque)
+    if kind in CONTAINERS or (by_pydantic and is_subclass(kind, (dict, deque)) and not is_subclass(kind, OrderedDict)):
+        made = CONTAINERS.get(kind, dict if is_subclass(kind, dict) else deque)
         parts = [samples(part) for part in shape.parts.values()]
         rows = list(islice(zip(*map(cycle, parts), strict=False), max(map(len, parts), default=0)))
         if kind is tuple and ... not in shape.parts:
             return rows
-        return [*_accepted(made, [[row] if made is dict else row for row in rows]), made()]
-    if kind in SAMPLES or is_of_pydantic(kind) or is_a(kind, TEXTS) or (is_a(kind, SIMPLE) and not by_pydantic):
-        return simple_samples(shape)
+        return [*_collect_accepted(made, [[row] if made is dict else row for row in rows]), made()]
+    if (
+        kind in SAMPLES
+        or has_pydantic_schema(kind)
+        or is_subclass(kind, TEXTS)
+        or (is_subclass(kind, SIMPLE) and not by_pydantic)
+    ):
+        return generate_simple_samples(shape)
     if kind is ForwardRef:
         if by_pydantic:
             return []
@@ -233,8 +253,10 @@ def _made_up(shape: Shape, samples: Callable[[Shape], list[Any]], field: str, *,
         raise TypeError(
             f"{field}{name} is an actor class: pass the actor's id, of which the receiver makes a reference"
         )
-    if is_a(kind, (dict, deque, abc.Iterator)) or kind is abc.Iterable:
-        raise TypeError(f"{field}{name} would not come back as it was: use {'dict' if is_a(kind, dict) else 'list'}")
+    if is_subclass(kind, (dict, deque, abc.Iterator)) or kind is abc.Iterable:
+        raise TypeError(
+            f"{field}{name} would not come back as it was: use {'dict' if is_subclass(kind, dict) else 'list'}"
+        )
     raise TypeError(f"{field}{name} is no dataclass, no attrs or msgspec class, and no pydantic model")
 
 
@@ -242,19 +264,19 @@ def _is_encoded_as_dict(kind: Any) -> bool:
     """Whether objects of a class are encoded with the names of their fields. As keys, only their class could read them
     again, and not the code that keeps unknown fields or looks for changes."""
     is_array = getattr(getattr(kind, "__struct_config__", None), "array_like", False)
-    return attributes(kind) is not None and not is_array and not getattr(kind, "__pydantic_root_model__", False)
+    return get_attributes(kind) is not None and not is_array and not getattr(kind, "__pydantic_root_model__", False)
 
 
-def simple_samples(shape: Shape) -> list[Any]:
+def generate_simple_samples(shape: Shape) -> list[Any]:
     """Make up values of a type that has no parts, such as a number or a URL."""
     if shape.kind in SAMPLES:
         return SAMPLES[shape.kind]
-    if is_of_pydantic(shape.kind):
-        return _accepted(lambda given: adapter(shape.annotation).validate_python(given), INPUTS)
-    return _accepted(shape.kind, INPUTS)
+    if has_pydantic_schema(shape.kind):
+        return _collect_accepted(lambda given: get_adapter(shape.annotation).validate_python(given), INPUTS)
+    return _collect_accepted(shape.kind, INPUTS)
 
 
-def _accepted(make: Callable[[Any], Any], inputs: abc.Iterable[Any]) -> list[Any]:
+def _collect_accepted(make: Callable[[Any], Any], inputs: abc.Iterable[Any]) -> list[Any]:
     """The values that `make` returns for the inputs that it accepts."""
     values = []
     for given in inputs:
@@ -280,7 +302,7 @@ def make_object(kind: Any, fields: dict[str, Any]) -> Any:
     return made
 
 
-def _objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
+def _generate_objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
     """Make up objects of a class: each differs in one field from a first one. A class may accept none of them."""
     if is_model(kind):
         samples = {name: [*values, *INPUTS] for name, values in samples.items()}
@@ -295,7 +317,7 @@ def _objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
             for name in refused or first:
                 del left[name][0]
     others = [first | {name: value} for name, values in samples.items() for value in values]
-    yield from _accepted(partial(make_object, kind), [{}, *others])
+    yield from _collect_accepted(partial(make_object, kind), [{}, *others])
 
 
 def _check_defaults(shape: Shape, sample: Any) -> None:
@@ -307,10 +329,10 @@ def _check_defaults(shape: Shape, sample: Any) -> None:
     def two_objects(given: abc.Iterable[str]) -> list[Any]:
         return [make_object(shape.kind, {each: copy.deepcopy(getattr(sample, each)) for each in given}) for _ in (1, 2)]
 
-    without_fields = _accepted(two_objects, [()])
+    without_fields = _collect_accepted(two_objects, [()])
     for name in shape.parts:
-        for objects in without_fields or _accepted(two_objects, [shape.parts.keys() - {name}]):
-            one, other = (_parts_by_id(getattr(each, name, None)) for each in objects)
+        for objects in without_fields or _collect_accepted(two_objects, [shape.parts.keys() - {name}]):
+            one, other = (_index_parts(getattr(each, name, None)) for each in objects)
             if shared := [part for key, part in one.items() if key in other and _is_mutable(part)]:
                 raise TypeError(
                     f"{shape.kind.__qualname__}.{name} has the mutable default {shared[0]!r:.60}, which all actors "
@@ -318,7 +340,7 @@ def _check_defaults(shape: Shape, sample: Any) -> None:
                 )
 
 
-def _parts_by_id(value: Any) -> dict[int, Any]:
+def _index_parts(value: Any) -> dict[int, Any]:
     """Return a value and all its stored parts, at any depth."""
     found, left = dict[int, Any](), [value]
     while left:
@@ -328,7 +350,7 @@ def _parts_by_id(value: Any) -> dict[int, Any]:
             if isinstance(part, dict | list | tuple | set | frozenset | deque):
                 left += part.values() if isinstance(part, dict) else part
             else:
-                left += [getattr(part, name, None) for name in attributes(part.__class__) or ()]
+                left += [getattr(part, name, None) for name in get_attributes(part.__class__) or ()]
     return found
 
 
@@ -336,8 +358,8 @@ def _is_mutable(value: Any) -> bool:
     if isinstance(value, abc.MutableSequence | abc.MutableSet | abc.MutableMapping):
         return True
     # Each library marks frozen classes in its own way, but all such classes refuse an assignment.
-    names = attributes(value.__class__) or ()
-    return bool(_accepted(lambda name: setattr(copy.copy(value), name, getattr(value, name)), names))
+    names = get_attributes(value.__class__) or ()
+    return bool(_collect_accepted(lambda name: setattr(copy.copy(value), name, getattr(value, name)), names))
 
 
 def _check_declaration(kind: Any, *, stored: bool) -> None:
@@ -348,7 +370,7 @@ def _check_declaration(kind: Any, *, stored: bool) -> None:
     if is_model(kind):
         if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < (2, 11):
             raise TypeError(f"{kind.__qualname__}: models need pydantic 2.11 or newer")
-    elif stored and (fields := attributes(kind)) is not None:
+    elif stored and (fields := get_attributes(kind)) is not None:
         for base in kind.__mro__:
             for name, value in vars(base).items():
                 is_data = value is None or isinstance(value, (*SIMPLE, list, dict, set))

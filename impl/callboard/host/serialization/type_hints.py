@@ -35,7 +35,7 @@ class Shape:
     """The values of a `Literal`."""
     _kinds: frozenset[Any] | None = None
 
-    def within(self, *, models: bool = True) -> Iterator[Shape]:
+    def walk(self, *, models: bool = True) -> Iterator[Shape]:
         """This shape and its parts at every depth, each once. `models`: also the parts of pydantic models."""
         seen, waiting = {self}, [self]
         while waiting:
@@ -49,27 +49,27 @@ class Shape:
     def kinds(self) -> frozenset[Any]:
         """The kinds of this shape and of its parts at every depth."""
         if self._kinds is None:
-            self._kinds = frozenset(each.kind for each in self.within())
+            self._kinds = frozenset(each.kind for each in self.walk())
         return self._kinds
 
-    def part(self, key: object) -> Shape:
+    def get_part(self, key: object) -> Shape:
         """The shape of a field, of an item at an index, or of the value under a key; `Any` if there is none."""
         if self.has_fields or (self.kind is tuple and ... not in self.parts):
             if issubclass(self.kind, tuple) and self.has_fields and isinstance(key, int):
                 key = self.kind._fields[key]
             return self.parts.get(key, ANY)
-        return self.parts.get(1, ANY) if is_a(self.kind, Mapping) else next(iter(self.parts.values()), ANY)
+        return self.parts.get(1, ANY) if is_subclass(self.kind, Mapping) else next(iter(self.parts.values()), ANY)
 
-    def member(self, value: object) -> Shape:
+    def find_member(self, value: object) -> Shape:
         """The member of a union that a value belongs to; the shape itself if it is no union."""
         if self.kind is not Union:
             return self
-        members = [each.member(value) for each in self.parts.values()]
+        members = [each.find_member(value) for each in self.parts.values()]
         kinds = {dict if is_typed_dict(each.kind) else each.kind: each for each in reversed(members)}
         if type(value) in kinds:
             return kinds[type(value)]
         for kind, each in kinds.items():
-            if is_a(type(value), kind):
+            if is_subclass(type(value), kind):
                 return each
         return kinds.get(Any, self)
 
@@ -77,7 +77,7 @@ class Shape:
 ANY = Shape(Any)
 
 
-def shape_of(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
+def build_shape(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
     """Take an annotation apart. Raises NameError if a class in it has an annotation that its module does not define.
 
     `made`: the shapes that have been begun, which ends the recursion.
@@ -87,25 +87,25 @@ def shape_of(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
     if key in made:
         return made[key]
     shape = made[key] = Shape(annotation)
-    bare, shape.metadata = bare_type(annotation)
+    bare, shape.metadata = unwrap_annotation(annotation)
     shape.kind, arguments = get_origin(bare) or bare, get_args(bare)
     if shape.kind is UnionType:
         shape.kind = Union
-    fields = _field_annotations(bare)
+    fields = _get_field_annotations(bare)
     if fields is not None:
-        shape.has_fields, shape.parts = True, {name: shape_of(each, made) for name, each in fields.items()}
+        shape.has_fields, shape.parts = True, {name: build_shape(each, made) for name, each in fields.items()}
     elif shape.kind is Literal:
         shape.choices = arguments
     elif shape.kind is tuple and (bare is tuple or ... in arguments):
-        shape.parts = {...: shape_of(arguments[0], made) if arguments else ANY}
+        shape.parts = {...: build_shape(arguments[0], made) if arguments else ANY}
     elif arguments:
-        shape.parts = {place: shape_of(each, made) for place, each in enumerate(arguments)}
+        shape.parts = {place: build_shape(each, made) for place, each in enumerate(arguments)}
     elif shape.kind in (list, set, frozenset, dict) or getattr(shape.kind, "__module__", "") == "collections.abc":
-        shape.parts = {0: ANY, 1: ANY} if is_a(shape.kind, Mapping) else {0: ANY}
+        shape.parts = {0: ANY, 1: ANY} if is_subclass(shape.kind, Mapping) else {0: ANY}
     return shape
 
 
-def bare_type(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
+def unwrap_annotation(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
     """The type that an annotation stands for, and what `Annotated` adds to it."""
     metadata: tuple[Any, ...] = ()
     while True:
@@ -113,7 +113,7 @@ def bare_type(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
         if origin is Annotated or (arguments and getattr(origin, "_name", None) in _QUALIFIERS):
             annotation, metadata = arguments[0], metadata + arguments[1:]
         elif type(origin).__name__ == "TypeAliasType":  # of typing, or of typing_extensions
-            annotation = substituted(origin.__value__, dict(zip(origin.__type_params__, arguments, strict=False)))
+            annotation = substitute(origin.__value__, dict(zip(origin.__type_params__, arguments, strict=False)))
         elif isinstance(annotation, TypeVar):
             annotation = annotation.__bound__ or Any
         elif hasattr(annotation, "__supertype__"):
@@ -126,7 +126,7 @@ def bare_type(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
             return NoneType if annotation is None else Any if annotation is object else annotation, metadata
 
 
-def _field_annotations(annotation: Any) -> dict[str, Any] | None:
+def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
     """The annotations of the stored fields of a class; None if it is no class with fields."""
     kind = get_origin(annotation) or annotation
     if is_model(kind):
@@ -136,20 +136,20 @@ def _field_annotations(annotation: Any) -> dict[str, Any] | None:
     if not isinstance(kind, type):
         return None
     names = kind.__annotations__ if is_typed_dict(kind) else getattr(kind, "_fields", None)
-    if names is None and (names := attributes(kind)) is None:
+    if names is None and (names := get_attributes(kind)) is None:
         return None
     hints = {each.name: each.type or Any for each in attrs.fields(kind)} if attrs.has(kind) else {}
-    hints |= get_type_hints(kind, localns=type_parameters(kind) or None, include_extras=True)
+    hints |= get_type_hints(kind, localns=get_type_parameters(kind) or None, include_extras=True)
     for name, each in getattr(kind, "__pydantic_fields__", {}).items():  # `= Field(...)` in a dataclass of pydantic
         if each.metadata:
             hints[name] = Annotated[hints[name], *each.metadata]
-    arguments = type_arguments(annotation)
+    arguments = resolve_type_arguments(annotation)
     owners = {name: base for base in reversed(kind.__mro__) for name in getattr(base, "__annotations__", ())}
-    return {name: substituted(hints.get(name, Any), arguments.get(owners.get(name), {})) for name in names}
+    return {name: substitute(hints.get(name, Any), arguments.get(owners.get(name), {})) for name in names}
 
 
 @cache
-def attributes(kind: Any) -> dict[str, str] | None:
+def get_attributes(kind: Any) -> dict[str, str] | None:
     """The stored attributes of a class, with the names under which they are stored. None if its objects have none."""
     if is_model(kind):
         return {name: name for name in kind.__pydantic_fields__}
@@ -162,7 +162,7 @@ def attributes(kind: Any) -> dict[str, str] | None:
     return None
 
 
-def computed_fields(kind: Any) -> list[str]:
+def find_computed_fields(kind: Any) -> list[str]:
     """Return the stored names of the fields whose default a function such as `date.today` computes, also within the
     default's own fields. In a class with `__post_init__` or its like, these are all fields."""
     factories: dict[str, Any] = {}
@@ -178,29 +178,29 @@ def computed_fields(kind: Any) -> list[str]:
     has_hook = any(getattr(kind, hook, None) for hook in _POST_INITS)
     return [
         stored
-        for name, stored in (attributes(kind) or {}).items()
-        if has_hook or (computed_fields(made) if isinstance(made := factories.get(name), type) else callable(made))
+        for name, stored in (get_attributes(kind) or {}).items()
+        if has_hook or (find_computed_fields(made) if isinstance(made := factories.get(name), type) else callable(made))
     ]
 
 
-def type_parameters(kind: type) -> dict[str, Any]:
+def get_type_parameters(kind: type) -> dict[str, Any]:
     """The type variables of `class Box[T]` and of its bases by name: their module does not define them."""
     return {each.__name__: each for base in reversed(kind.__mro__) for each in getattr(base, "__type_params__", ())}
 
 
-def type_arguments(annotation: Any) -> dict[Any, dict[Any, Any]]:
+def resolve_type_arguments(annotation: Any) -> dict[Any, dict[Any, Any]]:
     """For a class and each of its generic bases, the types that the type variables of that class stand for."""
     kind = get_origin(annotation) or annotation
     own = dict(zip(getattr(kind, "__parameters__", ()), get_args(annotation), strict=False))
     found = {kind: own}
     for base in (*vars(kind).get("__orig_bases__", ()), *kind.__bases__):
         if isinstance(get_origin(base) or base, type):
-            for each, arguments in type_arguments(base).items():
-                found[each] = found.get(each) or {name: substituted(given, own) for name, given in arguments.items()}
+            for each, arguments in resolve_type_arguments(base).items():
+                found[each] = found.get(each) or {name: substitute(given, own) for name, given in arguments.items()}
     return found
 
 
-def substituted(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
+def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
     """The annotation with types in place of its type variables."""
     if isinstance(annotation, TypeVar):
         return arguments.get(annotation, annotation)
@@ -220,10 +220,10 @@ def is_model(kind: Any) -> bool:
 
 def is_typed_dict(kind: Any) -> bool:
     """Whether a class is a TypedDict, of typing or of typing_extensions."""
-    return is_a(kind, dict) and hasattr(kind, "__required_keys__")
+    return is_subclass(kind, dict) and hasattr(kind, "__required_keys__")
 
 
-def is_a(kind: Any, base: Any) -> bool:
+def is_subclass(kind: Any, base: Any) -> bool:
     """`issubclass` for annotations, which need not be classes."""
     try:
         return issubclass(kind, base)

@@ -25,12 +25,12 @@ from typing import Any
 
 from attrs import frozen
 
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import decode_plain, encode, encode_message
 from callboard.host.serialization.round_trip import Codec
-from callboard.host.serialization.type_hints import attributes
+from callboard.host.serialization.type_hints import get_attributes
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 TRIALS_MAX = 64
 """How many field names the host tests when unknown fields overwrite known fields. It drops the untested fields."""
@@ -44,16 +44,16 @@ class _Node:
     plain: Any
     parts: dict[Any, _Node]
 
-    def within(self) -> Iterator[_Node]:
+    def walk(self) -> Iterator[_Node]:
         """This node, and its parts at every depth."""
         yield self
         for part in self.parts.values():
-            yield from part.within()
+            yield from part.walk()
 
     @property
     def id(self) -> str | int | bytes | None:
         """The encoded field `id`; None if the object has none, or an empty one."""
-        found = self.plain.get(_id_name(self.value)) if isinstance(self.plain, dict) else None
+        found = self.plain.get(_get_id_name(self.value)) if isinstance(self.plain, dict) else None
         return found if isinstance(found, str | int | bytes) and found != "" else None
 
 
@@ -65,14 +65,14 @@ class UnknownFields:
     """
 
     def __init__(self, value: Any, plain: Any, *, is_state: bool, earlier: Collection[UnknownFields] = ()) -> None:
-        root = _node(value, plain, is_decoded=not earlier)
+        root = _build_node(value, plain, is_decoded=not earlier)
         self._root = root if is_state else None
-        self._nodes = {id(node.value): node for node in root.within()}
+        self._nodes = {id(node.value): node for node in root.walk()}
         """By the `id` of the value, which stays that value's because the node refers to it."""
-        self._fields = {node: fields for node in self._nodes.values() if (fields := _unknown(node))}
+        self._fields = {node: fields for node in self._nodes.values() if (fields := _select_unknown(node))}
         self._classes = {type(node.value) for node in self._fields}
         nodes = self._nodes.values() if self._fields else ()
-        owned = [(name, own, node) for node in nodes for name, own in _own_values(node)]
+        owned = [(name, own, node) for node in nodes for name, own in _get_identifying_values(node)]
         owners = Counter((name, id(own)) for name, own, _ in owned)
         self._origins: dict[tuple[Any, int], tuple[Any, _Node]] = {
             key: (own, node)
@@ -88,23 +88,23 @@ class UnknownFields:
     def forget_shared(self, twin: Any) -> None:
         """Ignore shared values, such as those of a `Literal`, when recognising copies. `twin` is a second decoding
         of the same bytes: a value is shared if both decodings hold the identical object."""
-        for node in _node(twin, decode_plain(encode(twin))).within():
-            for name, own in _own_values(node):
+        for node in _build_node(twin, decode_plain(encode(twin))).walk():
+            for name, own in _get_identifying_values(node):
                 self._origins.pop((name, id(own)), None)
 
-    def put_back(self, value: Any, plain: Any, *, is_state: bool) -> list[tuple[_Node, str]]:
+    def restore(self, value: Any, plain: Any, *, is_state: bool) -> list[tuple[_Node, str]]:
         """Add the unknown fields to `plain`, the encoding of a present value. Returns their nodes and names."""
-        root, added = _node(value, plain), []
-        formers = {node: former for node in root.within() if (former := self._former(node)) is not None}
+        root, added = _build_node(value, plain), []
+        formers = {node: former for node in root.walk() if (former := self._find_original(node)) is not None}
         # An id of 0 may mean "no id yet", so the outermost object keeps its fields when it gets a real id.
         if is_state and self._root is not None and not (self._root.id and _has_another_id(root, self._root)):
             formers.setdefault(root, self._root)
         present = set(formers.values())
-        for node in root.within():
+        for node in root.walk():
             former = formers.get(node)
             if former is None or type(former.plain) is not type(node.plain):
                 continue
-            for part, replaced in _replacements(node, former, formers, present):
+            for part, replaced in _find_replacements(node, former, formers, present):
                 if not _has_another_id(part, replaced) and (replaced not in present or replaced.id):
                     formers.setdefault(part, replaced)
             if type(former.value) is type(node.value):
@@ -116,20 +116,20 @@ class UnknownFields:
 
     def may_inherit(self, value: Any, payload: bytes) -> bool:
         """Whether `value` holds a new object that may replace one with unknown fields. `payload` encodes `value`."""
-        nodes = _node(value, decode_plain(payload)).within()
-        return any(type(node.value) in self._classes and self._former(node) is None for node in nodes)
+        nodes = _build_node(value, decode_plain(payload)).walk()
+        return any(type(node.value) in self._classes and self._find_original(node) is None for node in nodes)
 
-    def _former(self, node: _Node) -> _Node | None:
+    def _find_original(self, node: _Node) -> _Node | None:
         """The node of the very same object, or of the one that it is a copy of."""
         if id(node.value) in self._nodes:
             return self._nodes[id(node.value)]
-        keys = ((name, id(own)) for name, own in _own_values(node))
+        keys = ((name, id(own)) for name, own in _get_identifying_values(node))
         origins = (self._origins[key][1] for key in keys if key in self._origins)
         alike = (each for each in origins if type(each.value) is type(node.value))
         return next((each for each in alike if not _has_another_id(node, each)), None)
 
 
-def unknown_fields(
+def find_unknown_fields(
     value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is_state: bool
 ) -> UnknownFields | None:
     """Return the fields of `payload` that the decoded `value` lacks, or None. Raises what `decode` raises, and
@@ -141,22 +141,22 @@ def unknown_fields(
     return found or None
 
 
-def with_unknown(
+def merge_unknown_fields(
     value: Any, payload: bytes, found: Iterable[UnknownFields], decode: Callable[[bytes], Any], *, is_state: bool
 ) -> Any:
     """Return the plain form of `payload`, the encoding of `value`, with the unknown fields of its objects. Leaves out
     the fields that would change what `decode` makes of it. Raises what `decode` raises for `payload`."""
     plain = decode_plain(payload)
-    added = [field for unknown in found for field in unknown.put_back(value, plain, is_state=is_state)]
-    if not added or (loaded := _encoded_again(plain, decode)) == payload:
+    added = [field for unknown in found for field in unknown.restore(value, plain, is_state=is_state)]
+    if not added or (loaded := _reencode(plain, decode)) == payload:
         return plain
     if loaded == (without := encode(decode(payload))):  # decoding alone may change `payload`: sets have no order
         return plain
     one, two = decode_plain(without), decode_plain(encode(decode(payload)))
 
     def keeps_known_fields() -> bool:
-        back = _encoded_again(plain, decode)
-        return back is not None and _keeps(decode_plain(back), one, two, plain)
+        back = _reencode(plain, decode)
+        return back is not None and _preserves_known_fields(decode_plain(back), one, two, plain)
 
     if not keeps_known_fields():
         _drop_overwriting(added, keeps_known_fields)
@@ -184,7 +184,7 @@ def _warn_of_untested(kind: str) -> None:
     log.warning("the host drops unknown fields", of_class=kind, reason=reason)
 
 
-def _keeps(back: Any, one: Any, two: Any, given: Any) -> bool:
+def _preserves_known_fields(back: Any, one: Any, two: Any, given: Any) -> bool:
     """Whether the unknown fields in `given` leave all known fields unchanged. All arguments are plain forms.
 
     `back` was decoded from `given`. `one` and `two` were decoded without unknown fields; where these two differ, a
@@ -193,14 +193,16 @@ def _keeps(back: Any, one: Any, two: Any, given: Any) -> bool:
     if type(back) is type(one) is type(two) is dict:
         given = given if isinstance(given, dict) else {}
         has_keys = one.keys() <= back.keys() <= one.keys() | given.keys()
-        return has_keys and all(_keeps(back[key], one[key], two.get(key), given.get(key)) for key in one)
+        return has_keys and all(
+            _preserves_known_fields(back[key], one[key], two.get(key), given.get(key)) for key in one
+        )
     if type(back) is type(one) is type(two) is list:
         items = chain(given if isinstance(given, list) else (), repeat(None))
-        return len(back) == len(one) and all(map(_keeps, back, one, two, items))
+        return len(back) == len(one) and all(map(_preserves_known_fields, back, one, two, items))
     return encode(back) == encode(one) or encode(one) != encode(two)
 
 
-def _encoded_again(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
+def _reencode(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
     """Encode the value that `decode` makes of `plain`. None if a class refuses it."""
     try:
         return encode(decode(encode(plain)))
@@ -208,9 +210,9 @@ def _encoded_again(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
         return None
 
 
-def _id_name(value: Any) -> str:
+def _get_id_name(value: Any) -> str:
     """The name of the field `id` in an object's encoding. A Struct may rename the field."""
-    return (attributes(value.__class__) or {}).get("id", "id")
+    return (get_attributes(value.__class__) or {}).get("id", "id")
 
 
 def _has_another_id(node: _Node, former: _Node) -> bool:
@@ -218,7 +220,7 @@ def _has_another_id(node: _Node, former: _Node) -> bool:
     return former.id not in (None, node.id)
 
 
-def _replacements(
+def _find_replacements(
     node: _Node, former: _Node, formers: dict[_Node, _Node], present: set[_Node]
 ) -> list[tuple[_Node, _Node]]:
     """Pair the parts of a node with the former parts whose places they have."""
@@ -238,31 +240,31 @@ def _replacements(
             before = part
         else:
             gaps[before][1].append(part)
-    return [pair for new, gone in gaps.values() if new and gone for pair in _paired(new, gone)]
+    return [pair for new, gone in gaps.values() if new and gone for pair in _pair_items(new, gone)]
 
 
-def _paired(new: list[_Node], gone: list[_Node]) -> list[tuple[_Node, _Node]]:
+def _pair_items(new: list[_Node], gone: list[_Node]) -> list[tuple[_Node, _Node]]:
     """Pair new items of a list with the items that they replace: by the first of the fields that pair most of them
     without doubt, as an id does, or else in their order."""
     pairs: list[tuple[_Node, _Node]] = []
     first, former = new[0].plain, gone[0].plain
     for name in filter(former.__contains__, first) if isinstance(first, dict) and isinstance(former, dict) else ():
-        of_new, of_gone = _by_field(new, name), _by_field(gone, name)
+        of_new, of_gone = _index_by_field(new, name), _index_by_field(gone, name)
         by_name = [(item, of_gone[key]) for key, item in of_new.items() if key in of_gone]
         pairs = max(pairs, [pair for pair in by_name if not _has_another_id(*pair)], key=len)
     if len(pairs) < len(new) == len(gone):
-        in_order = [pair for pair in zip(new, gone, strict=True) if _alike(pair[0].plain, pair[1].plain)]
+        in_order = [pair for pair in zip(new, gone, strict=True) if _is_similar(pair[0].plain, pair[1].plain)]
         return max(pairs, [pair for pair in in_order if not _has_another_id(*pair)], key=len)
     return pairs
 
 
-def _by_field(items: list[_Node], name: str) -> dict[bytes, _Node]:
+def _index_by_field(items: list[_Node], name: str) -> dict[bytes, _Node]:
     """The items by the encoded value of a field; none if two of them have the same."""
     found = {encode(item.plain.get(name)): item for item in items if isinstance(item.plain, dict)}
     return found if len(found) == len(items) else {}
 
 
-def _alike(plain: Any, former: Any) -> bool:
+def _is_similar(plain: Any, former: Any) -> bool:
     """Whether two encoded objects have an equal field. Lists, and objects that only hold others, count as alike."""
     if not isinstance(plain, dict) or not isinstance(former, dict):
         return True
@@ -270,25 +272,25 @@ def _alike(plain: Any, former: Any) -> bool:
     return not simple or any(encode(plain[name]) == encode(former[name]) for name in simple)
 
 
-def _node(value: Any, plain: Any, *, is_decoded: bool = False) -> _Node:
+def _build_node(value: Any, plain: Any, *, is_decoded: bool = False) -> _Node:
     """Build the nodes of a value. `is_decoded`: `value` was decoded from `plain`, so items may have moved."""
     if getattr(value, "__pydantic_root_model__", False):
-        return _node(value.root, plain, is_decoded=is_decoded)
+        return _build_node(value.root, plain, is_decoded=is_decoded)
     parts: Iterable[tuple[Any, Any, Any]] = ()
     if isinstance(plain, list):
-        parts = [(index, *item) for index, item in enumerate(_items(value, plain, is_decoded=is_decoded))]
+        parts = [(index, *item) for index, item in enumerate(_list_items(value, plain, is_decoded=is_decoded))]
     elif isinstance(plain, dict) and isinstance(value, Mapping):
-        names = zip(value.items(), _stored_keys(value, plain), strict=True)
+        names = zip(value.items(), _get_stored_keys(value, plain), strict=True)
         parts = [(key, part, plain[name]) for (key, part), name in names if name in plain]
     elif isinstance(plain, dict):
-        stored = (attributes(value.__class__) or {}).items()
+        stored = (get_attributes(value.__class__) or {}).items()
         parts = [(name, getattr(value, own), plain[name]) for own, name in stored if name in plain]
     # Empty lists have nothing to keep, and all empty tuples are one object.
     compound = [(key, part, each) for key, part, each in parts if isinstance(each, dict | list) and each != []]
-    return _Node(value, plain, {key: _node(part, each, is_decoded=is_decoded) for key, part, each in compound})
+    return _Node(value, plain, {key: _build_node(part, each, is_decoded=is_decoded) for key, part, each in compound})
 
 
-def _stored_keys(value: Mapping[Any, Any], plain: dict[Any, Any]) -> Iterable[Any]:
+def _get_stored_keys(value: Mapping[Any, Any], plain: dict[Any, Any]) -> Iterable[Any]:
     """The keys of a dict as `plain` has them: a date is text there, and a validator may have changed a key."""
     if value.keys() <= plain.keys():
         return value
@@ -298,13 +300,13 @@ def _stored_keys(value: Mapping[Any, Any], plain: dict[Any, Any]) -> Iterable[An
     return plain if len(plain) == len(value) else value
 
 
-def _items(value: Any, plain: list[Any], *, is_decoded: bool) -> Iterable[tuple[Any, Any]]:
+def _list_items(value: Any, plain: list[Any], *, is_decoded: bool) -> Iterable[tuple[Any, Any]]:
     """The items of a list, a tuple or a set with their encodings."""
     if isinstance(value, set | frozenset):  # what is stored has the order of another process
         compound = [each for each in plain if isinstance(each, dict | list)]
         own, codecs = {each: each for each in value}, list(map(Codec, set(map(type, value)))) if compound else []
-        found = [(own[made], each) for each in compound for made in _made(each, codecs) if made in own]
-        return found or _matched(list(value), plain)  # the class of a tuple does not say how to decode its items
+        found = [(own[made], each) for each in compound for made in _instantiate(each, codecs) if made in own]
+        return found or _match_items(list(value), plain)  # the class of a tuple does not say how to decode its items
     if hasattr(value, "__struct_fields__"):  # a Struct that is stored as an array
         names, stored = value.__struct_fields__, plain[value.__struct_config__.tag is not None :]
         if len(stored) > len(names):
@@ -312,10 +314,10 @@ def _items(value: Any, plain: list[Any], *, is_decoded: bool) -> Iterable[tuple[
         return zip((getattr(value, name) for name in names), stored, strict=False)
     if not isinstance(value, Sequence):
         return ()
-    return _matched(list(value), plain) if is_decoded else zip(value, plain, strict=False)
+    return _match_items(list(value), plain) if is_decoded else zip(value, plain, strict=False)
 
 
-def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
+def _match_items(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
     """Pair items with the encodings that they were decoded from. A validator may have sorted, filtered or changed them.
 
     An item keeps its position if no value there contradicts it. The others are paired by `id`, then by their values,
@@ -326,11 +328,11 @@ def _matched(items: list[Any], stored: list[Any]) -> Iterable[tuple[Any, Any]]:
     encoded, has_sets = decode_plain(encode(items)), any(isinstance(each, set | frozenset) for each in items)
     if len(items) == len(stored) and (has_sets or all(map(_is_part, encoded, stored))):
         return zip(items, stored, strict=True)
-    new, old = ({at: dict(_leaves(each)) for at, each in enumerate(side)} for side in (encoded, stored))
+    new, old = ({at: dict(_collect_leaves(each)) for at, each in enumerate(side)} for side in (encoded, stored))
     # The two unions are equal only if the items agree in each field that both have.
     paired = {at: at for at in new.keys() & old.keys() if new[at] | old[at] == old[at] | new[at]}
     in_new, in_old = ({leaf for each in side.values() for leaf in each.items()} for side in (new, old))
-    common, id_paths = in_new & in_old, {(_id_name(each),) for each in items}
+    common, id_paths = in_new & in_old, {(_get_id_name(each),) for each in items}
     keys: list[Callable[[int, dict[Any, bytes]], Any]] = [
         lambda _, leaves: next((leaves[path] for path in leaves if path in id_paths), None),
         lambda _, leaves: frozenset(common.intersection(leaves.items())) or None,
@@ -355,16 +357,16 @@ def _is_part(plain: Any, stored: Any) -> bool:
     return bool(plain.items() <= stored.items() if type(plain) is type(stored) is dict else plain == stored)
 
 
-def _leaves(plain: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], bytes]]:
+def _collect_leaves(plain: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], bytes]]:
     """The encoded simple values of an item, by their paths. Leaves out inner lists, which may be sets."""
     if isinstance(plain, dict) or (isinstance(plain, list) and not path):
         for key, part in plain.items() if isinstance(plain, dict) else enumerate(plain):
-            yield from _leaves(part, (*path, key))
+            yield from _collect_leaves(part, (*path, key))
     elif not isinstance(plain, list):
         yield path, encode(plain)
 
 
-def _made(plain: Any, codecs: list[Codec]) -> Iterator[Any]:
+def _instantiate(plain: Any, codecs: list[Codec]) -> Iterator[Any]:
     """The object that has this encoding, made anew, for each of the classes that can be made of it."""
     for codec in codecs:
         with suppress(Exception):  # whatever a class raises
@@ -373,26 +375,26 @@ def _made(plain: Any, codecs: list[Codec]) -> Iterator[Any]:
             yield made
 
 
-def _unknown(node: _Node) -> dict[str, Any]:
+def _select_unknown(node: _Node) -> dict[str, Any]:
     """The fields that the class of an object does not have."""
     value, plain = node.value, node.plain
     if not isinstance(plain, dict):
         return {}
     if isinstance(value, Mapping):
         return {} if len(value) == len(plain) else {name: plain[name] for name in plain if name not in value}
-    known = attributes(value.__class__)
+    known = get_attributes(value.__class__)
     if known is None or getattr(value, "__pydantic_extra__", None) is not None:
         return {}  # the model keeps them itself
     tag = value.__struct_config__.tag_field if hasattr(value, "__struct_config__") else None
     return {name: part for name, part in plain.items() if name != tag and name not in known.values()}
 
 
-def _own_values(node: _Node) -> list[tuple[Any, Any]]:
+def _get_identifying_values(node: _Node) -> list[tuple[Any, Any]]:
     """The names and values of an object's attributes that show whether another object is a copy of it. A field that its
     encoding does not have has the default value, which other objects have too."""
     if not isinstance(node.plain, dict):
         return []
     if isinstance(node.value, Mapping):
         return list(node.value.items())
-    stored = (attributes(node.value.__class__) or {}).items()
+    stored = (get_attributes(node.value.__class__) or {}).items()
     return [(name, getattr(node.value, own)) for own, name in stored if name in node.plain]

@@ -25,7 +25,7 @@ from callboard.core.state.slot_records import SLOT_BITS_MAX, StoreFloor, slot_of
 from callboard.core.state.store_owners import IN_MEMORY
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, VersionConflictError
-from callboard.host.common.validation import number_problem
+from callboard.host.common.validation import find_number_problem
 
 DELETED_KEPT_MS = 30 * 24 * 3600 * 1000
 """How long databases keep the fences of deleted actors at least, unless an application says otherwise."""
@@ -161,7 +161,7 @@ class ActorQuery:
     limit: int = PAGE_MAX
 
 
-def positions(first_slot: int, slots: int, slot_bits: int) -> tuple[int, int]:
+def compute_positions(first_slot: int, slots: int, slot_bits: int) -> tuple[int, int]:
     """First and count of the positions that consecutive slots have."""
     width = SLOT_BITS_MAX - slot_bits
     return first_slot << width, slots << width
@@ -174,7 +174,7 @@ class StateStore(Protocol):
     if the fence is not of the generation of the namespace's floor (0 if there is no floor), StaleFenceError if the
     store has seen a higher fence of the actor in this generation, and StoreError for keys and values beyond the limits.
     An access that raises changes nothing, also no fence; only after StoreUnavailableError nobody knows.
-    `callboard.host.stores.base.fence_problem` compares fences as each store has to.
+    `callboard.host.stores.base.find_fence_error` compares fences as each store has to.
     """
 
     async def open(self) -> str:
@@ -274,7 +274,7 @@ def check_reminder(reminder: Reminder) -> None:
     if reminder.schedule is not None:
         _check_text("schedule", reminder.schedule, SCHEDULE_BYTES_MAX)
     for name, value, least in (("due_at_ms", reminder.due_at_ms, 0), ("period_ms", reminder.period_ms, 1)):
-        if value is not None and (number_problem(name, value, least) or value >= TIME_MAX_MS):
+        if value is not None and (find_number_problem(name, value, least) or value >= TIME_MAX_MS):
             raise StoreError(f"{who}: {name} {value} is not a whole number between {least} and 2^62")
 
 
@@ -297,7 +297,7 @@ def _check_text(what: str, text: str, limit: int) -> None:
         raise StoreError(f"{what} {text!r} is empty or has a zero character: no store can keep it")
 
 
-async def reminders_of(store: StateStore, key: ActorKey) -> tuple[Reminder, ...]:
+async def list_actor_reminders(store: StateStore, key: ActorKey) -> tuple[Reminder, ...]:
     """All reminders of one actor. Raises StoreError."""
     check_key(key)
     found: list[Reminder] = []
@@ -310,26 +310,26 @@ async def reminders_of(store: StateStore, key: ActorKey) -> tuple[Reminder, ...]
         query = evolve(query, after=page[-1].place)
 
 
-def fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
+def build_fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     """What `fence_check` passes to the database: namespace, type, id and fence. Raises StoreError."""
     check_key(ActorKey(actor.namespace, actor.actor_type, actor.actor_id))
     return actor.namespace, actor.actor_type, actor.actor_id, actor.fence
 
 
-def finish_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
+def build_finish_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     """What `finish` passes to the database. Raises what `ActorContext._begin_finish` does."""
     finish = actor._begin_finish()  # noqa: SLF001
     reminder, following = finish.reminder, finish.following
     written = ("due_at_ms", "set_ms", "token", "period_ms", "schedule", "payload")
     return (
-        *fence_arguments(actor),
+        *build_fence_arguments(actor),
         *(reminder.key.position, reminder.name, reminder.token, int(finish.required)),
         *(None if following is None else getattr(following, name) for name in written),
         *(finish.value, finish.expected_version),
     )
 
 
-def in_sql(template: str, arguments: Iterable[SqlValue], *, text: str, binary: str) -> LiteralString:
+def render_sql(template: str, arguments: Iterable[SqlValue], *, text: str, binary: str) -> LiteralString:
     """Put arguments into an SQL statement. `text`, `binary`: how the dialect writes these by hexadecimal digits.
 
     Such digits mean nothing to any driver, so that the statement is as safe as a literal, which psycopg asks for."""
@@ -344,7 +344,7 @@ def in_sql(template: str, arguments: Iterable[SqlValue], *, text: str, binary: s
     return cast("LiteralString", template.format(", ".join(map(literal, arguments))))  # type: ignore[redundant-cast]
 
 
-def fence_problem(key: ActorKey, fence: int, newest: int, floor: int) -> StaleFenceError | None:
+def find_fence_error(key: ActorKey, fence: int, newest: int, floor: int) -> StaleFenceError | None:
     """The error for an access under an old fence, or None if the store may carry the access out and remember its fence.
     `newest`: the fence of the last access to the actor; `floor`: of the namespace, 0 if it has none.
 
@@ -363,12 +363,12 @@ def fence_problem(key: ActorKey, fence: int, newest: int, floor: int) -> StaleFe
     return None
 
 
-def conflict(key: ActorKey, version: int, expected: int) -> VersionConflictError:
+def make_conflict_error(key: ActorKey, version: int, expected: int) -> VersionConflictError:
     """The error for a write that expected another version."""
     return VersionConflictError(f"{key} has version {version}, not {expected}")
 
 
-def too_many(key: ActorKey) -> StoreError:
+def make_reminder_limit_error(key: ActorKey) -> StoreError:
     """The error for one reminder more than an actor may have."""
     return StoreError(f"{key} has {REMINDERS_PER_ACTOR_MAX} reminders, the most allowed")
 
@@ -398,7 +398,7 @@ class MemoryStore(StateStore):
     async def load(self, key: ActorKey, fence: int) -> Stored:
         check_key(key)
         self._check(key, fence)
-        self._raise(key, fence)
+        self._advance_fence(key, fence)
         return self._values.get(key, Stored(None, 0))
 
     async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
@@ -406,8 +406,8 @@ class MemoryStore(StateStore):
         self._check(key, fence)
         present = self._values.get(key, Stored(None, 0))
         if present.version != expected_version:
-            raise conflict(key, present.version, expected_version)
-        self._raise(key, fence)
+            raise make_conflict_error(key, present.version, expected_version)
+        self._advance_fence(key, fence)
         self._values[key] = Stored(value, expected_version + 1)
         return expected_version + 1
 
@@ -433,8 +433,8 @@ class MemoryStore(StateStore):
         of_actor = self._reminders.get(reminder.key, {})
         present = of_actor.get(reminder.name)
         if replaces is None and present is None and len(of_actor) >= REMINDERS_PER_ACTOR_MAX:
-            raise too_many(reminder.key)
-        self._raise(reminder.key, fence)
+            raise make_reminder_limit_error(reminder.key)
+        self._advance_fence(reminder.key, fence)
         if replaces is not None and (present is None or present.token != replaces):
             return False
         self._reminders.setdefault(reminder.key, of_actor)[reminder.name] = reminder
@@ -443,13 +443,13 @@ class MemoryStore(StateStore):
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
         self._check(key, fence)
-        self._raise(key, fence)
+        self._advance_fence(key, fence)
         return self._reminders.get(key, {}).get(name)
 
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
         self._check(key, fence)
-        self._raise(key, fence)
+        self._advance_fence(key, fence)
         of_actor = self._reminders.get(key, {})
         present = of_actor.get(name)
         if present is None or (token is not None and present.token != token):
@@ -461,10 +461,10 @@ class MemoryStore(StateStore):
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
-        found = sorted(self._matching(query), key=lambda reminder: reminder.place)
+        found = sorted(self._iter_matching(query), key=lambda reminder: reminder.place)
         return tuple(found[: query.limit])
 
-    def _matching(self, query: ReminderQuery) -> Iterable[Reminder]:
+    def _iter_matching(self, query: ReminderQuery) -> Iterable[Reminder]:
         for key, of_actor in self._reminders.items():
             if (key.namespace, key.actor_type) != (query.namespace, query.actor_type):
                 continue
@@ -477,11 +477,11 @@ class MemoryStore(StateStore):
 
     def _check(self, key: ActorKey, fence: int) -> None:
         floor = self._floors.get(key.namespace, StoreFloor())
-        problem = fence_problem(key, fence, self._fences.get(key, 0), floor.fence)
+        problem = find_fence_error(key, fence, self._fences.get(key, 0), floor.fence)
         if problem is not None:
             raise problem
 
-    def _raise(self, key: ActorKey, fence: int) -> None:
+    def _advance_fence(self, key: ActorKey, fence: int) -> None:
         if fence:
             self._fences[key] = fence
 

@@ -13,10 +13,10 @@ from callboard.core.hosts.messages import Welcome
 from callboard.core.state.slot_records import LEASE_MS_MAX, StoreFloor
 from callboard.core.state.store_owners import FAILOVER, FENCE_MAX, OWNER_LENGTH_MAX, floor_problem
 from callboard.core.state.versions import COUNTER_BITS, Policy, latest_generation
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import StateStore
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 
 async def find_floor(store: StateStore, host: NativeHost, wall_ms: int) -> StoreFloor | None:
@@ -31,7 +31,7 @@ async def find_floor(store: StateStore, host: NativeHost, wall_ms: int) -> Store
         shorter = evolve(found, owner=found.owner[:OWNER_LENGTH_MAX])
         await store.set_floor(host.namespace, shorter, replaces=found.owner)
         found = await store.floor(host.namespace)
-    fence = found.fence if _fence_problem(found.fence, wall_ms) is None else FENCE_MAX
+    fence = found.fence if _find_fence_problem(found.fence, wall_ms) is None else FENCE_MAX
     lease_ms = found.lease_ms if 0 <= found.lease_ms <= LEASE_MS_MAX else LEASE_MS_MAX
     known = evolve(found, fence=fence, lease_ms=lease_ms)
     if known != found:
@@ -42,11 +42,11 @@ async def find_floor(store: StateStore, host: NativeHost, wall_ms: int) -> Store
 def check_floor(welcome: Welcome, wall_ms: int) -> None:
     """Raises ValueError if no placement cluster has such a floor: the host must not write it into its store."""
     floor = welcome.store_floor
-    if floor is not None and (problem := floor_problem(floor) or _fence_problem(floor.fence, wall_ms)):
+    if floor is not None and (problem := floor_problem(floor) or _find_fence_problem(floor.fence, wall_ms)):
         raise ValueError(problem)
 
 
-def _fence_problem(fence: int, wall_ms: int) -> str | None:
+def _find_fence_problem(fence: int, wall_ms: int) -> str | None:
     generation = fence >> COUNTER_BITS
     if fence >= 0 and generation <= latest_generation(wall_ms):
         return None

@@ -15,7 +15,7 @@ from urllib.parse import SplitResult, parse_qsl, urlsplit
 from callboard.core.state.slot_records import StoreFloor
 from callboard.core.state.store_owners import FAILOVER
 from callboard.host.common.errors import StaleFenceError, StoreNotYetError, StoreUnavailableError, VersionConflictError
-from callboard.host.common.validation import SettingError, number_problem
+from callboard.host.common.validation import SettingError, find_number_problem
 from callboard.host.stores.base import (
     DELETED_KEPT_MS,
     DELETED_VERSION_MIN,
@@ -28,16 +28,16 @@ from callboard.host.stores.base import (
     ReminderQuery,
     StateStore,
     Stored,
+    build_fence_arguments,
+    build_finish_arguments,
     check_key,
     check_page,
     check_reminder,
     check_value,
-    conflict,
-    fence_arguments,
-    fence_problem,
-    finish_arguments,
-    in_sql,
-    too_many,
+    find_fence_error,
+    make_conflict_error,
+    make_reminder_limit_error,
+    render_sql,
 )
 from callboard.util.futures import TimeLimit
 
@@ -154,10 +154,10 @@ _NOW_MS = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 _WHERE = "WHERE namespace = $1 AND type = $2 AND id = $3"
 _OF_ACTOR = "WHERE namespace = $1 AND type = $2 AND position = $3 AND id = $4"
 _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
-_sql = partial(in_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", binary="decode('{}', 'hex')")
+_sql = partial(render_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", binary="decode('{}', 'hex')")
 
 
-def _parts(dsn: str) -> SplitResult:
+def _parse_dsn(dsn: str) -> SplitResult:
     """The parts of the address. Raises TypeError, or SettingError, whose message has no part of the password."""
     if not isinstance(dsn, str):
         raise TypeError(f"dsn is {type(dsn).__name__}, not a str such as 'postgresql://user@host/database'")
@@ -184,7 +184,7 @@ class _Session:
     """
 
     def __init__(self, connection: Any, timeout_ms: int) -> None:
-        self._connection = connection
+        self._borrow_connection = connection
         self._timeout_ms = timeout_ms
         self._in_transaction = self._is_cut = False
         self.execute = partial(self._run, "execute")
@@ -196,20 +196,20 @@ class _Session:
         timeout_ms = timeout_ms or self._timeout_ms
         try:
             async with TimeLimit(timeout_ms / 1000):
-                return await getattr(self._connection, how)(statement, *arguments)
+                return await getattr(self._borrow_connection, how)(statement, *arguments)
         except (TimeoutError, asyncio.CancelledError) as error:
             # Before the next iteration of the event loop, in which asyncpg would begin to send its request.
-            self._cut()
+            self._terminate()
             if isinstance(error, TimeoutError):
                 raise TimeoutError(f"the server did not answer a statement within {timeout_ms} ms") from None
             raise
 
-    def _cut(self) -> None:
+    def _terminate(self) -> None:
         import asyncpg
 
         self._is_cut = True
         with suppress(asyncpg.InterfaceError):  # the pool has taken a broken connection back
-            self._connection.terminate()
+            self._borrow_connection.terminate()
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
@@ -226,10 +226,10 @@ class _Session:
                 if not self._is_cut:
                     await self.execute("ROLLBACK")
             except Exception:  # noqa: BLE001  # the first error names the cause
-                self._cut()
+                self._terminate()
             raise
         except BaseException:
-            self._cut()
+            self._terminate()
             raise
         finally:
             self._in_transaction = False
@@ -253,9 +253,9 @@ class PostgresStore(StateStore):
     """Hosts watch the floor of such a store."""
 
     def __init__(self, dsn: str, *, connections_max: int = 10, timeout_ms: int = 5000) -> None:
-        parts = _parts(dsn)
+        parts = _parse_dsn(dsn)
         for name, value in (("connections_max", connections_max), ("timeout_ms", timeout_ms)):
-            if problem := number_problem(name, value, 1):
+            if problem := find_number_problem(name, value, 1):
                 raise SettingError(problem)
         servers = parts.netloc.rpartition("@")[2]
         if not re.search(r":\d+$", servers):
@@ -288,7 +288,7 @@ class PostgresStore(StateStore):
         The statement fails once a later host has loaded the actor's state, or has committed the statement. If it
         succeeds, a later host can do neither before the transaction ends. Under policy `eventual` it refuses nobody.
         """
-        return _sql("SELECT callboard_fence_check({})", fence_arguments(actor))
+        return _sql("SELECT callboard_fence_check({})", build_fence_arguments(actor))
 
     @staticmethod
     def finish(actor: FencedActor) -> LiteralString:
@@ -301,7 +301,7 @@ class PostgresStore(StateStore):
 
         Raises RuntimeError outside of `on_reminder`; StateError, StoreError, OutcomeUnknownError as `save_state` does.
         """
-        return _sql("SELECT callboard_finish({})", finish_arguments(actor))
+        return _sql("SELECT callboard_finish({})", build_finish_arguments(actor))
 
     async def open(self) -> str:
         try:
@@ -315,8 +315,8 @@ class PostgresStore(StateStore):
         if not was_open:
             self._pool, self._free = await self._connect(), asyncio.Semaphore(self._connections_max)
         try:
-            async with self._transaction() as connection:
-                return await self._ready(connection)
+            async with self._open_transaction() as connection:
+                return await self._prepare_schema(connection)
         except BaseException:
             if not was_open:
                 await self.close()
@@ -333,18 +333,18 @@ class PostgresStore(StateStore):
         not_yet = (asyncpg.CannotConnectNowError, asyncpg.TooManyConnectionsError)
         try:
             with suppress(asyncpg.ProtocolViolationError):
-                pool, self._pooler = await self._new_pool(server_settings=settings)
+                pool, self._pooler = await self._create_pool(server_settings=settings)
                 if not self._pooler:
                     return pool
                 await pool.close()
-            pool, self._pooler = await self._new_pool(server_settings=name, statement_cache_size=0)
+            pool, self._pooler = await self._create_pool(server_settings=name, statement_cache_size=0)
         except (OSError, asyncpg.TargetServerAttributeNotMatched, *not_yet) as error:
-            raise StoreNotYetError(f"store {self.name}: {self._connect_problem(error)}") from None
+            raise StoreNotYetError(f"store {self.name}: {self._describe_connect_error(error)}") from None
         except (asyncpg.PostgresError, asyncpg.InterfaceError) as error:
-            raise StoreUnavailableError(f"store {self.name}: {_text(error)}") from None
+            raise StoreUnavailableError(f"store {self.name}: {_format_error(error)}") from None
         return pool
 
-    async def _new_pool(self, **options: Any) -> tuple[Any, bool]:
+    async def _create_pool(self, **options: Any) -> tuple[Any, bool]:
         """Returns the pool, and whether its sessions lack _MARK."""
         import asyncpg
 
@@ -363,11 +363,11 @@ class PostgresStore(StateStore):
             pool.terminate()
             raise
 
-    def _connect_problem(self, error: BaseException) -> str:
+    def _describe_connect_error(self, error: BaseException) -> str:
         slow = isinstance(error, TimeoutError)
-        return f"the server accepted no connection within {self._timeout_ms} ms" if slow else _text(error)
+        return f"the server accepted no connection within {self._timeout_ms} ms" if slow else _format_error(error)
 
-    async def _ready(self, connection: _Session) -> str:
+    async def _prepare_schema(self, connection: _Session) -> str:
         await connection.execute("SELECT pg_advisory_xact_lock($1)", _LOCK)
         if await connection.fetchval(_LACKS_SCHEMA):
             await connection.execute(_SCHEMA)
@@ -388,7 +388,7 @@ class PostgresStore(StateStore):
     async def floor(self, namespace: str) -> StoreFloor:
         floor = f"SELECT owner || {_FAILOVER}, fence, lease_ms FROM callboard_floor f WHERE namespace = $1"  # noqa: S608
         highest = "SELECT coalesce(max(fence), 0) FROM callboard_actor WHERE namespace = $1"
-        async with self._connection() as connection:
+        async with self._borrow_connection() as connection:
             row = await connection.fetchrow(floor, namespace)
             if row is not None:
                 return StoreFloor(*row)
@@ -402,7 +402,7 @@ class PostgresStore(StateStore):
             "ON CONFLICT (namespace) DO UPDATE SET owner = excluded.owner, fence = excluded.fence, "
             f"lease_ms = excluded.lease_ms, history = excluded.history WHERE f.owner || {_FAILOVER} = $5"
         )
-        async with self._connection() as connection:
+        async with self._borrow_connection() as connection:
             row = (namespace, floor.owner, floor.fence, floor.lease_ms)
             if await connection.execute(write, *row, replaces) == "INSERT 0 1":
                 return True
@@ -414,12 +414,12 @@ class PostgresStore(StateStore):
         # Only the first read under a new fence writes.
         check_key(key)
         select = f"SELECT value, version, fence, {_FLOOR} AS floor FROM callboard_actor {_WHERE}"  # noqa: S608
-        async with self._connection() as connection:
-            row = await connection.fetchrow(select, *_id(key))
+        async with self._borrow_connection() as connection:
+            row = await connection.fetchrow(select, *_unpack_key(key))
             if fence not in {0, 0 if row is None else row["fence"]}:
                 async with connection.transaction():
-                    await self._checked(connection, key, fence)
-                    row = await connection.fetchrow(select, *_id(key))
+                    await self._check_fence(connection, key, fence)
+                    row = await connection.fetchrow(select, *_unpack_key(key))
             if row is None:
                 return Stored(None, 0)
             self._compare(key, fence, row)
@@ -432,23 +432,23 @@ class PostgresStore(StateStore):
             "UPDATE callboard_actor SET value = $4, version = version + 1 "  # noqa: S608
             f"{_WHERE} AND version = $5 AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = {_FLOOR} >> 32))"
         )
-        async with self._connection() as connection:
-            if await connection.execute(update, *_id(key), value, expected_version, fence) == "UPDATE 1":
+        async with self._borrow_connection() as connection:
+            if await connection.execute(update, *_unpack_key(key), value, expected_version, fence) == "UPDATE 1":
                 return expected_version + 1
             async with connection.transaction():
-                version = await self._checked(connection, key, fence)
+                version = await self._check_fence(connection, key, fence)
                 if version != expected_version:
-                    raise conflict(key, version, expected_version)
-                await connection.execute(update, *_id(key), value, expected_version, fence)
+                    raise make_conflict_error(key, version, expected_version)
+                await connection.execute(update, *_unpack_key(key), value, expected_version, fence)
         return expected_version + 1
 
     async def delete(self, key: ActorKey, *, fence: int) -> None:
         check_key(key)
-        async with self._transaction() as connection:
-            await self._checked(connection, key, fence)
+        async with self._open_transaction() as connection:
+            await self._check_fence(connection, key, fence)
             version = f"greatest(version + 1, {_NOW_MS})"  # see `forget_deleted`
             empty = f"UPDATE callboard_actor SET value = NULL, version = {version} {_WHERE}"  # noqa: S608
-            await connection.execute(empty, *_id(key))
+            await connection.execute(empty, *_unpack_key(key))
             actor = (key.namespace, key.actor_type, key.position, key.actor_id)
             await connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR}", *actor)  # noqa: S608
 
@@ -458,7 +458,7 @@ class PostgresStore(StateStore):
         Until then the fence refuses writes of hosts that were frozen before the deletion. Raises StoreUnavailableError.
         """
         old = f"namespace = $1 AND value IS NULL AND version BETWEEN {DELETED_VERSION_MIN} AND {_NOW_MS} - $2"
-        async with self._connection() as connection:
+        async with self._borrow_connection() as connection:
             done = await connection.execute(
                 f"DELETE FROM callboard_actor WHERE {old}",  # noqa: S608
                 *(namespace, after_ms),
@@ -468,7 +468,7 @@ class PostgresStore(StateStore):
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)
-        async with self._connection() as connection:
+        async with self._borrow_connection() as connection:
             rows = await connection.fetch(
                 "SELECT id FROM callboard_actor WHERE namespace = $1 AND type = $2 AND id > $3 AND value IS NOT NULL "
                 "ORDER BY id LIMIT $4",
@@ -476,24 +476,24 @@ class PostgresStore(StateStore):
             )
         return tuple(row["id"] for row in rows)
 
-    async def _checked(self, connection: _Session, key: ActorKey, fence: int) -> int:
+    async def _check_fence(self, connection: _Session, key: ActorKey, fence: int) -> int:
         """The version, after the fence was compared and raised. The row is there, and locked until the commit."""
         insert = "INSERT INTO callboard_actor (namespace, type, id) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
         select = f"SELECT version, fence, {_FLOOR} AS floor FROM callboard_actor {_WHERE} FOR UPDATE"  # noqa: S608
-        row = await connection.fetchrow(select, *_id(key))
+        row = await connection.fetchrow(select, *_unpack_key(key))
         if row is None:
-            await connection.execute(insert, *_id(key))
-            row = await connection.fetchrow(select, *_id(key))
+            await connection.execute(insert, *_unpack_key(key))
+            row = await connection.fetchrow(select, *_unpack_key(key))
         self._compare(key, fence, row)
         if fence not in {0, row["fence"]}:
             # The row is locked only now: another cluster may have taken the store since the floor was read.
             write = f"UPDATE callboard_actor SET fence = $4 {_WHERE} AND $4::bigint >> 32 = {_FLOOR} >> 32"  # noqa: S608
-            if await connection.execute(write, *_id(key), fence) != "UPDATE 1":
-                self._compare(key, fence, await connection.fetchrow(select, *_id(key)))
+            if await connection.execute(write, *_unpack_key(key), fence) != "UPDATE 1":
+                self._compare(key, fence, await connection.fetchrow(select, *_unpack_key(key)))
         return int(row["version"])
 
     def _compare(self, key: ActorKey, fence: int, row: Any) -> None:
-        problem = fence_problem(key, fence, row["fence"], row["floor"])
+        problem = find_fence_error(key, fence, row["fence"], row["floor"])
         if fence and row["floor"] < 0:
             text = f"store {self.name} has failed over, and may have forgotten fences: hosts join again"
             problem = StaleFenceError(f"{key}: {text}")
@@ -507,14 +507,14 @@ class PostgresStore(StateStore):
         check_reminder(reminder)
         key = reminder.key
         actor = (key.namespace, key.actor_type, key.position, key.actor_id)
-        async with self._transaction() as connection:
-            await self._checked(connection, key, fence)
+        async with self._open_transaction() as connection:
+            await self._check_fence(connection, key, fence)
             tokens = dict(await connection.fetch(f"SELECT name, token FROM callboard_reminder {_OF_ACTOR}", *actor))  # noqa: S608
             present = tokens.get(reminder.name)
             if replaces is not None and present != replaces:
                 return False
             if present is None and len(tokens) >= REMINDERS_PER_ACTOR_MAX:
-                raise too_many(key)
+                raise make_reminder_limit_error(key)
             await connection.execute(
                 f"INSERT INTO callboard_reminder (namespace, type, position, {_COLUMNS}) "  # noqa: S608
                 "VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) "
@@ -531,22 +531,22 @@ class PostgresStore(StateStore):
         check_key(key)
         actor = (key.namespace, key.actor_type, key.position, key.actor_id)
         select = f"SELECT {_COLUMNS} FROM callboard_reminder {_OF_ACTOR} AND name = $5"  # noqa: S608
-        async with self._transaction() as connection:
-            await self._checked(connection, key, fence)
+        async with self._open_transaction() as connection:
+            await self._check_fence(connection, key, fence)
             row = await connection.fetchrow(select, *actor, name)
         return None if row is None else Reminder(key, *tuple(row)[1:])
 
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
         delete = f"DELETE FROM callboard_reminder {_OF_ACTOR} AND name = $5 AND ($6::text IS NULL OR token = $6)"  # noqa: S608
-        async with self._transaction() as connection:
-            await self._checked(connection, key, fence)
+        async with self._open_transaction() as connection:
+            await self._check_fence(connection, key, fence)
             actor = (key.namespace, key.actor_type, key.position, key.actor_id)
             return bool(await connection.execute(delete, *actor, name, token) == "DELETE 1")
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
-        async with self._connection() as connection:
+        async with self._borrow_connection() as connection:
             rows = await connection.fetch(
                 f"SELECT {_COLUMNS} FROM callboard_reminder WHERE namespace = $1 AND type = $2 "  # noqa: S608
                 "AND position >= $3 AND position < $4 AND (position, id, name) > ($5, $6, $7) "
@@ -560,7 +560,7 @@ class PostgresStore(StateStore):
     # -- connections -------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _connection(self) -> AsyncIterator[_Session]:
+    async def _borrow_connection(self) -> AsyncIterator[_Session]:
         import asyncpg
 
         if self._waiting >= WAITING_MAX:
@@ -569,7 +569,7 @@ class PostgresStore(StateStore):
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            async with self._free, self._acquired(began_s) as session:
+            async with self._free, self._acquire(began_s) as session:
                 if not self._pooler:
                     yield session
                 else:
@@ -582,12 +582,12 @@ class PostgresStore(StateStore):
             self._answered_s = loop.time()
             raise
         except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
-            raise StoreUnavailableError(f"store {self.name}: {_text(error)}") from None
+            raise StoreUnavailableError(f"store {self.name}: {_format_error(error)}") from None
         finally:
             self._waiting -= 1
 
     @asynccontextmanager
-    async def _acquired(self, began_s: float) -> AsyncIterator[_Session]:
+    async def _acquire(self, began_s: float) -> AsyncIterator[_Session]:
         """Take a connection that is free, or make one. `began_s`: since when the access has waited for that."""
         pool = self._pool
         if pool is None:
@@ -598,15 +598,15 @@ class PostgresStore(StateStore):
         try:
             connection = await pool.acquire()
         except TimeoutError as error:
-            raise TimeoutError(self._connect_problem(error)) from None
+            raise TimeoutError(self._describe_connect_error(error)) from None
         try:
             yield _Session(connection, self._timeout_ms)
         finally:
             await pool.release(connection)
 
     @asynccontextmanager
-    async def _transaction(self) -> AsyncIterator[_Session]:
-        async with self._connection() as connection, connection.transaction():
+    async def _open_transaction(self) -> AsyncIterator[_Session]:
+        async with self._borrow_connection() as connection, connection.transaction():
             yield connection
 
     async def close(self) -> None:
@@ -620,11 +620,11 @@ class PostgresStore(StateStore):
             pool.terminate()
 
 
-def _id(key: ActorKey) -> tuple[str, str, str]:
+def _unpack_key(key: ActorKey) -> tuple[str, str, str]:
     return key.namespace, key.actor_type, key.actor_id
 
 
-def _text(error: BaseException) -> str:
+def _format_error(error: BaseException) -> str:
     if type(error).__name__ == "TargetServerAttributeNotMatched":
         return "the server is a standby, or takes no writes"
     return str(error).partition("\n")[0] or type(error).__name__

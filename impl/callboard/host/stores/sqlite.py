@@ -28,16 +28,16 @@ from callboard.host.stores.base import (
     ReminderQuery,
     StateStore,
     Stored,
+    build_fence_arguments,
+    build_finish_arguments,
     check_key,
     check_page,
     check_reminder,
     check_value,
-    conflict,
-    fence_arguments,
-    fence_problem,
-    finish_arguments,
-    in_sql,
-    too_many,
+    find_fence_error,
+    make_conflict_error,
+    make_reminder_limit_error,
+    render_sql,
 )
 
 Result = TypeVar("Result")
@@ -107,7 +107,7 @@ _WRITE_ACTOR = "INSERT OR REPLACE INTO callboard_actor (namespace, type, id, val
 _WHERE = "WHERE namespace = ? AND type = ? AND id = ?"
 _OF_ACTOR = "WHERE namespace = ? AND type = ? AND position = ? AND id = ?"
 _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
-_sql = partial(in_sql, text="CAST(X'{}' AS TEXT)", binary="X'{}'")
+_sql = partial(render_sql, text="CAST(X'{}' AS TEXT)", binary="X'{}'")
 
 
 class SqliteStore(StateStore):
@@ -117,7 +117,7 @@ class SqliteStore(StateStore):
         self.path = path
         self.refused = 0
         self._timeout_ms = timeout_ms
-        self._thread = _new_thread()
+        self._thread = _create_thread()
         self._waiting = 0
         self._connection: sqlite3.Connection | None = None
         self._file: tuple[Path, os.stat_result] | None = None
@@ -129,26 +129,26 @@ class SqliteStore(StateStore):
 
         `PostgresStore.fence_check` says what the statement does.
         """
-        return _sql("INSERT INTO callboard_fence_check VALUES ({})", fence_arguments(actor))
+        return _sql("INSERT INTO callboard_fence_check VALUES ({})", build_fence_arguments(actor))
 
     @staticmethod
     def finish(actor: FencedActor) -> LiteralString:
         """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
         file. `PostgresStore.finish` says what the statement does, and what this method raises."""
-        return _sql("INSERT INTO callboard_finish VALUES ({})", finish_arguments(actor))
+        return _sql("INSERT INTO callboard_finish VALUES ({})", build_finish_arguments(actor))
 
     async def open(self) -> str:
         return await self._run(self._open)
 
     def _open(self) -> str:
         if self._connection is not None:
-            return self._ready(self._connection)
+            return self._prepare_schema(self._connection)
         self._end_leases_if_unused()
         connection = sqlite3.connect(
             self.path, timeout=self._timeout_ms / 1000, isolation_level=None, check_same_thread=False
         )
         try:
-            store_id = self._ready(connection)
+            store_id = self._prepare_schema(connection)
         except BaseException:
             connection.close()
             raise
@@ -164,7 +164,7 @@ class SqliteStore(StateStore):
         SQLite refuses the exclusive lock while any other connection is open, also one of a frozen process."""
         with suppress(sqlite3.Error), closing(sqlite3.connect(self.path, timeout=0)) as alone, alone:
             alone.execute("PRAGMA locking_mode = EXCLUSIVE")
-            if _format(alone) == FORMAT:
+            if _read_format(alone) == FORMAT:
                 alone.execute("UPDATE callboard_floor SET lease_ms = 0 WHERE lease_ms <> 0")
 
     def _check_file(self) -> None:
@@ -190,8 +190,8 @@ class SqliteStore(StateStore):
             else:
                 return
 
-    def _ready(self, connection: sqlite3.Connection) -> str:
-        found = _format(connection)
+    def _prepare_schema(self, connection: sqlite3.Connection) -> str:
+        found = _read_format(connection)
         if found > FORMAT:
             text = f"store {self.path} has format {found}; this callboard knows formats up to {FORMAT}"
             raise StoreUnavailableError(text)
@@ -216,19 +216,19 @@ class SqliteStore(StateStore):
     # -- floors ------------------------------------------------------------------------------------------
 
     async def floor(self, namespace: str) -> StoreFloor:
-        return await self._in_transaction(lambda connection: _floor(connection, namespace), begin="BEGIN")
+        return await self._run_in_transaction(lambda connection: _read_floor(connection, namespace), begin="BEGIN")
 
     async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
         def write(connection: sqlite3.Connection) -> bool:
-            if _floor(connection, namespace).owner == replaces:
+            if _read_floor(connection, namespace).owner == replaces:
                 row = (namespace, floor.owner, floor.fence, floor.lease_ms)
                 connection.execute(
                     "INSERT OR REPLACE INTO callboard_floor (namespace, owner, fence, lease_ms) VALUES (?, ?, ?, ?)",
                     row,
                 )
-            return _floor(connection, namespace) == floor
+            return _read_floor(connection, namespace) == floor
 
-        return await self._in_transaction(write)
+        return await self._run_in_transaction(write)
 
     # -- state -------------------------------------------------------------------------------------------
 
@@ -236,38 +236,38 @@ class SqliteStore(StateStore):
         check_key(key)
 
         def load(connection: sqlite3.Connection) -> Stored:
-            value, version, _ = self._checked(connection, key, fence)
+            value, version, _ = self._check_fence(connection, key, fence)
             return Stored(value, version)
 
-        return await self._in_transaction(load)
+        return await self._run_in_transaction(load)
 
     async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
         check_value(key, value)
 
         def save(connection: sqlite3.Connection) -> int:
-            _, version, newest = self._checked(connection, key, fence)
+            _, version, newest = self._check_fence(connection, key, fence)
             if version != expected_version:
-                raise conflict(key, version, expected_version)
+                raise make_conflict_error(key, version, expected_version)
             connection.execute(
                 f"{_WRITE_ACTOR} VALUES (?, ?, ?, ?, ?, ?)",
                 (key.namespace, key.actor_type, key.actor_id, value, version + 1, newest),
             )
             return version + 1
 
-        return await self._in_transaction(save)
+        return await self._run_in_transaction(save)
 
     async def delete(self, key: ActorKey, *, fence: int) -> None:
         check_key(key)
 
         def delete(connection: sqlite3.Connection) -> None:
-            _, version, newest = self._checked(connection, key, fence)
+            _, version, newest = self._check_fence(connection, key, fence)
             identity = (key.namespace, key.actor_type, key.actor_id)
             row = (*identity, version + 1, newest)  # see `forget_deleted` for the version
             connection.execute(f"{_WRITE_ACTOR} VALUES (?, ?, ?, NULL, max(?, {_NOW_MS}), ?)", row)
             actor = (key.namespace, key.actor_type, key.position, key.actor_id)
             connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR}", actor)  # noqa: S608
 
-        await self._in_transaction(delete)
+        await self._run_in_transaction(delete)
 
     async def forget_deleted(self, namespace: str, *, after_ms: int = DELETED_KEPT_MS) -> int:
         """Remove id, version and fence of actors that were deleted at least `after_ms` ago. Returns how many.
@@ -276,7 +276,9 @@ class SqliteStore(StateStore):
         """
         old = f"namespace = ? AND value IS NULL AND version BETWEEN {DELETED_VERSION_MIN} AND {_NOW_MS} - ?"
         delete = f"DELETE FROM callboard_actor WHERE {old}"  # noqa: S608
-        return await self._in_transaction(lambda connection: connection.execute(delete, (namespace, after_ms)).rowcount)
+        return await self._run_in_transaction(
+            lambda connection: connection.execute(delete, (namespace, after_ms)).rowcount
+        )
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)
@@ -285,11 +287,11 @@ class SqliteStore(StateStore):
             "ORDER BY id LIMIT ?"
         )
         place = (query.namespace, query.actor_type, query.after, query.limit)
-        return await self._in_transaction(
+        return await self._run_in_transaction(
             lambda connection: tuple(row[0] for row in connection.execute(select, place)), begin="BEGIN"
         )
 
-    def _checked(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
+    def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
         """Value, version and newest fence, after `fence` was compared and stored."""
         identity = (key.namespace, key.actor_type, key.actor_id)
         row = connection.execute(f"SELECT value, version, fence FROM callboard_actor {_WHERE}", identity).fetchone()  # noqa: S608
@@ -297,7 +299,7 @@ class SqliteStore(StateStore):
         (floor,) = connection.execute(
             "SELECT max(fence) FROM callboard_floor WHERE namespace = ?", identity[:1]
         ).fetchone()
-        problem = fence_problem(key, fence, newest, floor or 0)
+        problem = find_fence_error(key, fence, newest, floor or 0)
         if problem is not None:
             self.refused += 1
             raise problem
@@ -317,15 +319,15 @@ class SqliteStore(StateStore):
 
         def save(connection: sqlite3.Connection) -> bool:
             key = reminder.key
-            self._checked(connection, key, fence)
-            present = _reminder(connection, key, reminder.name)
+            self._check_fence(connection, key, fence)
+            present = _parse_reminder(connection, key, reminder.name)
             if replaces is not None and (present is None or present.token != replaces):
                 return False
             actor = (key.namespace, key.actor_type, key.position, key.actor_id)
             if present is None:
                 counted = connection.execute(f"SELECT count(*) FROM callboard_reminder {_OF_ACTOR}", actor)  # noqa: S608
                 if counted.fetchone()[0] >= REMINDERS_PER_ACTOR_MAX:
-                    raise too_many(key)
+                    raise make_reminder_limit_error(key)
             times = (reminder.due_at_ms, reminder.period_ms)
             what = (reminder.name, *times, reminder.payload, reminder.token, reminder.schedule)
             connection.execute(
@@ -335,29 +337,29 @@ class SqliteStore(StateStore):
             )
             return True
 
-        return await self._in_transaction(save)
+        return await self._run_in_transaction(save)
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
 
         def load(connection: sqlite3.Connection) -> Reminder | None:
-            self._checked(connection, key, fence)
-            return _reminder(connection, key, name)
+            self._check_fence(connection, key, fence)
+            return _parse_reminder(connection, key, name)
 
-        return await self._in_transaction(load)
+        return await self._run_in_transaction(load)
 
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
 
         def delete(connection: sqlite3.Connection) -> bool:
-            self._checked(connection, key, fence)
+            self._check_fence(connection, key, fence)
             deleted = connection.execute(
                 f"DELETE FROM callboard_reminder {_OF_ACTOR} AND name = ? AND (? IS NULL OR token = ?)",  # noqa: S608
                 (key.namespace, key.actor_type, key.position, key.actor_id, name, token, token),
             )
             return deleted.rowcount == 1
 
-        return await self._in_transaction(delete)
+        return await self._run_in_transaction(delete)
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
@@ -377,11 +379,11 @@ class SqliteStore(StateStore):
                 Reminder(ActorKey(query.namespace, query.actor_type, actor_id), *rest) for actor_id, *rest in rows
             )
 
-        return await self._in_transaction(page, begin="BEGIN")
+        return await self._run_in_transaction(page, begin="BEGIN")
 
     # -- the connection ----------------------------------------------------------------------------------
 
-    async def _in_transaction(
+    async def _run_in_transaction(
         self, work: Callable[[sqlite3.Connection], Result], *, begin: str = "BEGIN IMMEDIATE"
     ) -> Result:
         def run() -> Result:
@@ -419,22 +421,22 @@ class SqliteStore(StateStore):
             connection, self._connection = self._connection, None
             await asyncio.get_running_loop().run_in_executor(self._thread, connection.close)
         self._thread.shutdown()
-        self._thread = _new_thread()
+        self._thread = _create_thread()
 
 
-def _new_thread() -> ThreadPoolExecutor:
+def _create_thread() -> ThreadPoolExecutor:
     """It starts with its first work."""
     return ThreadPoolExecutor(1, thread_name_prefix="callboard-sqlite")
 
 
-def _format(connection: sqlite3.Connection) -> int:
+def _read_format(connection: sqlite3.Connection) -> int:
     """The format of the store; 0 if the file has none yet. `PRAGMA user_version` belongs to the application."""
     if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'callboard_store'").fetchone() is None:
         return 0
     return int(connection.execute("SELECT coalesce(max(format), 0) FROM callboard_store").fetchone()[0])
 
 
-def _floor(connection: sqlite3.Connection, namespace: str) -> StoreFloor:
+def _read_floor(connection: sqlite3.Connection, namespace: str) -> StoreFloor:
     row = connection.execute(
         "SELECT owner, fence, lease_ms FROM callboard_floor WHERE namespace = ?", (namespace,)
     ).fetchone()
@@ -446,7 +448,7 @@ def _floor(connection: sqlite3.Connection, namespace: str) -> StoreFloor:
     return StoreFloor(fence=highest or 0)
 
 
-def _reminder(connection: sqlite3.Connection, key: ActorKey, name: str) -> Reminder | None:
+def _parse_reminder(connection: sqlite3.Connection, key: ActorKey, name: str) -> Reminder | None:
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM callboard_reminder {_OF_ACTOR} AND name = ?",  # noqa: S608
         (key.namespace, key.actor_type, key.position, key.actor_id, name),

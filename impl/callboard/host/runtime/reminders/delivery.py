@@ -12,7 +12,7 @@ from typing import TypeVar
 from attrs import evolve
 
 from callboard.host.actor.base import DeactivationReason
-from callboard.host.actor.turn import turn_of_task
+from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import (
     ActorFailedError,
     CallError,
@@ -23,7 +23,7 @@ from callboard.host.common.errors import (
     StoreUnavailableError,
 )
 from callboard.host.common.limits import ReminderSettings
-from callboard.host.common.logs import TurnWarnings, library_logger
+from callboard.host.common.logs import TurnWarnings, get_logger
 from callboard.host.runtime.activation import Activation, ActivationEndedError, Delivery
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.executor import TurnExecutor
@@ -35,7 +35,7 @@ from callboard.host.stores.base import Reminder
 from callboard.system import System
 from callboard.util.log_throttle import LastingTrouble
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 Result = TypeVar("Result")
 LONG_MS = 10_000
@@ -88,11 +88,11 @@ class ReminderDelivery:
     def deliver_ready(self) -> None:
         """Start as many due deliveries as the limits allow."""
         while not self._closed and self._may_deliver() and (entry := self._queue.pop_due()) is not None:
-            self._take_place(entry)
+            self._acquire_permit(entry)
             self._at_store.add(entry)
             task = asyncio.ensure_future(self._deliver(entry))
             self._deliveries[task] = entry
-            task.add_done_callback(self._delivery_ended)
+            task.add_done_callback(self._on_delivery_done)
 
     def _may_deliver(self) -> bool:
         most = self._settings.deliveries_max
@@ -101,7 +101,7 @@ class ReminderDelivery:
         return len(self._places) < most and len(self._deliveries) < most + self._settings.waiting_max
 
     @contextmanager
-    def _using_store(self, entry: QueueEntry) -> Iterator[None]:
+    def _track_store_use(self, entry: QueueEntry) -> Iterator[None]:
         self._at_store.add(entry)
         try:
             yield
@@ -109,14 +109,14 @@ class ReminderDelivery:
             self._at_store.discard(entry)
             asyncio.get_running_loop().call_soon(self.deliver_ready)  # unless this delivery goes on at the store
 
-    def _take_place(self, entry: QueueEntry) -> None:
+    def _acquire_permit(self, entry: QueueEntry) -> None:
         loop = asyncio.get_running_loop()
         entry.place_since_s = loop.time()
         self._places[entry] = None
         if self._place_check is None:
-            self._place_check = loop.call_later(LONG_MS / 1000, self._free_places)
+            self._place_check = loop.call_later(LONG_MS / 1000, self._release_overdue_permits)
 
-    def _free_places(self) -> None:
+    def _release_overdue_permits(self) -> None:
         """Let other deliveries begin in place of those that have run for long."""
         loop, self._place_check = asyncio.get_running_loop(), None
         long = [entry for entry in self._places if loop.time() >= entry.place_since_s + LONG_MS / 1000]
@@ -124,17 +124,17 @@ class ReminderDelivery:
             del self._places[entry]
         if long:
             text = "handlers of reminders run for long: others are delivered meanwhile"
-            log.warning(text, reminders=_names(long), long=len(self._deliveries) - len(self._places), ms=LONG_MS)
+            log.warning(text, reminders=_format_names(long), long=len(self._deliveries) - len(self._places), ms=LONG_MS)
         if self._places:
             oldest_s = next(iter(self._places)).place_since_s
-            self._place_check = loop.call_at(oldest_s + LONG_MS / 1000, self._free_places)
+            self._place_check = loop.call_at(oldest_s + LONG_MS / 1000, self._release_overdue_permits)
         self.deliver_ready()
 
-    def running(self) -> tuple[int, int]:
+    def count_running(self) -> tuple[int, int]:
         """Deliveries that hold a place, of `deliveries_max`; and others, which wait for a turn or have run for long."""
         return len(self._places), len(self._deliveries) - len(self._places)
 
-    def troubles(self) -> list[str]:
+    def describe_lost_attempts(self) -> list[str]:
         """For operators: the reminders whose attempts were lost."""
         lost = (
             each for each in chain(self._queue.entries.values(), self._deliveries.values()) if each.lost >= LOST_NAMED
@@ -142,7 +142,7 @@ class ReminderDelivery:
         text = "reminder {2!r:.60} of {0:.60}/{1:.60} has lost its host {3} times while its handler ran"
         return [text.format(*entry.name, entry.lost) for entry in islice(lost, NAMED_MAX)]
 
-    def _delivery_ended(self, done: asyncio.Task[None]) -> None:
+    def _on_delivery_done(self, done: asyncio.Task[None]) -> None:
         entry = self._deliveries.pop(done)
         self._places.pop(entry, None)
         self._at_store.discard(entry)
@@ -153,24 +153,24 @@ class ReminderDelivery:
     async def _deliver(self, entry: QueueEntry) -> None:
         name, failures, lost = entry.name, 0, 0
         try:
-            next_ms = await self._in_turn(entry)
+            next_ms = await self._deliver_in_turn(entry)
         except NotOwnerError:  # this host may not serve the actor now, or not any more
             failures, lost = entry.failures, entry.lost
             next_ms = self._clock.wall_ms() + self._settings.retry_ms
         except CallError as error:
             failures = entry.failures + 1
-            next_ms = self._clock.wall_ms() + self._pause_ms(failures)
+            next_ms = self._clock.wall_ms() + self._compute_backoff_ms(failures)
             if not isinstance(error, ActorFailedError):  # the runtime has logged what the actor raised
-                self._note_failure(str(entry), error)
+                self._log_failure(str(entry), error)
         if next_ms is not None:
             self._queue.schedule(name, entry.slot, next_ms, failures=failures, lost=lost, anew=entry.anew)
 
-    def _note_failure(self, what: str, error: Exception) -> None:
+    def _log_failure(self, what: str, error: Exception) -> None:
         """Warn once a minute: a store that does not answer fails all deliveries."""
         if self._delivery_trouble.failed(asyncio.get_running_loop().time()):
             log.warning("reminders are late: this host tries again", first=what, error=str(error))
 
-    async def _in_turn(self, entry: QueueEntry) -> int | None:
+    async def _deliver_in_turn(self, entry: QueueEntry) -> int | None:
         """Wait for a turn of the actor, and deliver the reminder in it. Returns when to look at it again."""
         actor_type, actor_id, reminder = entry.name
         waited, begun = False, ""
@@ -178,21 +178,21 @@ class ReminderDelivery:
         async def body() -> int | StoreError | None:
             activation.preparing = reminder
             if waited:
-                self._take_place(entry)
+                self._acquire_permit(entry)
             try:
-                found = await self._begin(activation, entry, begun)
+                found = await self._begin_attempt(activation, entry, begun)
             except StoreUnavailableError as error:
                 return error  # the runtime would log it as the actor's
             if begun and not waited and isinstance(found, int):
                 text = "on_activate has replaced a reminder that was due: on_reminder is not called"
                 self._warnings.warn(text, reminder=str(entry))
-            return await self._turn(activation, entry, found) if isinstance(found, Reminder) else found
+            return await self._run_attempt(activation, entry, found) if isinstance(found, Reminder) else found
 
         while True:
             activation = self._dispatcher.activate(actor_type, actor_id)
             if not activation.activated and activation.running is None:  # `on_activate` may end the process, too
                 try:
-                    found = await self._begin(activation, entry)
+                    found = await self._begin_attempt(activation, entry)
                 except StoreError as error:
                     raise NotServedError(str(error)) from None
                 except RightLostError:
@@ -206,22 +206,22 @@ class ReminderDelivery:
                 self._at_store.discard(entry)
                 self.deliver_ready()
             try:
-                outcome = await self._executor.own_turn(activation, f"reminder {reminder!r}", body)
+                outcome = await self._executor.run_internal_turn(activation, f"reminder {reminder!r}", body)
             except ActivationEndedError:
                 continue
             if isinstance(outcome, StoreError):
                 raise NotServedError(str(outcome))
             return outcome
 
-    def _pause_ms(self, failures: int) -> int:
+    def _compute_backoff_ms(self, failures: int) -> int:
         return min(self._settings.retry_ms << min(failures - 1, 16), self._settings.retry_max_ms)
 
-    async def _begin(self, activation: Activation, entry: QueueEntry, begun: str = "") -> Reminder | int | None:
+    async def _begin_attempt(self, activation: Activation, entry: QueueEntry, begun: str = "") -> Reminder | int | None:
         """Read the reminder and, if it is due, count this attempt in the store. Else return when to look again.
 
         `begun`: the reminder's token if the attempt was counted before.
         """
-        with self._using_store(entry):
+        with self._track_store_use(entry):
             reminder = await self.load(activation, entry.name[-1])
             if reminder is None or reminder.token == begun:
                 return reminder
@@ -236,28 +236,28 @@ class ReminderDelivery:
             entry.anew = ""
             return attempt if written else attempt.due_at_ms
 
-    async def _turn(self, activation: Activation, entry: QueueEntry, reminder: Reminder) -> int | None:
+    async def _run_attempt(self, activation: Activation, entry: QueueEntry, reminder: Reminder) -> int | None:
         """Deliver a reminder that is due. Returns when to look at it again; None if it is done."""
         compute_next_ms(reminder, reminder.due_at_ms)  # raises early for a schedule that this host cannot read
         if activation.attribute is not None and activation.attribute.context._in_doubt:  # noqa: SLF001
             await activation.attribute.save()  # `finish` needs the version
-        if not await self._still_stored(activation, reminder):
+        if not await self._is_still_stored(activation, reminder):
             return reminder.due_at_ms  # another delivery looks at what the store has now
-        self._access.store_at_gate(activation)  # this host may have lost the actor while it used the store
+        self._access.get_checked_store(activation)  # this host may have lost the actor while it used the store
         delivery = await self._handle(activation, entry, reminder)
         if activation.deleted:
             return None
         if delivery.rolled_back:
             raise RuntimeError(f"on_reminder has returned, but did not commit the SQL of `finish` for {entry}")
-        with self._using_store(entry):
+        with self._track_store_use(entry):
             if activation.attribute is not None:
-                await self._persistently(activation, activation.attribute.save)  # before the reminder is deleted
+                await self._retry_store(activation, activation.attribute.save)  # before the reminder is deleted
             if delivery.offered is None:
-                return await self._persistently(activation, partial(self._end, activation, delivery))
+                return await self._retry_store(activation, partial(self._complete, activation, delivery))
         # The transaction has written the next time of a repeating reminder, which is this one or a later one.
         return delivery.successor.due_at_ms if delivery.successor else compute_next_ms(reminder, reminder.due_at_ms)
 
-    async def _still_stored(self, activation: Activation, reminder: Reminder) -> bool:
+    async def _is_still_stored(self, activation: Activation, reminder: Reminder) -> bool:
         """Whether the store still has this reminder: an interleaving method or a task may cancel or replace it."""
         while activation.preparing is None and not activation.deleted:
             activation.preparing = reminder.name
@@ -276,32 +276,32 @@ class ReminderDelivery:
             waits = False  # the event loop has ended
             raise
         finally:
-            if waits and (turn := turn_of_task()) is not None:
+            if waits and (turn := get_current_turn()) is not None:
                 turn.handled = True
             try:
                 if waits and delivery.is_finishing:
-                    with self._using_store(entry):
-                        await self.learn_finish(activation, delivery)
+                    with self._track_store_use(entry):
+                        await self.resolve_finish(activation, delivery)
             finally:
                 activation.delivery = None
         return delivery
 
-    async def learn_finish(self, activation: Activation, delivery: Delivery) -> None:
+    async def resolve_finish(self, activation: Activation, delivery: Delivery) -> None:
         """Find out what the application's transaction has stored, and make sure that it stores nothing later."""
         offered, attribute, known = delivery.offered, activation.attribute, False
         assert offered is not None, "the application has the SQL"
         try:
             if not activation.deleted:
-                await self._persistently(activation, partial(self.shut_out, activation, delivery))
+                await self._retry_store(activation, partial(self.invalidate_finish, activation, delivery))
             if attribute is not None and not activation.deleted:
-                stored = await self._persistently(activation, attribute.context._load)  # noqa: SLF001
+                stored = await self._retry_store(activation, attribute.context._load)  # noqa: SLF001
                 known = attribute.accept_offer(stored) or attribute.undo()
         finally:
             offered.set()
             if attribute is not None and not known and not activation.deleted:
                 attribute.context._end_outdated()  # noqa: SLF001
 
-    async def shut_out(self, activation: Activation, delivery: Delivery) -> None:
+    async def invalidate_finish(self, activation: Activation, delivery: Delivery) -> None:
         """Note whether the SQL of the last `finish` was rolled back, and refuse it from now on. Idempotent.
 
         Each access waits for a transaction that has run the SQL. A new token refuses one that has not.
@@ -314,7 +314,7 @@ class ReminderDelivery:
         if delivery.rolled_back:
             delivery.stored = renewed
 
-    async def _persistently(self, activation: Activation, access: Callable[[], Awaitable[Result]]) -> Result:
+    async def _retry_store(self, activation: Activation, access: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat an access until the store answers, or the actor has to leave. The handler has done its work: to give
         up would mean to run it again."""
         began_s = asyncio.get_running_loop().time()
@@ -324,7 +324,7 @@ class ReminderDelivery:
             except StoreUnavailableError as error:
                 if activation.closing not in {None, DeactivationReason.STORE, DeactivationReason.REQUESTED}:
                     raise
-                self._note_failure(activation.name, error)
+                self._log_failure(activation.name, error)
             if asyncio.get_running_loop().time() >= began_s + LONG_MS / 1000:
                 # A transaction of the application may lock this actor's row for ever: other reminders go on.
                 actor = (activation.key.actor_type, activation.key.actor_id)
@@ -332,19 +332,19 @@ class ReminderDelivery:
                 self.deliver_ready()
             await asyncio.sleep(self._settings.retry_ms / 1000)
 
-    async def _end(self, activation: Activation, delivery: Delivery) -> int | None:
+    async def _complete(self, activation: Activation, delivery: Delivery) -> int | None:
         """Delete a delivered reminder, or write its successor or its next time. Returns that time."""
         reminder = delivery.reminder
-        following = delivery.successor or self.following(reminder)
+        following = delivery.successor or self.compute_next(reminder)
         if following is not None:
             await self._replace(activation, reminder, following)
             return following.due_at_ms
-        store, fence = self._access.store_at_gate(activation), activation.right.fence
+        store, fence = self._access.get_checked_store(activation), activation.right.fence
         deleting = store.delete_reminder(activation.key, reminder.name, fence=fence, token=reminder.token)
         await self._access.run(activation, deleting)
         return None
 
-    def following(self, reminder: Reminder) -> Reminder | None:
+    def compute_next(self, reminder: Reminder) -> Reminder | None:
         """A delivered reminder at its first time that has not passed yet. None if the reminder is done."""
         now_ms = max(self._clock.wall_ms(), reminder.due_at_ms)  # the clock may have been set back
         next_ms = compute_next_ms(reminder, now_ms)
@@ -354,12 +354,12 @@ class ReminderDelivery:
 
     async def load(self, activation: Activation, name: str) -> Reminder | None:
         """Read one of the actor's reminders from the store."""
-        store, fence = self._access.store_at_gate(activation), activation.right.fence
+        store, fence = self._access.get_checked_store(activation), activation.right.fence
         return await self._access.run(activation, store.load_reminder(activation.key, name, fence=fence))
 
     async def _replace(self, activation: Activation, present: Reminder, following: Reminder) -> bool:
         """Write a reminder in place of `present`. Returns False if that is not there any more."""
-        store, fence = self._access.store_at_gate(activation), activation.right.fence
+        store, fence = self._access.get_checked_store(activation), activation.right.fence
         writing = store.save_reminder(following, fence=fence, replaces=present.token)
         return await self._access.run(activation, writing)
 
@@ -371,6 +371,6 @@ class ReminderDelivery:
         return list(self._deliveries)
 
 
-def _names(entries: list[QueueEntry]) -> str:
+def _format_names(entries: list[QueueEntry]) -> str:
     more = f" and {len(entries) - NAMED_MAX} more" if len(entries) > NAMED_MAX else ""
     return ", ".join(map(str, entries[:NAMED_MAX])) + more

@@ -114,13 +114,13 @@ class ReminderQueue:
             heapq.heappop(self._heap)
         if self._heap and not self._closed:
             delay_ms = min(max(0, self._heap[0][0] - self._clock.wall_ms()), CLOCK_CHECK_MS)
-            self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._due)
+            self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._on_timer)
 
     def _is_outdated(self, due_ms: int, name: Name) -> bool:
         entry = self.entries.get(name)
         return entry is None or entry.due_ms != due_ms
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         now_ms = self._clock.wall_ms()
         while self._heap and self._heap[0][0] <= now_ms:

@@ -11,16 +11,16 @@ from callboard.core.hosts.messages import Held, SlotRun
 from callboard.core.hosts.slot_index import slot_runs
 from callboard.core.state.slot_records import slot_of
 from callboard.host.common.limits import ReminderSettings
-from callboard.host.common.logs import library_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.runtime.admission import Placement, iter_slots
 from callboard.host.runtime.reminders.delivery import LOST_NAMED, ReminderDelivery
 from callboard.host.runtime.reminders.queue import Name, ReminderQueue, ScanWindow
 from callboard.host.runtime.reminders.times import recompute_due_ms
 from callboard.host.runtime.steady_clock import SteadyClock
-from callboard.host.stores.base import Reminder, ReminderQuery, StateStore, positions
+from callboard.host.stores.base import Reminder, ReminderQuery, StateStore, compute_positions
 from callboard.util.log_throttle import LastingTrouble
 
-log = library_logger(__name__)
+log = get_logger(__name__)
 
 SCAN_MAX_MS = 3_600_000
 AHEAD_MS = 60_000
@@ -68,7 +68,7 @@ class ReminderScanner:
             self._window.slots |= slots
             self._to_scan |= slots
             self._window.interval_ms = self._settings.scan_ms
-            self._scan_soon()
+            self._start_scan()
 
     def remove_spans(self, spans: Iterable[SlotRun]) -> None:
         """Forget the reminders of these slots: their new owners deliver them."""
@@ -78,10 +78,10 @@ class ReminderScanner:
             self._to_scan -= slots
             self._queue.discard_in(slots)
 
-    def _scan_soon(self) -> None:
+    def _start_scan(self) -> None:
         if self._scanning is None and not self._closed:
             self._scanning = asyncio.ensure_future(self._scan())
-            self._scanning.add_done_callback(self._scan_ended)
+            self._scanning.add_done_callback(self._on_scan_done)
 
     async def _scan(self) -> None:
         while self._to_scan:
@@ -93,7 +93,7 @@ class ReminderScanner:
 
     async def _scan_run(self, run: SlotRun) -> None:
         bits, settings = self._placement.slot_bits, self._settings
-        first, count = positions(run.first, run.count, bits)
+        first, count = compute_positions(run.first, run.count, bits)
         query = ReminderQuery(
             self._namespace, run.actor_type, first, count, self._window.horizon_ms, limit=settings.page
         )
@@ -104,14 +104,14 @@ class ReminderScanner:
             for reminder in page:
                 name = (run.actor_type, reminder.key.actor_id, reminder.name)
                 if name not in known:  # the known one is as new, or newer
-                    self._found(name, slot_of(run.actor_type, reminder.key.actor_id, bits), reminder)
+                    self._enqueue(name, slot_of(run.actor_type, reminder.key.actor_id, bits), reminder)
             if len(page) < query.limit:
                 return
             query = evolve(query, after=page[-1].place)
         self._window.interval_ms = settings.scan_ms
         log.warning("too many reminders are due: some come late", loaded=len(self._queue.entries))
 
-    def _scan_ended(self, done: asyncio.Task[None]) -> None:
+    def _on_scan_done(self, done: asyncio.Task[None]) -> None:
         self._scanning = None
         if self._closed or done.cancelled():
             return
@@ -120,7 +120,7 @@ class ReminderScanner:
             if self._trouble.failed(asyncio.get_running_loop().time()):
                 log.warning("reminders cannot be looked through", error=repr(error))
         elif self._to_scan:
-            self._scan_soon()
+            self._start_scan()
             return
         delay_ms = self._settings.retry_ms
         if error is None:
@@ -133,15 +133,15 @@ class ReminderScanner:
             if self._scan_timer.when() <= loop.time() + delay_ms / 1000:
                 return  # a scan of newly granted slots must not delay the next scan of all slots
             self._scan_timer.cancel()
-        self._scan_timer = loop.call_later(delay_ms / 1000, self._scan_is_due)
+        self._scan_timer = loop.call_later(delay_ms / 1000, self._on_timer)
 
-    def _scan_is_due(self) -> None:
+    def _on_timer(self) -> None:
         self._scan_timer = None
         self._scan_all()
 
     def _scan_all(self) -> None:
         self._to_scan |= self._window.slots
-        self._scan_soon()
+        self._start_scan()
 
     def restart(self) -> None:
         """Plan all reminders anew: the times in memory are by the former clock."""
@@ -149,12 +149,12 @@ class ReminderScanner:
         self._window.interval_ms = self._settings.scan_ms
         self._scan_all()
 
-    def _found(self, name: Name, slot: int, reminder: Reminder) -> None:
+    def _enqueue(self, name: Name, slot: int, reminder: Reminder) -> None:
         """Take in a reminder that a scan has found, and that this host did not know."""
         lost, now_ms = reminder.unfinished, self._clock.wall_ms()
         if reminder.set_ms > now_ms + AHEAD_MS:
             # The store keeps the wrong time until the delivery: it may be this host's clock that is wrong.
-            due_ms = max(recompute_due_ms(reminder, now_ms), now_ms + self._settings.lost_pause_ms(lost))
+            due_ms = max(recompute_due_ms(reminder, now_ms), now_ms + self._settings.compute_crash_backoff_ms(lost))
             self._queue.schedule(name, slot, due_ms, lost=lost, anew=reminder.token)
             if self._ahead_trouble.failed(asyncio.get_running_loop().time()):
                 text = "reminders were set by a clock that was ahead of this host's: it computes their times anew"
@@ -163,7 +163,7 @@ class ReminderScanner:
         if lost == 0:
             self._queue.schedule(name, slot, reminder.due_at_ms)
             return
-        pause_ms = self._settings.lost_pause_ms(lost)
+        pause_ms = self._settings.compute_crash_backoff_ms(lost)
         self._queue.schedule(name, slot, max(reminder.due_at_ms, self._clock.wall_ms() + pause_ms), lost=lost)
         if lost >= LOST_NAMED and name in self._queue.entries:
             text = "a reminder's host has gone while its handler ran, each time: the handler may end its process"

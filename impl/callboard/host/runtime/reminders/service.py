@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from operator import attrgetter
 
-from callboard.host.actor.turn import turn_of_task
+from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.limits import ReminderSettings
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.runtime.activation import Activation
@@ -15,10 +15,10 @@ from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.host.runtime.reminders.queue import QueueEntry, ReminderQueue, ScanWindow
 from callboard.host.runtime.reminders.scanner import ReminderScanner
-from callboard.host.runtime.reminders.times import Times, compute_first_ms
+from callboard.host.runtime.reminders.times import ReminderTiming, compute_first_ms
 from callboard.host.runtime.steady_clock import SteadyClock
 from callboard.host.runtime.store_access import StoreAccess
-from callboard.host.stores.base import Reminder, StateStore, check_reminder, check_reminder_name, reminders_of
+from callboard.host.stores.base import Reminder, StateStore, check_reminder, check_reminder_name, list_actor_reminders
 from callboard.system import System
 
 
@@ -73,7 +73,7 @@ class Reminders:
     def _on_due(self) -> None:
         self.delivery.deliver_ready()
 
-    async def save(self, activation: Activation, name: str, times: Times, payload: bytes) -> None:
+    async def save(self, activation: Activation, name: str, times: ReminderTiming, payload: bytes) -> None:
         key = activation.key
         if key.actor_type not in self._types:
             raise TypeError(f"actor type {key.actor_type} has no on_reminder: nobody would hear reminder {name!r}")
@@ -88,9 +88,11 @@ class Reminders:
             key, name, due_ms, times.period_ms, payload, self._system.token(), times.schedule, set_ms=now_ms
         )
         check_reminder(reminder)
-        if await self._is_planned(activation, reminder) or await self._succeeds_delivered(activation, reminder):
+        if await self._is_already_scheduled(activation, reminder) or await self._defer_replacement(
+            activation, reminder
+        ):
             return
-        store = self._access.store_at_gate(activation)
+        store = self._access.get_checked_store(activation)
         place = (key.actor_type, key.actor_id, name)
         before = self._queue.entries.get(place)
         try:
@@ -101,7 +103,7 @@ class Reminders:
         self._drop(activation, name, before)
         self._queue.schedule(place, activation.slot, due_ms)
 
-    async def _is_planned(self, activation: Activation, reminder: Reminder) -> bool:
+    async def _is_already_scheduled(self, activation: Activation, reminder: Reminder) -> bool:
         """Whether `on_activate` sets a repeating reminder that the store has already. To replace that reminder would
         put it off at each activation, also at the activation for its own delivery."""
         if activation.activated or (reminder.period_ms is None and reminder.schedule is None):
@@ -112,32 +114,32 @@ class Reminders:
         )
         return stored is not None and plan(stored) == plan(reminder)
 
-    async def _succeeds_delivered(self, activation: Activation, reminder: Reminder) -> bool:
+    async def _defer_replacement(self, activation: Activation, reminder: Reminder) -> bool:
         """Keep a reminder for the end of the delivery, if the handler sets its own reminder anew before it has
         committed its work. Returns whether the reminder was kept.
 
         Other turns and background tasks write at once: if the handler fails, nobody repeats their `remind`."""
         delivery = activation.delivery
-        if delivery is None or delivery.reminder.name != reminder.name or turn_of_task() is not activation.running:
-            _note_replaced(activation, reminder.name)
+        if delivery is None or delivery.reminder.name != reminder.name or get_current_turn() is not activation.running:
+            _mark_replaced(activation, reminder.name)
             return False
-        self._access.store_at_gate(activation)  # raises as it would for a write
+        self._access.get_checked_store(activation)  # raises as it would for a write
         if delivery.offered is not None:
-            await self.delivery.shut_out(activation, delivery)
+            await self.delivery.invalidate_finish(activation, delivery)
         is_open = delivery.stored is not None and (delivery.offered is None or delivery.rolled_back)
         delivery.successor = reminder if is_open else None
         return is_open
 
-    async def list_own(self, activation: Activation) -> tuple[Reminder, ...]:
-        stored = await reminders_of(self._access.store_at_gate(activation), activation.key)
+    async def list_for(self, activation: Activation) -> tuple[Reminder, ...]:
+        stored = await list_actor_reminders(self._access.get_checked_store(activation), activation.key)
         successor = activation.delivery and activation.delivery.stored and activation.delivery.successor
         return tuple(successor if successor and each.name == successor.name else each for each in stored)
 
     async def cancel(self, activation: Activation, name: str) -> bool:
         check_reminder_name(name)
         key = activation.key
-        store = self._access.store_at_gate(activation)
-        _note_replaced(activation, name)
+        store = self._access.get_checked_store(activation)
+        _mark_replaced(activation, name)
         place = (key.actor_type, key.actor_id, name)
         before = self._queue.entries.get(place)
         deleting = store.delete_reminder(key, name, fence=activation.right.fence)
@@ -162,7 +164,7 @@ class Reminders:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _note_replaced(activation: Activation, name: str) -> None:
+def _mark_replaced(activation: Activation, name: str) -> None:
     """If the reminder of this name is being delivered, note that the store may not have it any more. Its
     successor stays, because the write may fail: else the new token keeps the successor out of the store."""
     delivery = activation.delivery

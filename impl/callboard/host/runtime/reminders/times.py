@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from attrs import frozen
 
-from callboard.host.common.validation import number_problem
-from callboard.host.runtime.cron import next_time_ms
+from callboard.host.common.validation import find_number_problem
+from callboard.host.runtime.cron import compute_next_time_ms
 from callboard.host.stores.base import Reminder
 
 
 @frozen
-class Times:
+class ReminderTiming:
     """When a reminder is to come: see `ActorContext.remind`."""
 
     due_ms: int | None
@@ -18,15 +18,15 @@ class Times:
     schedule: str | None
 
 
-def compute_first_ms(times: Times, now_ms: int) -> int:
+def compute_first_ms(times: ReminderTiming, now_ms: int) -> int:
     """Raises ValueError for times that contradict each other, or are none."""
     if times.schedule is not None:
         if times.due_ms is not None or times.period_ms is not None:
             raise ValueError("a schedule says when it comes: due_ms and period_ms are for others")
-        return next_time_ms(times.schedule, now_ms)
+        return compute_next_time_ms(times.schedule, now_ms)
     if times.due_ms is None:
         raise ValueError("due_ms or schedule has to say when it comes")
-    problem = number_problem("due_ms", times.due_ms, 0)
+    problem = find_number_problem("due_ms", times.due_ms, 0)
     if problem:
         raise ValueError(problem)
     return now_ms + times.due_ms
@@ -35,7 +35,7 @@ def compute_first_ms(times: Times, now_ms: int) -> int:
 def compute_next_ms(reminder: Reminder, now_ms: int) -> int | None:
     """The first time of a repeating reminder after `now_ms`; None for other reminders."""
     if reminder.schedule is not None:
-        return next_time_ms(reminder.schedule, now_ms)
+        return compute_next_time_ms(reminder.schedule, now_ms)
     if reminder.period_ms is None:
         return None
     return reminder.due_at_ms + ((now_ms - reminder.due_at_ms) // reminder.period_ms + 1) * reminder.period_ms
