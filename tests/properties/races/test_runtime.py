@@ -12,11 +12,11 @@ import msgspec
 import pytest
 
 from callboard.host import Actor, ActorKey, CallError, StateStore, method, persistent
-from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.state import MARK, PersistentAttribute
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
 from callboard.host.common.limits import ANSWER_MS, RuntimeLimits
+from callboard.host.runtime.context import ActivationContext, DeactivationReason
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
 from callboard.testing.virtual_time import advance, run, settle
 from tests.host.lone_host import NAMESPACE, SETTINGS, LoneHost
@@ -194,8 +194,8 @@ test_what_a_caller_has_seen_is_stored = promises_hold(Saves, scripts=200)
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "failure"),
     [
-        (ActorContext, "_in_doubt", False, "has no cause to fail"),
-        (PersistentAttribute, "changed", lambda _: False, "a caller has seen what is not stored"),
+        (ActivationContext, "_in_doubt", False, "has no cause to fail"),
+        (PersistentAttribute, "has_changed", lambda _: False, "a caller has seen what is not stored"),
     ],
 )
 def test_the_machine_finds_a_seeded_bug(
