@@ -14,7 +14,7 @@ from callboard.core.state.commands import UNPROTECTED, Request
 from callboard.core.state.records import Answer, ReplicatedState
 from callboard.core.state.slot_records import NativeNamespace, slot_of
 from callboard.protos.generated import admin_pb2
-from callboard.server import replica
+from callboard.server import group
 from callboard.server.admin import changes as admin_changes
 from callboard.server.admin.changes import AdminChanges
 from callboard.server.admin.service import AdminService
@@ -70,7 +70,7 @@ def leaders_serve_after_the_end_of_their_group(patched: pytest.MonkeyPatch) -> N
         return original(evolve(state, successor=None), settings)
 
     patched.setattr(leader_epoch, "restore_awaited", awaited)
-    patched.setattr(replica, "restore_awaited", awaited)
+    patched.setattr(group, "restore_awaited", awaited)
 
 
 @bug()
@@ -79,7 +79,7 @@ def new_leaders_refuse_changes(patched: pytest.MonkeyPatch) -> None:
     original, asked_first = AdminChanges._change, dict[int, float]()
 
     async def change(self: AdminChanges, request: Any, command_of: Any) -> Any:
-        leader_epoch = self._replica.leader_epoch
+        leader_epoch = self._epochs.current
         if leader_epoch is not None and isinstance(request, admin_pb2.MarkHostRequest):
             now_s = asyncio.get_running_loop().time()
             if now_s < asked_first.setdefault(leader_epoch.number, now_s) + 25:

@@ -17,7 +17,6 @@ from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.host import Actor, CallError, MemoryStore, method
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import health
-from callboard.server.admin.service import AdminService
 from callboard.server.hosts.views import namespace_status
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
@@ -79,9 +78,7 @@ async def test_lost_hosts_are_logged_and_alerted_also_after_all_replicas_have_re
             await restart(cluster, name)
         assert lasting(metrics(cluster)) == {"CallboardHostVanished", "CallboardHostFlaps"}
         for replica in cluster.replicas.values():
-            listed = await cluster.run(
-                AdminService(replica).list_members(admin_pb2.ListMembersRequest(linearizable=True))
-            )
+            listed = await cluster.run(replica.admin.list_members(admin_pb2.ListMembersRequest(linearizable=True)))
             shown = [(each.name, len(each.departures), each.has_vanished) for each in listed.departed]
             assert (shown, listed.leading) == ([("host-1", 3, False), ("host-2", 1, True)], replica.leads())
         await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host="host-2"))
@@ -114,7 +111,7 @@ async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
             await cluster.add_host(name)
             scrapes.append(metrics(cluster))
         leader = next(each for each in cluster.replicas.values() if each.leads())
-        ending = AdminService(leader).changes.end_group("next", ("elsewhere:1",))
+        ending = leader.admin.changes.end_group("next", ("elsewhere:1",))
         await cluster.run(ending)
         await cluster.advance(500)
         ended = {name: value for name, value in metrics(cluster).items() if f'job="{HOSTS}"' not in name}
@@ -251,7 +248,7 @@ async def test_the_time_of_the_last_backup_outlasts_restarts_and_is_alerted_afte
         for name in list(cluster.replicas):
             await restart(cluster, name)
         await cluster.advance(1000)
-        reply = await AdminService(cluster.replicas["replica-1"]).status(admin_pb2.StatusRequest(health=True))
+        reply = await cluster.replicas["replica-1"].admin.status(admin_pb2.StatusRequest(health=True))
         found = diagnose(Examination([ReplicaReport("h:1", reply)]))
         assert any(each.what.startswith("The last backup was made at") for each in found)
         # promtool's clock begins at 0.

@@ -17,7 +17,6 @@ from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.identity import open_real_directory
 from callboard.core.state.snapshot import decode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.service import AdminService
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.transport.identity import OperatorIdentity
@@ -167,7 +166,7 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
         await until(lambda: all(map(refused, lost)) or any(each.leads() for each in lost), "the survivor is met")
         assert all(survivor in each.engine.status().never_met for each in lost)
         request = admin_pb2.StatusRequest(health=True)
-        found = Examination([ReplicaReport("h:1", await AdminService(each).status(request)) for each in again], "no")
+        found = Examination([ReplicaReport("h:1", await each.admin.status(request)) for each in again], "no")
         assert f"stop {survivor}, save its state with `callboard backup FILE --data-dir {directory}`" in verdict(found)
         assert [each.remedy.endswith("or else your last backup.") for each in diagnose(found)].count(True) == 2
 

@@ -147,7 +147,7 @@ async def test_a_request_id_gets_the_first_answer_at_the_next_leader_too(replica
     first = await done(replica, *removal)
     await join(replica, "h1")
     leader_epoch = replica.leader_epoch
-    replica._on_deposed("an election")
+    replica.epochs._on_deposed("an election")
     await until(lambda: replica.leader_epoch not in {None, leader_epoch}, "another epoch")
     assert await done(replica, *removal) == first
     assert "h1" in replica.state.native["carts"].members, "it was removed once more"
@@ -166,7 +166,7 @@ async def test_a_namespace_of_sidecars_is_not_one_of_native_hosts(replica: Repli
 
 
 async def test_a_replica_that_does_not_lead_names_the_leader(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica, "leader_epoch", None)
+    monkeypatch.setattr(replica.epochs, "current", None)
     refused = await callboard(replica, "namespace", "create", "n")
     assert "only the leader can change this; it is r1" in refused.output
 

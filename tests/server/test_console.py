@@ -143,7 +143,7 @@ async def test_every_replica_asks_the_leader_in_the_name_of_the_browsers_certifi
         leader = next(replica for replica in replicas if replica.leads())
         follower = next(replica for replica in replicas if not replica.leads())
         address = f"https://127.0.0.1:{follower.healthz_port}/"
-        await until(lambda: follower.leader_id() == leader.settings.replica_id, "the follower knows the leader")
+        await until(lambda: follower.group.leader_id() == leader.settings.replica_id, "the follower knows the leader")
         host = {"namespace": "default", "host": "h1"}
         for identity, may in ((OperatorIdentity("ops"), True), (ClientIdentity("shop", "guest"), False)):
             tls = authority.context(tmp_path / identity.name, identity)

@@ -11,7 +11,6 @@ from callboard.core.state.slot_records import slot_of
 from callboard.core.state.snapshot import encode_state
 from callboard.host.actor.definition import get_type_name
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.restore import restore
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from tests.support.cart import Cart
@@ -31,7 +30,7 @@ async def restore_and_scatter(cluster: ActorTestCluster) -> None:
     await cluster.stop(first)
     await cluster.until(lambda: not replica.state.native[NAMESPACE].members)
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
-    await cluster.run(cluster.processes[REPLICA].start(restore(replica, backup, 0)))
+    await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0)))
     for name in [await cluster.add_host() for _ in range(9)]:
         await cluster.stop(name)
         await cluster.add_host()

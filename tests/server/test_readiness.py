@@ -15,7 +15,6 @@ from callboard.cli.doctor.host_rules import host_findings
 from callboard.cli.doctor.reports import Examination, HostReport
 from callboard.host import HostSettings, MemoryStore, Policy
 from callboard.protos.generated import admin_pb2
-from callboard.server.health import file_problems
 from callboard.transport.identity import HostIdentity, OperatorIdentity
 from harness.cluster.certificates import Authority
 from harness.cluster.certificates import replica as replica_identity
@@ -53,7 +52,7 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
                 for status, text in (await probe(port, "/healthz"), await probe(port, "/readyz")):
                     assert (status, short in text) == (503, True)
             assert replica.metrics.registry.get_sample_value("callboard_failing_work") == 1
-            assert file_problems(replica) == [replica.failure()]
+            assert replica.health.file_problems() == [replica.failure()]
             (healthy,) = (each for each in host.metrics.collect() if each.name == "callboard_host_healthy")
             assert healthy.samples[0].value == 0
             asked = HostReport("default", "h1", host.address, is_member=True)

@@ -17,7 +17,6 @@ from callboard.server.hosts import service as native_service
 from callboard.server.hosts.driver import NativeRunner
 from callboard.server.hosts.relay import RELAY, Relay
 from callboard.server.hosts.stream import RelayedRoute, ToHost
-from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
 from callboard.transport import Code, Status, StreamCall
@@ -54,7 +53,7 @@ async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypat
     async with serving() as replica:
 
         def streams() -> int:
-            runner = replica.native_runners().get("carts")
+            runner = replica.epochs.native_runners().get("carts")
             return 0 if runner is None else runner.stream_count()
 
         relay = Relay(GrpcWire().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20))
@@ -97,7 +96,7 @@ async def test_what_repeats_itself_is_sent_as_a_number() -> None:
         for number in (2, 3):
             await say(repeated=number, load=host_pb2.Load(actors=number))
             assert await next_part(stream) == relays_pb2.Part(stream=1, repeated=number)
-            assert replica.native_runners()["carts"].load(welcome.incarnation) == host_pb2.Load(actors=number)
+            assert replica.epochs.native_runners()["carts"].load(welcome.incarnation) == host_pb2.Load(actors=number)
         stream.close()
 
 
@@ -134,7 +133,7 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
 
 
 async def test_hosts_are_sent_on_only_once_if_no_replica_can_relay_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replica, "leader_address", lambda *_: "nowhere:1")
+    monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
     monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 1)
     async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
         for _ in range(6):

@@ -31,7 +31,7 @@ from callboard.core.state.store_owners import changed_store_problem
 from callboard.core.state.versions import Policy
 from callboard.host import Host, MemoryStore
 from callboard.server.admin import service as admin_service
-from callboard.server.admin.restore import RestoreRefusedError, restore
+from callboard.server.admin.restore import RestoreRefusedError
 from callboard.server.leader.epoch import RESTORE_COMMAND
 from callboard.server.replica import Replica
 from harness.cluster.processes import DEADLINE_S, wait_until
@@ -118,7 +118,7 @@ async def test_a_backup_moves_from_engine_to_engine_into_a_new_generation(tmp_pa
         before = source.state
         content = encode_state(before)
     async with serving(memory_settings(member_grace_ms=60_000)) as target:
-        restored = await restore(target, content, 0)
+        restored = await target.admin.restorer.restore(content, 0)
         assert (restored.namespaces, restored.members) == (2, 600)
         namespace = target.state.namespaces["default"]
         assert {member.host for member in namespace.members.values()} == set(HOSTS)
@@ -139,7 +139,7 @@ async def test_a_new_leader_warns_of_the_sidecars_that_did_not_come_back() -> No
         content = encode_state(source.state)
     with capture_logs() as lines:
         async with serving(memory_settings(member_grace_ms=1)) as target:
-            await restore(target, content, 0)
+            await target.admin.restorer.restore(content, 0)
             await wait_until(lambda: not target.state.namespaces["default"].members, what="sidecars are removed")
     warned = [each for each in lines if each["log_level"] == "warning" and each.get("namespace") == "default"]
     assert sum(each["count"] for each in warned) == len(HOSTS)
@@ -151,14 +151,14 @@ async def test_the_same_restore_can_be_repeated_and_another_is_refused(tmp_path:
         await fill(source)
         content = encode_state(source.state)
     async with serving(on_disk(tmp_path / "two")) as target:
-        first = await restore(target, content, 0)
-        again = await restore(target, content, 0)
+        first = await target.admin.restorer.restore(content, 0)
+        again = await target.admin.restorer.restore(content, 0)
         assert (again.generation, first.restored_before, again.restored_before) == (first.generation, False, True)
         other = encode_state(evolve(source.state, next_session=99))
         with pytest.raises(
             RestoreRefusedError, match="only an empty cluster can be restored; this one has 2 namespaces"
         ):
-            await restore(target, other, 0)
+            await target.admin.restorer.restore(other, 0)
 
 
 @pytest.mark.parametrize("damage", [b"", b"garbage", None])
@@ -167,7 +167,7 @@ async def test_a_damaged_file_is_refused_and_changes_nothing(damage: bytes | Non
         content = damage if damage is not None else encode_state(target.state)[:-1]
         before = target.state
         with pytest.raises(RestoreRefusedError, match="the backup cannot be read"):
-            await restore(target, content, 0)
+            await target.admin.restorer.restore(content, 0)
         assert target.state == before
 
 
@@ -175,12 +175,12 @@ async def test_generations_that_fit_no_fence_are_refused_with_their_origin(monke
     """Stores keep fences as signed 64-bit numbers, with the generation in the upper half."""
     async with serving() as target:
         with pytest.raises(RestoreRefusedError, match="generation 2147483648, from --at-least-generation, is above"):
-            await restore(target, encode_state(ReplicatedState()), 1 << 31)
+            await target.admin.restorer.restore(encode_state(ReplicatedState()), 1 << 31)
         monkeypatch.setattr("time.time_ns", lambda: 2**31 * 10**9)
         with pytest.raises(
             RestoreRefusedError, match="generation 2147483648, from the clock of this replica, is above"
         ):
-            await restore(target, encode_state(ReplicatedState()), 0)
+            await target.admin.restorer.restore(encode_state(ReplicatedState()), 0)
         with pytest.raises(EngineStartError, match="the clock of this computer is at 2147483648 s since 1970, above"):
             Replica(memory_settings())
 
@@ -196,7 +196,7 @@ async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_for
         before = source.state.native["carts"]
         content = encode_state(source.state)
     async with serving(on_disk(tmp_path / "two")) as target:
-        restored = await restore(target, content, 0)
+        restored = await target.admin.restorer.restore(content, 0)
         assert (restored.namespaces, restored.members) == (1, 0), "native hosts come back by themselves"
         namespace = target.state.native["carts"]
         assert (namespace.settings, namespace.slot_bits, namespace.marks) == (settings, 5, before.marks)
@@ -218,10 +218,10 @@ async def test_a_restored_namespace_refuses_hosts_with_another_store_until_an_op
         await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (right,)))
         content = encode_state(source.state)
     async with serving() as between:  # no host joins before the next backup
-        await restore(between, content, 0)
+        await between.admin.restorer.restore(content, 0)
         content = encode_state(between.state)
     async with serving() as target:
-        await restore(target, content, 0)
+        await target.admin.restorer.restore(content, 0)
         assert changed_store_problem("carts", target.state.native["carts"], right) is None
         assert "has its state in store db" in str(changed_store_problem("carts", target.state.native["carts"], wrong))
         await (await target.wait_for_leader_epoch()).proposer.propose(TakeStore("carts"))
@@ -252,20 +252,20 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
         leader_epoch = await target.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
-        target._on_deposed("an election")
+        target.epochs._on_deposed("an election")
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
         await nobody_is_let_in(target, host, "a restore is not complete; if it was interrupted, repeat")
         assert not target.state.native["carts"].members
 
-        assert (await restore(target, content, 0)).generation == backup.generation + 5
+        assert (await target.admin.restorer.restore(content, 0)).generation == backup.generation + 5
         async with asyncio.timeout(DEADLINE_S):
             await joining
         assert list(target.state.native["carts"].members) == ["h1"]
         assert target.unready() is None
-        assert (await restore(target, content, 0)).generation == backup.generation + 5
+        assert (await target.admin.restorer.restore(content, 0)).generation == backup.generation + 5
         assert list(target.state.native["carts"].members) == ["h1"], "a repetition changed something"
     async with serving(settings) as target:
-        assert target.restore_awaited() is None, "the flag may stay set"
+        assert target.group.restore_awaited() is None, "the flag may stay set"
 
 
 async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:

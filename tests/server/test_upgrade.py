@@ -19,8 +19,6 @@ from callboard.core.state import feature_levels
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import encode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.restore import restore
-from callboard.server.admin.service import AdminService
 from callboard.server.leader import upgrade
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
@@ -44,7 +42,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[str,
 
 async def examined(replicas: list[Replica]) -> Examination:
     request = admin_pb2.StatusRequest(health=True)
-    return Examination([ReplicaReport("h:1", await AdminService(each).status(request)) for each in replicas])
+    return Examination([ReplicaReport("h:1", await each.admin.status(request)) for each in replicas])
 
 
 async def test_the_leader_waits_for_the_last_replica_and_names_it(
@@ -77,7 +75,7 @@ async def test_the_leader_waits_for_the_last_replica_and_names_it(
                 assert any(each.what.endswith(f"know it, and waits for {name}.") for each in diagnose(found))
                 assert "3 of 3 replicas answered" in verdict(found)
                 with pytest.raises(ProposalError, match=f"the backup has feature level {PRESENT + 1}"):
-                    await restore(others[0], encode_state(ReplicatedState(feature_level=PRESENT + 1)), 0)
+                    await others[0].admin.restorer.restore(encode_state(ReplicatedState(feature_level=PRESENT + 1)), 0)
                 assert {each.state.feature_level for each in replicas} == {PRESENT}
                 tasks.create_task(upgraded(last))
         assert {each.state.feature_level for each in replicas} == {PRESENT + 1}
@@ -88,9 +86,9 @@ async def test_a_report_counts_only_for_a_while(monkeypatch: pytest.MonkeyPatch)
     """Its replica may have gone back to the former version."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         leader, *followers = sorted(cluster.replicas.values(), key=Replica.leads, reverse=True)
-        monkeypatch.setattr(leader, "settings", evolve(leader.settings, feature_level=PRESENT + 1))
+        monkeypatch.setattr(leader.upgrade, "_settings", evolve(leader.settings, feature_level=PRESENT + 1))
         names = sorted(each.settings.replica_id for each in followers)
-        monkeypatch.setattr(leader, "replica_ids", lambda: frozenset(names))
+        monkeypatch.setattr(leader.group, "replica_ids", lambda: frozenset(names))
         for follower in followers:
             follower.upgrade.known = PRESENT + 1
             await follower.upgrade._report()

@@ -22,7 +22,6 @@ from callboard.core.state.records import Answer, AnswerCode
 from callboard.core.state.slot_records import Cause, NativeHostRecord
 from callboard.protos.generated import admin_pb2
 from callboard.server import health
-from callboard.server.admin.changes import AdminChanges
 from callboard.server.console import view
 from callboard.server.console.service import VIEW_MS
 from callboard.server.console.web import ConsoleWeb
@@ -108,7 +107,7 @@ async def test_a_request_is_refused_for_its_own_fault() -> None:
     with pytest.raises(StatusError, match="host"):
         decoded(admin_pb2.MarkHostRequest, admin_pb2.MarkHostRequest(host="h" * 1000).SerializeToString())
     with pytest.raises(StatusError, match="host a and labels are both given"):
-        await AdminChanges(await leader_of("a")).mark_host(
+        await (await leader_of("a")).admin.changes.mark_host(
             admin_pb2.MarkHostRequest(namespace="first", host="a", labels={"zone": "z"}, cordoned=True)
         )
 
@@ -188,7 +187,7 @@ async def test_only_the_first_epoch_of_an_engine_that_forgets_raises_the_generat
     await replica.wait_for_leader_epoch()
     generation = replica.state.generation
     await advance(5000)
-    replica._on_deposed("an election")
+    replica.epochs._on_deposed("an election")
     await replica.wait_for_leader_epoch()
     assert replica.state.generation == generation > 0
     await replica.stop()

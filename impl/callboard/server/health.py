@@ -4,15 +4,20 @@ the log."""
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.consensus.interface import EngineStatus
+from callboard.consensus.interface import Engine, EngineStatus
 from callboard.protos.generated import admin_pb2
+from callboard.server.failing_work import FailingWork
+from callboard.server.group import GroupView
+from callboard.server.hosts.stream import LeaderContact
+from callboard.server.leader.upgrade import Upgrade
+from callboard.server.refused_callers import RefusedCallers
 from callboard.server.settings import ServerSettings
 from callboard.system import Clock
 from callboard.transport.identity import PLACEMENT, ReplicaIdentity
@@ -20,9 +25,6 @@ from callboard.transport.listener import descriptor_limit
 from callboard.transport.tls import examined, examined_dates
 from callboard.util.addresses import joined
 from callboard.version import VERSION
-
-if TYPE_CHECKING:
-    from callboard.server.replica import Replica
 
 OPEN_FILES = Path("/proc/self/fd")
 
@@ -56,50 +58,79 @@ def certificate_problems(settings: ServerSettings, clock: Clock) -> list[str]:
     return [f"the certificate {each.file} for {each.use} {problem}" for each in states for problem in each.problems]
 
 
-def lost_files(replica: Replica) -> list[str]:
-    """Name the replica's files that somebody has deleted. The replica still writes to them, and notices nothing."""
-    return [str(path) for path in replica.files if not path.exists()]
+class HealthReporter:
+    """Builds the health report. `failure` returns why the process cannot continue, or None."""
 
+    def __init__(
+        self,
+        settings: ServerSettings,
+        engine: Engine,
+        clock: Clock,
+        *,
+        upgrade: Upgrade,
+        failing: FailingWork,
+        contact: LeaderContact,
+        refused: RefusedCallers,
+        failure: Callable[[], str | None],
+    ) -> None:
+        self._settings = settings
+        self._engine = engine
+        self._clock = clock
+        self._upgrade = upgrade
+        self._failing = failing
+        self._contact = contact
+        self._refused = refused
+        self.failure = failure
+        self.files: list[Path] = []
+        """The engine's files on the real file system, once it has started."""
 
-def file_problems(replica: Replica) -> list[str]:
-    """Return the sentences that the replica logs about its certificates, its files and its socket."""
-    lost = [f"{path} is gone: run `callboard backup` before any restart" for path in lost_files(replica)]
-    return [*certificate_problems(replica.settings, replica.system.clock), *lost, *filter(None, [replica.failure()])]
+    def track_files(self) -> None:
+        """Remember the engine's files that exist now, so that their deletion can be detected."""
+        with suppress(OSError):  # the engine reports a directory that cannot be used
+            self.files = [path for path in self._settings.engine.paths() if path in self.files or path.is_file()]
 
+    def lost_files(self) -> list[str]:
+        """Name the replica's files that somebody has deleted. The replica still writes to them without an error."""
+        return [str(path) for path in self.files if not path.exists()]
 
-def health(replica: Replica) -> admin_pb2.Health:
-    """Report the state of a replica's process, files, links and certificates to `callboard doctor`."""
-    settings, clock, status = replica.settings, replica.system.clock, replica.engine.status()
-    connected, troubles = set(status.peers_connected), dict(status.troubles)
-    report = admin_pb2.Health(
-        wall_ms=clock.wall_ms(),
-        peers=[
-            admin_pb2.Peer(
-                replica_id=peer.replica_id,
-                address=joined(peer.host, peer.port),
-                connected=peer.replica_id in connected,
-                trouble=troubles.get(peer.replica_id, ""),
-            )
-            for peer in settings.engine.peers
-            if peer.replica_id != settings.replica_id
-        ],
-        certificates=certificate_states(settings, clock),
-        feature_level_known=replica.upgrade.known,
-        never_met=status.never_met,
-        failing_work=[*replica.failing.lasting(), *replica.contact.lasting()],
-        sync_ms=int(1000 * status.last_syncs_s),
-        refusals=replica.refused.of_last_day(),
-        lost_files=lost_files(replica),
-        open_files_max=descriptor_limit(),
-    )
-    report.feature_level_wanted, report.feature_level_awaits[:] = replica.upgrade.awaited()
-    if OPEN_FILES.is_dir():  # Linux
-        report.open_files = sum(1 for _ in OPEN_FILES.iterdir())
-    directory = settings.engine.data_dir
-    if directory is not None and directory.is_dir():
-        usage = shutil.disk_usage(directory)
-        report.data_dir, report.disk_bytes, report.disk_free_bytes = str(directory), usage.total, usage.free
-    return report
+    def file_problems(self) -> list[str]:
+        """Return the sentences that the replica logs about its certificates, its files and its socket."""
+        lost = [f"{path} is gone: run `callboard backup` before any restart" for path in self.lost_files()]
+        return [*certificate_problems(self._settings, self._clock), *lost, *filter(None, [self.failure()])]
+
+    def report(self) -> admin_pb2.Health:
+        """Report the state of a replica's process, files, links and certificates to `callboard doctor`."""
+        settings, clock, status = self._settings, self._clock, self._engine.status()
+        connected, troubles = set(status.peers_connected), dict(status.troubles)
+        report = admin_pb2.Health(
+            wall_ms=clock.wall_ms(),
+            peers=[
+                admin_pb2.Peer(
+                    replica_id=peer.replica_id,
+                    address=joined(peer.host, peer.port),
+                    connected=peer.replica_id in connected,
+                    trouble=troubles.get(peer.replica_id, ""),
+                )
+                for peer in settings.engine.peers
+                if peer.replica_id != settings.replica_id
+            ],
+            certificates=certificate_states(settings, clock),
+            feature_level_known=self._upgrade.known,
+            never_met=status.never_met,
+            failing_work=[*self._failing.lasting(), *self._contact.lasting()],
+            sync_ms=int(1000 * status.last_syncs_s),
+            refusals=self._refused.of_last_day(),
+            lost_files=self.lost_files(),
+            open_files_max=descriptor_limit(),
+        )
+        report.feature_level_wanted, report.feature_level_awaits[:] = self._upgrade.awaited()
+        if OPEN_FILES.is_dir():  # Linux
+            report.open_files = sum(1 for _ in OPEN_FILES.iterdir())
+        directory = settings.engine.data_dir
+        if directory is not None and directory.is_dir():
+            usage = shutil.disk_usage(directory)
+            report.data_dir, report.disk_bytes, report.disk_free_bytes = str(directory), usage.total, usage.free
+        return report
 
 
 def awaited(settings: ServerSettings, status: EngineStatus) -> str:
@@ -121,17 +152,19 @@ def awaited(settings: ServerSettings, status: EngineStatus) -> str:
 class HealthCollector(Collector):
     """Metrics about the replica's certificates, disk, links and version, read at each scrape."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(self, health: HealthReporter, group: GroupView, engine: Engine) -> None:
+        self._health = health
+        self._group = group
+        self._engine = engine
 
     def collect(self) -> Iterator[Metric]:
         """See prometheus_client: called at each scrape."""
-        now, status = health(self._replica), self._replica.engine.status()
+        now, status = self._health.report(), self._engine.status()
         yield _gauge("build_info", "Always 1; the labels tell the version", {VERSION: 1}, "version")
         what = "Commands and other work that this replica repeats in vain; see callboard doctor"
-        failing = len(now.failing_work) + len(now.lost_files) + (self._replica.failure() is not None)
+        failing = len(now.failing_work) + len(now.lost_files) + (self._health.failure() is not None)
         yield GaugeMetricFamily("callboard_failing_work", what, failing)
-        what, made_s = "When the last backup was made; 0 if none was", self._replica.state.last_backup_ms / 1000
+        what, made_s = "When the last backup was made; 0 if none was", self._group.state.last_backup_ms / 1000
         yield GaugeMetricFamily("callboard_last_backup_timestamp_seconds", what, made_s)
         expiry = {each.use: each.not_after_s for each in now.certificates}
         yield _gauge("certificate_expiry_timestamp_seconds", "When a certificate expires", expiry, "use")

@@ -202,7 +202,7 @@ async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytes
 
 def told(cluster: ActorTestCluster) -> list[tuple[NativeRunner, int]]:
     """The leader's view of the namespace, for each host."""
-    runners = [runner for each in cluster.replicas.values() for runner in each.native_runners().values()]
+    runners = [runner for each in cluster.replicas.values() for runner in each.epochs.native_runners().values()]
     incarnations = [host.runner.protocol.incarnation for host in cluster.hosts.values()]
     return [(runner, each) for runner in runners for each in incarnations]
 

@@ -350,7 +350,7 @@ class HostStreams(Group):
         await advance(2 * TICK_MS)
         assert [host.answered for host in connected] == [host.number for host in connected], "a renewal is unanswered"
         assert welcomes == [host.welcomes for host in connected], "a route ends without a cause"
-        assert sum(each.stream_count() for each in leader.native_runners().values()) == len(connected)
+        assert sum(each.stream_count() for each in leader.epochs.native_runners().values()) == len(connected)
         for host in self.hosts:
             host.stream = None  # the replicas end the streams now
         await super().end()
@@ -464,7 +464,7 @@ class Watches(Group):
                 if update.table.to_version:
                     self.views[watcher] = patch(self.views[watcher], convert.delta_record(update.table))
         except StatusError:
-            assert self.replicas["r1"].stopping(), "a watch ends without a cause"
+            assert self.replicas["r1"].epochs.stopped, "a watch ends without a cause"
         finally:
             stream.close()
 

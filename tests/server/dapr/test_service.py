@@ -115,7 +115,7 @@ async def test_a_silent_host_is_cut_by_the_round_timeout_and_the_round_goes_on()
 async def test_a_replica_that_does_not_lead_refuses_before_reading() -> None:
     async with serving() as replica:
         assert replica.leader_epoch is not None
-        replica.leader_epoch = None
+        replica.epochs.current = None
         async with sidecar(replica.grpc_port) as hand:
             assert await hand.ending() == (
                 "FAILED_PRECONDITION",
@@ -180,7 +180,7 @@ async def test_placement_state_is_upstreams_json() -> None:
                         }
                     }
                 }
-        replica.leader_epoch = None
+        replica.epochs.current = None
         async with http.get(url) as answer:
             assert answer.status == 503
             assert "is not a leader" in json.loads(await answer.text())["error"]
@@ -245,7 +245,7 @@ async def test_a_stream_that_does_not_read_is_cut_when_others_wait_for_the_windo
         replica.leader_epoch.runners["default"].close("ABORTED", "it would remove members without streams")
         for host in hosts:
             await replica.leader_epoch.proposer.propose(CommitBatch(replica.leader_epoch.number, "default", (host,)))
-        replica._on_deposed("the members above count as known")
+        replica.epochs._on_deposed("the members above count as known")
         leader_epoch = await replica.wait_for_leader_epoch()
         deaf = await asyncio.to_thread(
             connect_and_fall_silent, replica.grpc_port, report_of("10.0.0.1:50002").SerializeToString()

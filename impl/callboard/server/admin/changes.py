@@ -12,13 +12,13 @@ import re
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from attrs import evolve
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
-from callboard.consensus.interface import NotApplied, ProposalError, ReadFailed
+from callboard.consensus.interface import Engine, NotApplied, ProposalError, ReadFailed
 from callboard.core.state.commands import (
     Command,
     CommitNativeBatch,
@@ -42,16 +42,16 @@ from callboard.core.state.records import Answer, AnswerCode
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HostMark, NativeNamespace
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
+from callboard.server.group import GroupView
 from callboard.server.hosts.views import no_native_namespace
+from callboard.server.leader.epoch import LeaderEpoch
+from callboard.server.leader.manager import EpochManager
 from callboard.server.logs import server_logger
-from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
+from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS, ServerSettings
+from callboard.system import Clock
 from callboard.transport import Code, StatusError
 from callboard.transport.identity import Identity, OperatorIdentity
 from callboard.util.addresses import parse_host_port
-
-if TYPE_CHECKING:
-    from callboard.server.leader.epoch import LeaderEpoch
-    from callboard.server.replica import Replica
 
 log = server_logger(__name__)
 
@@ -69,9 +69,8 @@ NOTHING_CHANGED = "nothing was changed"
 """The leader begins a refusal with these words if it changed nothing and may do so later."""
 
 
-def leader_needed(replica: Replica, what: str) -> StatusError:
+def leader_needed(leader: str | None, what: str) -> StatusError:
     """Return the refusal of a replica that does not lead to do `what`."""
-    leader = replica.leader_id()
     text = f"{ONLY_THE_LEADER} {what}; {f'it is {leader}' if leader else LEADER_NOT_KNOWN}"
     return StatusError(Code.FAILED_PRECONDITION, text)
 
@@ -121,8 +120,14 @@ CommandOf: TypeAlias = "Callable[[LeaderEpoch], Command | admin_pb2.ChangeReply]
 class AdminChanges:
     """Handlers of the changing calls of callboard.admin.v1.Admin."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(
+        self, group: GroupView, epochs: EpochManager, engine: Engine, settings: ServerSettings, clock: Clock
+    ) -> None:
+        self._group = group
+        self._epochs = epochs
+        self._engine = engine
+        self._settings = settings
+        self._clock = clock
         self._answers: OrderedDict[tuple[int, str], tuple[OperatorRequest, admin_pb2.ChangeReply]] = OrderedDict()
         self._turn = asyncio.Lock()
 
@@ -142,11 +147,11 @@ class AdminChanges:
                 if request.slot_bits or any(value for _, value in request.settings.ListFields()):
                     raise ValueError(f"namespace {request.name}: policy barrier has no slots and no times")
                 return CreateNamespace(request.name)
-            existing = self._replica.state.native.get(request.name)
+            existing = self._group.state.native.get(request.name)
             if existing is not None:
                 _refuse_other_settings(existing, request)
             times = {each.name: value for each, value in request.settings.ListFields()}
-            settings = evolve(self._replica.settings.native.handoff, **times)
+            settings = evolve(self._settings.native.handoff, **times)
             problem = settings.problem(policy)
             if problem is not None:
                 raise ValueError(f"namespace {request.name}: {problem}")
@@ -158,7 +163,7 @@ class AdminChanges:
         """Delete a namespace in which nobody is."""
 
         def command(_: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
-            state = self._replica.state
+            state = self._group.state
             known = request.name in state.namespaces or request.name in state.native
             if not known and (request.name in state.deleted_namespaces or request.name in state.deleted_native):
                 return admin_pb2.ChangeReply(text=f"namespace {request.name} was deleted before")
@@ -172,7 +177,7 @@ class AdminChanges:
 
     async def record_backup(self, request: admin_pb2.RecordBackupRequest) -> admin_pb2.ChangeReply:
         """Note when the backup was made that an operator has stored. A time in the future would silence the alert."""
-        made_ms = min(request.made_ms, self._replica.system.clock.wall_ms())
+        made_ms = min(request.made_ms, self._clock.wall_ms())
         return await self._change(request, lambda _: RecordBackup(made_ms))
 
     async def mark_host(self, request: admin_pb2.MarkHostRequest) -> admin_pb2.ChangeReply:
@@ -204,9 +209,9 @@ class AdminChanges:
 
     async def end_group(self, successor: str, addresses: tuple[str, ...]) -> None:
         """End this group of replicas for good, so that `successor` can go on with its state. Raises StatusError."""
-        leader_epoch = self._replica.leader_epoch
+        leader_epoch = self._epochs.current
         if leader_epoch is None:
-            raise leader_needed(self._replica, "end its group")
+            raise leader_needed(self._group.leader_id(), "end its group")
         try:
             for address in addresses:  # hosts that cannot read one of them would follow to none
                 parse_host_port(address)
@@ -220,16 +225,16 @@ class AdminChanges:
             raise StatusError(STATUS_OF.get(answer.code, Code.UNAVAILABLE), answer.detail)
 
     def _namespace(self, name: str) -> NativeNamespace:
-        namespace = self._replica.state.native.get(name)
+        namespace = self._group.state.native.get(name)
         if namespace is None:
-            raise LookupError(no_native_namespace(self._replica.state, name))
+            raise LookupError(no_native_namespace(self._group.state, name))
         return namespace
 
     async def _change(self, request: Any, command_of: CommandOf) -> admin_pb2.ChangeReply:
-        leader_epoch = self._replica.leader_epoch
+        leader_epoch = self._epochs.current
         if leader_epoch is None:
-            raise leader_needed(self._replica, "change this")
-        awaited = self._replica.restore_awaited()
+            raise leader_needed(self._group.leader_id(), "change this")
+        awaited = self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, f"{NOTHING_CHANGED}: {awaited}")
         if len(request.request_id) > REQUEST_ID_LENGTH_MAX:
@@ -263,7 +268,7 @@ class AdminChanges:
         return self._of_log(request_id) or self._answers.get((leader_epoch.number, request_id))
 
     def _of_log(self, request_id: str) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
-        kept = operator_answer(self._replica.state, request_id)
+        kept = operator_answer(self._group.state, request_id)
         return None if kept is None else (OperatorRequest(request_id, kept.digest), _reply(kept.answer, kept.index))
 
     async def _carry_out(
@@ -301,7 +306,7 @@ class AdminChanges:
             command = command_of(leader_epoch)
             if not isinstance(command, admin_pb2.ChangeReply):
                 return command
-        await self._replica.engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+        await self._engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
         return command_of(leader_epoch)
 
 

@@ -6,8 +6,6 @@ to its last nobody may join or change anything, whoever leads.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from attrs import evolve
 
 from callboard.consensus.interface import ProposalError
@@ -28,11 +26,11 @@ from callboard.core.state.slot_records import NativeNamespace
 from callboard.core.state.snapshot import decode_state, digest
 from callboard.core.state.versions import latest_generation
 from callboard.protos.generated.admin_pb2 import RestoreReply
+from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch
+from callboard.server.leader.manager import EpochManager
+from callboard.system import Clock
 from callboard.util.futures import TimeLimit
-
-if TYPE_CHECKING:
-    from callboard.server.replica import Replica
 
 PART_BYTES = 32 * 1024
 """The size of the parts in which a state goes into the log."""
@@ -46,113 +44,118 @@ class RestoreRefusedError(Exception):
     """The cluster or the file cannot be restored; the message is one line."""
 
 
-async def restore(replica: Replica, content: bytes, at_least_generation: int, successor: str = "") -> RestoreReply:
-    """Restore `content`, as `Backup` wrote it, into this empty cluster. Leader only.
+class Restorer:
+    """Restores backups while this replica leads."""
 
-    The new generation lies above the backup's and this cluster's, is at least `at_least_generation`, and at least the
-    time in seconds, so restoring the same file twice gives two generations. A backup's generation more than ten years
-    ahead, from a wrong clock, does not count. The group for which a former one ended goes on in the generation of the
-    backup. `successor`: the name of that group, if no other may take the backup.
+    def __init__(self, group: GroupView, epochs: EpochManager, clock: Clock) -> None:
+        self._group = group
+        self._epochs = epochs
+        self._clock = clock
 
-    Raises:
-        RestoreRefusedError: damaged file, a cluster that is not empty, or no leadership.
-        ProposalError: interrupted, or the group has not reached the feature level of the backup yet;
-            repeat the restore of the same file.
-    """
-    try:
-        backup = decode_state(content)
-    except ValueError as error:
-        raise RestoreRefusedError(f"the backup cannot be read: {error}") from None
-    if backup.feature_level > replica.state.feature_level:  # a follower that does not know the level would stop
-        levels = f"the backup has feature level {backup.feature_level}, this group {replica.state.feature_level}"
-        raise ProposalError(f"{levels}: callboard doctor says for which replicas its leader waits")
-    source = digest(backup)
-    found = RestoreReply(
-        generation=replica.state.generation,
-        namespaces=len(backup.namespaces) + len(backup.native),
-        members=sum(len(namespace.members) for namespace in backup.namespaces.values()),
-        restored_before=replica.state.restored_from == source and not replica.state.restoring,
-    )
-    if backup.successor is not None and backup.successor.group == replica.state.awaiting:
-        return await _take(replica, source, content, found)
-    if successor and replica.state.restored_from != source:
-        found_here = "awaits a state under another name" if replica.state.awaiting else "is in use"
-        text = f"this is not the group for which the former one ended: it {found_here}"
-        raise RestoreRefusedError(f"{text}. If that group is lost, use callboard restore")
-    if found.restored_before:
-        return found  # complete, and hosts have come and gone since
-    wall_ms = replica.system.clock.wall_ms()
-    now_s, latest = wall_ms // 1000, latest_generation(wall_ms)
-    after_backup = backup.generation + 1 if backup.generation < latest else 0  # else a clock was wrong
-    generation = max(replica.state.generation + 1, after_backup, at_least_generation, now_s)
-    if generation > latest:
-        origin = "--at-least-generation" if generation == at_least_generation else "the clock of this replica"
-        text = f"generation {generation}, from {origin}, is above the largest, {latest}"
-        raise RestoreRefusedError(text)
-    if replica.state.restored_from == source:
-        generation = replica.state.generation  # an interrupted restore goes on in its generation
-    begin = BeginRestore(source, generation, backup.epoch, backup.next_incarnation)
-    try:
-        answer = await _propose(replica, begin)
-    except RestoreRefusedError as error:
-        raise RestoreRefusedError(f"{error}. {TO_AN_EMPTY_CLUSTER}") from None
-    await _wait_for_leader_epoch(replica)  # the restored epoch has ended the old epoch
-    for name, namespace in backup.namespaces.items():
-        await _propose(replica, CreateNamespace(name))
-        hosts = [member.host for member in namespace.members.values()]
-        while hosts:
-            leader_epoch = await _wait_for_leader_epoch(replica)
-            batch = CommitBatch(leader_epoch.number, name)
-            fitting = Room.beside(batch, leader_epoch.engine.limits.command_bytes).take(hosts)
-            await _propose(replica, evolve(batch, upserts=fitting))
-            del hosts[: len(fitting)]
-    for name, native in backup.native.items():
-        await _restore_native(replica, name, native)
-    await _propose(replica, RecordBackup(backup.last_backup_ms))
-    await _propose(replica, CompleteRestore(source))
-    await _wait_for_leader_epoch(replica)
-    found.generation = answer.number
-    return found
+    async def restore(self, content: bytes, at_least_generation: int, successor: str = "") -> RestoreReply:
+        """Restore `content`, as `Backup` wrote it, into this empty cluster. Leader only.
 
+        The new generation lies above the backup's and this cluster's, is at least `at_least_generation`, and at least
+        the time in seconds, so restoring the same file twice gives two generations. A backup's generation more than ten
+        years ahead, from a wrong clock, does not count. The group for which a former one ended goes on in the
+        generation of the backup. `successor`: the name of that group, if no other may take the backup.
 
-async def _take(replica: Replica, source: str, content: bytes, found: RestoreReply) -> RestoreReply:
-    """Go on with the state of a group that ended for this one: members keep their incarnations, slots and leases."""
-    parts = [content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES)]
-    for number, part in enumerate(parts):
-        await _propose(replica, TakeState(source, number, len(parts), part))
-    await _wait_for_leader_epoch(replica)
-    found.generation = replica.state.generation
-    return found
+        Raises:
+            RestoreRefusedError: damaged file, a cluster that is not empty, or no leadership.
+            ProposalError: interrupted, or the group has not reached the feature level of the backup yet;
+                repeat the restore of the same file.
+        """
+        try:
+            backup = decode_state(content)
+        except ValueError as error:
+            raise RestoreRefusedError(f"the backup cannot be read: {error}") from None
+        level = self._group.state.feature_level
+        if backup.feature_level > level:  # a follower that does not know the level would stop
+            levels = f"the backup has feature level {backup.feature_level}, this group {level}"
+            raise ProposalError(f"{levels}: callboard doctor says for which replicas its leader waits")
+        source = digest(backup)
+        found = RestoreReply(
+            generation=self._group.state.generation,
+            namespaces=len(backup.namespaces) + len(backup.native),
+            members=sum(len(namespace.members) for namespace in backup.namespaces.values()),
+            restored_before=self._group.state.restored_from == source and not self._group.state.restoring,
+        )
+        if backup.successor is not None and backup.successor.group == self._group.state.awaiting:
+            return await self._take(source, content, found)
+        if successor and self._group.state.restored_from != source:
+            found_here = "awaits a state under another name" if self._group.state.awaiting else "is in use"
+            text = f"this is not the group for which the former one ended: it {found_here}"
+            raise RestoreRefusedError(f"{text}. If that group is lost, use callboard restore")
+        if found.restored_before:
+            return found  # complete, and hosts have come and gone since
+        wall_ms = self._clock.wall_ms()
+        now_s, latest = wall_ms // 1000, latest_generation(wall_ms)
+        after_backup = backup.generation + 1 if backup.generation < latest else 0  # else a clock was wrong
+        generation = max(self._group.state.generation + 1, after_backup, at_least_generation, now_s)
+        if generation > latest:
+            origin = "--at-least-generation" if generation == at_least_generation else "the clock of this replica"
+            text = f"generation {generation}, from {origin}, is above the largest, {latest}"
+            raise RestoreRefusedError(text)
+        if self._group.state.restored_from == source:
+            generation = self._group.state.generation  # an interrupted restore goes on in its generation
+        begin = BeginRestore(source, generation, backup.epoch, backup.next_incarnation)
+        try:
+            answer = await self._propose(begin)
+        except RestoreRefusedError as error:
+            raise RestoreRefusedError(f"{error}. {TO_AN_EMPTY_CLUSTER}") from None
+        await self._wait_for_leader_epoch()  # the restored epoch has ended the old epoch
+        for name, namespace in backup.namespaces.items():
+            await self._propose(CreateNamespace(name))
+            hosts = [member.host for member in namespace.members.values()]
+            while hosts:
+                leader_epoch = await self._wait_for_leader_epoch()
+                batch = CommitBatch(leader_epoch.number, name)
+                fitting = Room.beside(batch, leader_epoch.engine.limits.command_bytes).take(hosts)
+                await self._propose(evolve(batch, upserts=fitting))
+                del hosts[: len(fitting)]
+        for name, native in backup.native.items():
+            await self._restore_native(name, native)
+        await self._propose(RecordBackup(backup.last_backup_ms))
+        await self._propose(CompleteRestore(source))
+        await self._wait_for_leader_epoch()
+        found.generation = answer.number
+        return found
 
+    async def _take(self, source: str, content: bytes, found: RestoreReply) -> RestoreReply:
+        """Go on with the state of a group that ended for this one: members keep their incarnations, slots and leases."""
+        parts = [content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES)]
+        for number, part in enumerate(parts):
+            await self._propose(TakeState(source, number, len(parts), part))
+        await self._wait_for_leader_epoch()
+        found.generation = self._group.state.generation
+        return found
 
-async def _restore_native(replica: Replica, name: str, native: NativeNamespace) -> None:
-    """Restore policy, times, the store's id and operators' marks. Hosts join again by themselves, as new incarnations.
-    A namespace of a new generation grants nothing before all leases of the earlier one have surely run out."""
-    create = CreateNativeNamespace(name, native.policy, native.slot_bits, native.settings, native.store_id)
-    await _propose(replica, create)
-    made = replica.state.native[name]
-    if (made.slot_bits, made.settings) != (native.slot_bits, native.settings):
-        raise RestoreRefusedError(f"namespace {name} was created by a host meanwhile. {TO_AN_EMPTY_CLUSTER}")
-    marks = list(native.marks.values())
-    while marks:
-        leader_epoch = await _wait_for_leader_epoch(replica)
-        batch = CommitNativeBatch(leader_epoch.number, name)
-        fitting = Room.beside(batch, leader_epoch.engine.limits.command_bytes).take(marks)
-        await _propose(replica, evolve(batch, marks=fitting))
-        del marks[: len(fitting)]
+    async def _restore_native(self, name: str, native: NativeNamespace) -> None:
+        """Restore policy, times, the store's id and operators' marks. Hosts rejoin as new incarnations.
+        A namespace of a new generation grants nothing before all leases of the earlier one have expired."""
+        create = CreateNativeNamespace(name, native.policy, native.slot_bits, native.settings, native.store_id)
+        await self._propose(create)
+        made = self._group.state.native[name]
+        if (made.slot_bits, made.settings) != (native.slot_bits, native.settings):
+            raise RestoreRefusedError(f"namespace {name} was created by a host meanwhile. {TO_AN_EMPTY_CLUSTER}")
+        marks = list(native.marks.values())
+        while marks:
+            leader_epoch = await self._wait_for_leader_epoch()
+            batch = CommitNativeBatch(leader_epoch.number, name)
+            fitting = Room.beside(batch, leader_epoch.engine.limits.command_bytes).take(marks)
+            await self._propose(evolve(batch, marks=fitting))
+            del marks[: len(fitting)]
 
+    async def _propose(self, command: Command) -> Answer:
+        leader_epoch = await self._wait_for_leader_epoch()
+        answer = await leader_epoch.proposer.propose(command)
+        if not answer.succeeded:
+            raise RestoreRefusedError(answer.detail)
+        return answer
 
-async def _propose(replica: Replica, command: Command) -> Answer:
-    leader_epoch = await _wait_for_leader_epoch(replica)
-    answer = await leader_epoch.proposer.propose(command)
-    if not answer.succeeded:
-        raise RestoreRefusedError(answer.detail)
-    return answer
-
-
-async def _wait_for_leader_epoch(replica: Replica) -> LeaderEpoch:
-    try:
-        async with TimeLimit(10):
-            return await replica.wait_for_leader_epoch()
-    except TimeoutError:
-        raise ProposalError("this replica was not leading for 10 s") from None
+    async def _wait_for_leader_epoch(self) -> LeaderEpoch:
+        try:
+            async with TimeLimit(10):
+                return await self._epochs.wait()
+        except TimeoutError:
+            raise ProposalError("this replica was not leading for 10 s") from None

@@ -4,29 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from attrs import evolve
 from google.protobuf.message import Message
 
-from callboard.consensus.interface import EngineStartError, ProposalError, ReadFailed, ReplacesReplicas
+from callboard.consensus.interface import Engine, EngineStartError, ProposalError, ReadFailed, ReplacesReplicas
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import digest, encode_state
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import AdminChanges, leader_needed, log_change, logged, operator_of
-from callboard.server.admin.restore import RestoreRefusedError, restore
+from callboard.server.admin.restore import Restorer, RestoreRefusedError
 from callboard.server.dapr import views as sidecar_views
-from callboard.server.health import health
+from callboard.server.group import GroupView
+from callboard.server.health import HealthReporter
 from callboard.server.hosts import views as native_views
 from callboard.server.hosts.history import departures
+from callboard.server.leader.manager import EpochManager
 from callboard.server.requests import Request, decoded, only_request, unary
-from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
+from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS, ServerSettings
+from callboard.system import Clock
 from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, UnaryMethod, first_message
 from callboard.transport.identity import READERS, OperatorIdentity
 from callboard.version import VERSION
-
-if TYPE_CHECKING:
-    from callboard.server.replica import Replica
 
 SERVICE = "callboard.admin.v1.Admin"
 NO_QUORUM = "no linearizable read"
@@ -43,9 +42,24 @@ RESTORE_BYTES_MAX = 256 * 1024 * 1024
 class AdminService:
     """Handlers of callboard.admin.v1.Admin."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-        self.changes = AdminChanges(replica)
+    def __init__(
+        self,
+        group: GroupView,
+        epochs: EpochManager,
+        engine: Engine,
+        settings: ServerSettings,
+        *,
+        clock: Clock,
+        health: HealthReporter,
+    ) -> None:
+        self._group = group
+        self._epochs = epochs
+        self._engine = engine
+        self._settings = settings
+        self._clock = clock
+        self._health = health
+        self.changes = AdminChanges(group, epochs, engine, settings, clock)
+        self.restorer = Restorer(group, epochs, clock)
         self._restoring = asyncio.Lock()
         self._digested: tuple[ReplicatedState, str] | None = None
 
@@ -83,9 +97,9 @@ class AdminService:
 
     async def status(self, request: admin_pb2.StatusRequest) -> admin_pb2.StatusReply:
         await self._confirm(request.linearizable)
-        engine, state = self._replica.engine.status(), self._replica.state
+        engine, state = self._engine.status(), self._group.state
         leadership, service = engine.leadership, state.leader_service
-        runners, native_runners = self._replica.runners(), self._replica.native_runners()
+        runners, native_runners = self._epochs.runners(), self._epochs.native_runners()
         return admin_pb2.StatusReply(
             replica_id=engine.replica_id,
             callboard_version=VERSION,
@@ -94,7 +108,7 @@ class AdminService:
             last_backup_ms=state.last_backup_ms,
             term=leadership.term,
             elected=leadership.is_local,
-            leading=self._replica.leads(),
+            leading=self._epochs.leads(),
             epoch=state.epoch,
             generation=state.generation,
             feature_level=state.feature_level,
@@ -116,9 +130,9 @@ class AdminService:
             ],
             engine_details=dict(engine.details),
             engine_needs=engine.needs,
-            restore_awaited=self._replica.restore_awaited() or "",
+            restore_awaited=self._group.restore_awaited() or "",
             successor_name=state.awaiting,
-            health=health(self._replica) if request.health else None,
+            health=self._health.report() if request.health else None,
         )
 
     def _digest_of(self, state: ReplicatedState) -> str:
@@ -131,13 +145,13 @@ class AdminService:
         """Members by namespace and name."""
         await self._confirm(request.linearizable)
         self._require_restored()
-        state, runners, native_runners = self._replica.state, self._replica.runners(), self._replica.native_runners()
+        state, runners, native_runners = self._group.state, self._epochs.runners(), self._epochs.native_runners()
         if request.namespace and request.namespace not in state.namespaces.keys() | state.native.keys():
             raise StatusError(Code.NOT_FOUND, native_views.no_namespace(state, request.namespace))
         reply = admin_pb2.ListMembersReply(
-            applied_index=state.applied_index, replica_id=self._replica.engine.replica_id, leading=self._replica.leads()
+            applied_index=state.applied_index, replica_id=self._group.replica_id, leading=self._epochs.leads()
         )
-        size, now_s = 0, self._replica.system.clock.wall_ms() // 1000
+        size, now_s = 0, self._clock.wall_ms() // 1000
         namespace_before, _, host_before = request.after.partition(NEXT)
         for name in sorted(state.namespaces.keys() | state.native.keys()):
             if request.namespace not in {"", name} or name < namespace_before:
@@ -166,7 +180,7 @@ class AdminService:
             raise StatusError(Code.INVALID_ARGUMENT, "actor_type and actor_id must be given")
         await self._confirm(request.linearizable)
         self._require_restored()
-        state = self._replica.state
+        state = self._group.state
         name = request.namespace or "default"
         if name in state.native:
             return await self._native_lookup(state, name, request)
@@ -174,7 +188,7 @@ class AdminService:
         if namespace is None:
             raise StatusError(Code.NOT_FOUND, native_views.no_namespace(state, name))
         owner = sidecar_views.owner(
-            namespace, request.actor_type, request.actor_id, self._replica.settings.sidecars.replication_factor
+            namespace, request.actor_type, request.actor_id, self._settings.sidecars.replication_factor
         )
         if owner is None:
             raise StatusError(Code.NOT_FOUND, f"no host of namespace {name} hosts actor type {request.actor_type}")
@@ -204,11 +218,11 @@ class AdminService:
         this: without a quorum hosts cannot renew their leases, and stop serving."""
         await self._confirm(True)
         self._require_restored()
-        state, runners = self._replica.state, self._replica.native_runners()
+        state, runners = self._group.state, self._epochs.native_runners()
         if request.namespace and request.namespace not in state.native:
             raise StatusError(Code.NOT_FOUND, native_views.no_native_namespace(state, request.namespace))
-        if not self._replica.leads():
-            raise leader_needed(self._replica, "say for whom slots wait")
+        if not self._epochs.leads():
+            raise leader_needed(self._group.leader_id(), "say for whom slots wait")
         reply = admin_pb2.HandoffReply(applied_index=state.applied_index)
         for name, runner in sorted(runners.items()):
             namespace = state.native.get(name)
@@ -226,11 +240,11 @@ class AdminService:
 
     async def cancel_turn(self, request: admin_pb2.CancelTurnRequest) -> admin_pb2.CancelTurnReply:
         """Have a host cancel the turn of an actor that has moved."""
-        runner = self._replica.native_runners().get(request.namespace)
-        if not self._replica.leads():
-            raise leader_needed(self._replica, "cancel turns")
+        runner = self._epochs.native_runners().get(request.namespace)
+        if not self._epochs.leads():
+            raise leader_needed(self._group.leader_id(), "cancel turns")
         if runner is None:
-            raise StatusError(Code.NOT_FOUND, native_views.no_native_namespace(self._replica.state, request.namespace))
+            raise StatusError(Code.NOT_FOUND, native_views.no_native_namespace(self._group.state, request.namespace))
         found = runner.cancel_turn(request.actor_type, request.actor_id)
         if found is None:
             text = (
@@ -242,7 +256,7 @@ class AdminService:
 
     async def replace_replica(self, request: admin_pb2.ReplaceReplicaRequest) -> admin_pb2.ReplaceReplicaReply:
         """Propose a new data directory for a replica that lost its own, or accept the proposal of another replica."""
-        engine = self._replica.engine
+        engine = self._engine
         if not isinstance(engine, ReplacesReplicas):
             text = "has no data directories to replace: start the replica with an empty one"
             raise StatusError(Code.FAILED_PRECONDITION, f"engine {engine.status().engine} {text}")
@@ -267,9 +281,9 @@ class AdminService:
         if request.successor:
             await self.changes.end_group(request.successor, tuple(request.successor_addresses))
             log_change(operator_of(call.peer), request)
-        if self._replica.state.successor is None:
+        if self._group.state.successor is None:
             self._require_restored()
-        content = encode_state(evolve(self._replica.state, last_backup_ms=self._replica.system.clock.wall_ms()))
+        content = encode_state(evolve(self._group.state, last_backup_ms=self._clock.wall_ms()))
         for start in range(0, len(content), CHUNK_BYTES):
             await call.write(admin_pb2.BackupChunk(content=content[start : start + CHUNK_BYTES]).SerializeToString())
         return OK
@@ -287,11 +301,11 @@ class AdminService:
             if len(content) > RESTORE_BYTES_MAX:
                 raise StatusError(Code.INVALID_ARGUMENT, f"the backup has more than {RESTORE_BYTES_MAX} bytes")
             payload = await call.read()
-        if not self._replica.leads():
-            raise leader_needed(self._replica, "restore")
+        if not self._epochs.leads():
+            raise leader_needed(self._group.leader_id(), "restore")
         try:
             async with self._restoring:
-                restored = await restore(self._replica, bytes(content), at_least_generation, successor)
+                restored = await self.restorer.restore(bytes(content), at_least_generation, successor)
         except RestoreRefusedError as error:
             raise StatusError(Code.FAILED_PRECONDITION, str(error)) from None
         except ProposalError as error:
@@ -304,7 +318,7 @@ class AdminService:
 
     def _require_restored(self) -> None:
         """Refuse questions until a restore is complete: the state is empty or partial before. Raises StatusError."""
-        awaited = self._replica.restore_awaited()
+        awaited = self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)
 
@@ -312,6 +326,6 @@ class AdminService:
         if not linearizable:
             return
         try:
-            await self._replica.engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+            await self._engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
         except ReadFailed as error:
             raise StatusError(Code.UNAVAILABLE, f"{NO_QUORUM}: {error}") from None

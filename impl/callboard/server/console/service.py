@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import Message
 
-from callboard.consensus.interface import ReadFailed
+from callboard.consensus.interface import Engine, ReadFailed
 from callboard.core.state.slot_records import NativeNamespace
 from callboard.protos.generated import admin_pb2, console_pb2
 from callboard.server.admin.changes import logged
+from callboard.server.admin.service import AdminService
 from callboard.server.console.history import History
-from callboard.server.console.view import Json, cluster
+from callboard.server.console.view import ClusterView, Json
+from callboard.server.group import GroupView
+from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.requests import decoded, unary
+from callboard.system import System
 from callboard.transport import NO_ANSWER, Channel, Code, ServerCall, Service, Status, StatusError
 from callboard.transport.identity import ANY_REPLICA, ReplicaIdentity
 from callboard.transport.tls import RenewedCertificates
-
-if TYPE_CHECKING:
-    from callboard.server.admin.service import AdminService
-    from callboard.server.replica import Replica
 
 SERVICE = "callboard.console.v1.Console"
 
@@ -37,9 +37,22 @@ class ConsoleService:
     """Answers browsers that reach this replica, and other replicas whose browsers need the leader."""
 
     def __init__(
-        self, replica: Replica, admin: AdminService, history: History, certificates: RenewedCertificates | None
+        self,
+        group: GroupView,
+        epochs: EpochManager,
+        engine: Engine,
+        system: System,
+        view: ClusterView,
+        *,
+        admin: AdminService,
+        history: History,
+        certificates: RenewedCertificates | None,
     ) -> None:
-        self._replica = replica
+        self._group = group
+        self._epochs = epochs
+        self._engine = engine
+        self._system = system
+        self._view = view
         self._methods: dict[str, tuple[type[Message], Callable[[Any], Awaitable[Message]], bool]] = {
             "Lookup": (admin_pb2.LookupRequest, admin.lookup, False),
             "MarkHost": (admin_pb2.MarkHostRequest, admin.changes.mark_host, True),
@@ -64,7 +77,7 @@ class ConsoleService:
     async def ask(self, method: str, request: bytes, *, operator: str) -> bytes:
         """Answer a browser. `request` and answer are JSON; `operator`: who may change the cluster by this browser;
         empty if nobody. Raises StatusError if it is refused, or not known."""
-        if self._replica.leads():
+        if self._epochs.leads():
             return await self._answer(method, request, operator)
         try:
             return await self._ask_leader(method, request, operator)
@@ -74,11 +87,11 @@ class ConsoleService:
             return await self._state(_fields(request), operator, f"the leader does not answer ({error.text})")
 
     async def _ask_leader(self, method: str, request: bytes, operator: str) -> bytes:
-        leader = self._replica.leader_id()
-        if leader is None or leader == self._replica.engine.replica_id:
+        leader = self._group.leader_id()
+        if leader is None or leader == self._group.replica_id:
             raise StatusError(Code.UNAVAILABLE, "no replica leads now")
         try:
-            address = self._replica.leader_address(leader)
+            address = self._group.leader_address(leader)
         except UnknownLeaderAddressError as error:
             raise StatusError(Code.UNAVAILABLE, str(error)) from None
         if address is None:
@@ -86,7 +99,7 @@ class ConsoleService:
         if self._leader is not None and self._leader[:2] != (leader, address):
             await self.close()
         if self._leader is None:  # another request may have dialled during `close`
-            channel = self._replica.system.wire.dial(
+            channel = self._system.wire.dial(
                 address,
                 message_bytes=ANSWER_BYTES_MAX,
                 certificates=self._certificates,
@@ -98,8 +111,8 @@ class ConsoleService:
         return console_pb2.Reply.FromString(answer).content
 
     async def _asked(self, question: console_pb2.Question, call: ServerCall) -> console_pb2.Reply:
-        if not self._replica.leads():
-            raise StatusError(Code.UNAVAILABLE, f"{self._replica.engine.replica_id} does not lead")
+        if not self._epochs.leads():
+            raise StatusError(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
         # A replica without an id may not speak for an operator: a Sentry that checks no tokens certifies anybody.
         operator = "" if call.peer == ANY_REPLICA else question.operator
         return console_pb2.Reply(content=await self._answer(question.method, question.request, operator))
@@ -124,23 +137,23 @@ class ConsoleService:
 
     def _require_member(self, request: admin_pb2.MarkHostRequest) -> None:
         """A mark for a host that is no member is valid, but here it can only come from an old page."""
-        namespace = self._replica.state.native.get(request.namespace)
+        namespace = self._group.state.native.get(request.namespace)
         if isinstance(namespace, NativeNamespace) and request.host not in namespace.members | namespace.marks:
             text = f"no host {request.host} is a member of namespace {request.namespace} any more"
             raise StatusError(Code.NOT_FOUND, text)
 
     async def _state(self, fields: Json, operator: str, doubt: str = "") -> bytes:
         key = (str(fields.get("namespace", "")), str(fields.get("actor_type", "")), bool(operator))
-        now_ms = self._replica.system.clock.now_ms()
+        now_ms = self._system.clock.now_ms()
         until_ms, view = self._views.get(key, (0, b""))
         if now_ms < until_ms and not doubt:
             return view
         if not doubt:
             try:
-                await self._replica.engine.confirm_read(timeout_ms=1000)
+                await self._engine.confirm_read(timeout_ms=1000)
             except ReadFailed as error:
                 doubt = f"no quorum confirms this ({error})"
-        shown = cluster(self._replica, *key[:2])
+        shown = self._view.render(*key[:2])
         view = msgspec.json.encode(
             {**shown, "doubt": doubt, "operator": bool(operator), "history": self._history.newest_first()}
         )

@@ -4,61 +4,80 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import groupby
-from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
+from callboard.consensus.interface import Engine
 from callboard.core.hosts.views import Waiting
 from callboard.core.state.slot_records import NOBODY, NativeNamespace, SlotTable
 from callboard.protos.generated import admin_pb2
 from callboard.server.dapr import views as sidecar_views
+from callboard.server.group import GroupView
 from callboard.server.hosts import views as native_views
 from callboard.server.hosts.driver import NativeRunner
 from callboard.server.hosts.history import departures
+from callboard.server.leader.manager import EpochManager
+from callboard.server.refused_callers import RefusedCallers
+from callboard.system import Clock
 from callboard.version import VERSION
-
-if TYPE_CHECKING:
-    from callboard.server.replica import Replica
 
 Json = dict[str, object]
 
 
-def cluster(replica: Replica, namespace: str, actor_type: str) -> Json:
-    """The cluster, with one namespace and the slots of one actor type in full.
+class ClusterView:
+    """Renders the cluster for the console."""
 
-    If they do not exist (any more), the first ones stand in their place.
-    """
-    state, status = replica.state, replica.engine.status()
-    names = sorted(state.native.keys() | state.namespaces.keys())
-    chosen = namespace if namespace in names else "default" if "default" in names else next(iter(names), "")
-    connected = {status.replica_id, *status.peers_connected}
-    shown: Json | None = None
-    now_s = replica.system.clock.wall_ms() // 1000
-    if chosen in state.native:
-        shown = _native(chosen, state.native[chosen], replica.native_runners().get(chosen), actor_type, now_s)
-    elif chosen:
-        shown = sidecar_views.console(state.namespaces[chosen], replica.runners().get(chosen))
-    return {
-        "callboard": VERSION,
-        "seen_by": status.replica_id,
-        "leading": replica.leads(),
-        "leader": replica.leader_id() or "",
-        "replicas": [
-            {"id": each, "connected": each in connected} for each in sorted(replica.replica_ids() | connected)
-        ],
-        "engine": status.engine,
-        "durable": status.durable,
-        "epoch": state.epoch,
-        "restore_awaited": replica.restore_awaited() or "",
-        "refused": [
-            {"caller": each.caller, "reason": each.reason, "times": each.count, "ago_s": max(0, now_s - each.last_at_s)}
-            for each in reversed(replica.refused.of_last_day())
-        ],
-        "namespaces": [
-            {"name": name, "hosts": len((state.native.get(name) or state.namespaces[name]).members)} for name in names
-        ],
-        "namespace": None if shown is None else {"name": chosen, **shown},
-    }
+    def __init__(
+        self, group: GroupView, epochs: EpochManager, engine: Engine, clock: Clock, refused: RefusedCallers
+    ) -> None:
+        self._group = group
+        self._epochs = epochs
+        self._engine = engine
+        self._clock = clock
+        self._refused = refused
+
+    def render(self, namespace: str, actor_type: str) -> Json:
+        """The cluster, with one namespace and the slots of one actor type in full.
+
+        If they do not exist (any more), the first ones stand in their place.
+        """
+        state, status = self._group.state, self._engine.status()
+        names = sorted(state.native.keys() | state.namespaces.keys())
+        chosen = namespace if namespace in names else "default" if "default" in names else next(iter(names), "")
+        connected = {status.replica_id, *status.peers_connected}
+        shown: Json | None = None
+        now_s = self._clock.wall_ms() // 1000
+        if chosen in state.native:
+            shown = _native(chosen, state.native[chosen], self._epochs.native_runners().get(chosen), actor_type, now_s)
+        elif chosen:
+            shown = sidecar_views.console(state.namespaces[chosen], self._epochs.runners().get(chosen))
+        return {
+            "callboard": VERSION,
+            "seen_by": status.replica_id,
+            "leading": self._epochs.leads(),
+            "leader": self._group.leader_id() or "",
+            "replicas": [
+                {"id": each, "connected": each in connected} for each in sorted(self._group.replica_ids() | connected)
+            ],
+            "engine": status.engine,
+            "durable": status.durable,
+            "epoch": state.epoch,
+            "restore_awaited": self._group.restore_awaited() or "",
+            "refused": [
+                {
+                    "caller": each.caller,
+                    "reason": each.reason,
+                    "times": each.count,
+                    "ago_s": max(0, now_s - each.last_at_s),
+                }
+                for each in reversed(self._refused.of_last_day())
+            ],
+            "namespaces": [
+                {"name": name, "hosts": len((state.native.get(name) or state.namespaces[name]).members)}
+                for name in names
+            ],
+            "namespace": None if shown is None else {"name": chosen, **shown},
+        }
 
 
 def _native(name: str, namespace: NativeNamespace, runner: NativeRunner | None, actor_type: str, now_s: int) -> Json:

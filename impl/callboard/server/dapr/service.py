@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from typing import TYPE_CHECKING
 
 from attrs import evolve
 from google.protobuf.message import DecodeError
 
-from callboard.consensus.interface import ProposalError, ReadFailed
+from callboard.consensus.interface import Engine, ProposalError, ReadFailed
 from callboard.core.dapr.checks import SidecarMessage, check_message, first_message_problem, report_of
 from callboard.core.dapr.events import ACKNOWLEDGED_PHASE
 from callboard.core.state.records import NAME_LENGTH_MAX
@@ -17,17 +16,18 @@ from callboard.server.dapr.generated import placement_pb2
 from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.dapr.stream import SidecarStream
+from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
+from callboard.server.leader.manager import SHUTTING_DOWN, EpochManager, not_leader_text
 from callboard.server.logs import server_logger
+from callboard.server.metrics import Metrics
+from callboard.server.refused_callers import RefusedCallers
 from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
 from callboard.transport import Code, ServerCall, Service, Status, StatusError
 from callboard.transport.identity import SidecarIdentity
 from callboard.util.byte_window import ByteWindow
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import Refusals
-
-if TYPE_CHECKING:
-    from callboard.server.replica import Replica  # which imports this module
 
 log = server_logger(__name__)
 
@@ -36,22 +36,29 @@ SMALL_ORDER_BYTES = 4096
 """Orders up to this size leave at once and take no part of the send window."""
 
 
-def not_leader_text(replica_id: str) -> str:
-    """Return the text at which sidecars try the next address."""
-    return f"node id={replica_id} is not a leader. Only the leader can serve requests"
-
-
 class SidecarService:
     """Handler of ReportDaprStatus. Leaders serve; every other replica refuses before it reads anything."""
 
-    def __init__(self, replica: Replica, settings: SidecarSettings) -> None:
-        self._replica = replica
+    def __init__(
+        self,
+        group: GroupView,
+        epochs: EpochManager,
+        engine: Engine,
+        settings: SidecarSettings,
+        *,
+        refused: RefusedCallers,
+        metrics: Metrics,
+    ) -> None:
+        self._group = group
+        self._epochs = epochs
+        self._engine = engine
         self._settings = settings
         self._stream_ids = itertools.count(1)
         self._greeting = 0
         """Streams that have not sent their first message yet."""
         self._window = ByteWindow(settings.window_bytes)
-        replica.metrics.window_bytes.set_function(lambda: self._window.in_flight_bytes)
+        self._refused = refused
+        metrics.window_bytes.set_function(lambda: self._window.in_flight_bytes)
         self._refusals = Refusals()
 
     def service(self) -> Service:
@@ -86,12 +93,12 @@ class SidecarService:
 
     def _admit(self) -> LeaderEpoch:
         """Return the current epoch. Raises StatusError if this replica cannot serve a sidecar now."""
-        if self._replica.stopping():
-            raise StatusError(Code.UNAVAILABLE, "placement server is shutting down")
-        leader_epoch = self._replica.leader_epoch
+        if self._epochs.stopped:
+            raise StatusError(Code.UNAVAILABLE, SHUTTING_DOWN)
+        leader_epoch = self._epochs.current
         if leader_epoch is None:
-            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._replica.engine.replica_id))
-        awaited = self._replica.restore_awaited()
+            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._group.replica_id))
+        awaited = self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)
         if self._greeting >= self._settings.streams_max:
@@ -118,13 +125,13 @@ class SidecarService:
         message = _message(first)
         refusal = check_message(message, certified) or first_message_problem(message)
         if refusal is not None:
-            raise self._refused(first, refusal.status, refusal.text).error()
+            raise self._record_refusal(first, refusal.status, refusal.text).error()
         return first
 
-    def _refused(self, host: placement_pb2.Host, status: str, text: str) -> Status:
+    def _record_refusal(self, host: placement_pb2.Host, status: str, text: str) -> Status:
         """Record and log the refusal of a sidecar, which retries for ever. Returns the status that ends its stream."""
         name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
-        self._replica.refused.note(f"sidecar {name!r}", text)
+        self._refused.note(f"sidecar {name!r}", text)
         if self._refusals.is_due(name, text, asyncio.get_running_loop().time()):
             log.warning("refused a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
         return Status(status, text)
@@ -134,11 +141,11 @@ class SidecarService:
         try:
             runner = await leader_epoch.runner(namespace)
         except NamespaceRefusedError as error:
-            raise self._refused(host, Code.FAILED_PRECONDITION, str(error)).error() from None
+            raise self._record_refusal(host, Code.FAILED_PRECONDITION, str(error)).error() from None
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"namespace {namespace} could not be created: {error}") from None
         if leader_epoch.closed:
-            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._replica.engine.replica_id))
+            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._group.replica_id))
         return runner
 
     # -- serving -----------------------------------------------------------------------------------------
@@ -178,7 +185,7 @@ class SidecarService:
                 message = _message(host)
                 refusal = check_message(message, certified)
                 if refusal is not None:
-                    return self._refused(host, refusal.status, refusal.text)
+                    return self._record_refusal(host, refusal.status, refusal.text)
                 last_payload, last_report = payload, report_of(message)
                 if last_report.operation not in ACKNOWLEDGED_PHASE:
                     stream.report = host
@@ -204,11 +211,11 @@ class SidecarService:
 
         Streams that ask together share one question."""
         try:
-            await self._replica.engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+            await self._engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
         except ReadFailed as error:
             raise StatusError(Code.UNAVAILABLE, f"leadership could not be confirmed: {error}") from None
         if leader_epoch.closed:
-            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._replica.engine.replica_id))
+            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._group.replica_id))
 
     async def _write_large(self, payload: bytes, stream: SidecarStream, call: ServerCall) -> None:
         async with self._window.reserve(len(payload)):

@@ -7,16 +7,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from callboard.server.group import GroupView
 from callboard.server.hosts.history import departures, recent_losses
 from callboard.server.hosts.views import unserved_types
-
-if TYPE_CHECKING:
-    from callboard.server.replica import Replica
+from callboard.server.leader.manager import EpochManager
+from callboard.system import Clock
 
 HOSTS_MAX = 50
 """Label values for lost hosts in one namespace: those that were lost last."""
@@ -27,12 +26,14 @@ GIVERS_MAX = 50
 class NativeCollector(Collector):
     """Gauges of all native namespaces of one replica."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(self, group: GroupView, epochs: EpochManager, clock: Clock) -> None:
+        self._group = group
+        self._epochs = epochs
+        self._clock = clock
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """See prometheus_client: called at each scrape."""
-        state = self._replica.state
+        state = self._group.state
         members = _gauge("members", "Members in the replicated state")
         for name, namespace in sorted(state.native.items()):
             members.add_metric([name], len(namespace.members))
@@ -46,9 +47,9 @@ class NativeCollector(Collector):
         losses = _gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
         receiving = _gauge("receiving_members", "Members that are neither cordoned nor draining")
         served = _gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
-        now_s = self._replica.system.clock.wall_ms() // 1000
-        for name in sorted(self._replica.native_runners()):
-            namespace = self._replica.state.native[name]
+        now_s = self._clock.wall_ms() // 1000
+        for name in sorted(self._epochs.native_runners()):
+            namespace = self._group.state.native[name]
             hosts = [each for each in departures(name, namespace, now_s) if each.has_vanished or recent_losses(each)]
             for host in sorted(hosts, key=lambda each: each.departures[-1].ago_s)[:HOSTS_MAX]:
                 losses.add_metric([name, host.name], len(recent_losses(host)))
@@ -67,7 +68,7 @@ class NativeCollector(Collector):
         oldest = _gauge("oldest_wait_seconds", "Longest time that a slot has waited to be granted to its owner")
         margin = _gauge("next_removal_seconds", "Shortest time until a silent member is removed")
         streams = _gauge("host_streams", "Open streams of hosts")
-        for name, runner in sorted(self._replica.native_runners().items()):
+        for name, runner in sorted(self._epochs.native_runners().items()):
             handoffs, leases = runner.handoffs(), runner.leases()
             waiting = [item for item in handoffs if not item.is_served]
             retained.add_metric([name], sum(len(giver.retained) for item in handoffs for giver in item.givers))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
@@ -14,13 +13,24 @@ from callboard.core.state.records import NAME_LENGTH_MAX
 from callboard.core.state.slot_records import NativeNamespace
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
+from callboard.server.group import GroupView
 from callboard.server.hosts.driver import NativeRunner
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
-from callboard.server.hosts.stream import HostStream, LeaderRoute, LocalRoute, RelayedRoute, ToHost, malformed
+from callboard.server.hosts.stream import (
+    HostStream,
+    LeaderContact,
+    LeaderRoute,
+    LocalRoute,
+    RelayedRoute,
+    ToHost,
+    malformed,
+)
 from callboard.server.hosts.watches import Watches
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
+from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.logs import server_logger
+from callboard.server.refused_callers import RefusedCallers
 from callboard.server.requests import only_request
 from callboard.server.settings import NativeSettings
 from callboard.transport import Code, ServerCall, Service, Status, StatusError, Wire
@@ -28,9 +38,6 @@ from callboard.transport.identity import READERS, CertificateError, HostIdentity
 from callboard.transport.tls import RenewedCertificates
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import Refusals
-
-if TYPE_CHECKING:
-    from callboard.server.replica import Replica
 
 log = server_logger(__name__)
 
@@ -51,16 +58,26 @@ class NativeService:
     """Handlers of both services."""
 
     def __init__(
-        self, replica: Replica, settings: NativeSettings, wire: Wire, *, tls: RenewedCertificates | None
+        self,
+        group: GroupView,
+        epochs: EpochManager,
+        settings: NativeSettings,
+        wire: Wire,
+        *,
+        refused: RefusedCallers,
+        contact: LeaderContact,
+        tls: RenewedCertificates | None,
     ) -> None:
-        self._replica = replica
+        self._group = group
+        self._epochs = epochs
         self._settings = settings
         self._wire = wire
         self._tls = tls
         self._host_streams: dict[HostStream, None] = {}
         self._leaders: dict[tuple[str, str], Relay] = {}
         """The way to each leader, by its id and address."""
-        self._contact = replica.contact
+        self._contact = contact
+        self._refused = refused
         self._refusals = Refusals()
         self._sent_on: dict[tuple[str, str], None] = {}
         """Hosts, by namespace and name, that this leader sent on. Those that come back reach no other replica. Former
@@ -79,7 +96,7 @@ class NativeService:
 
     def end_streams(self) -> None:
         """End all host streams and watches, so that hosts and routers go to another replica. The replica is
-        `stopping`."""
+        stopping."""
         for host_stream in self._host_streams:
             host_stream.end(SHUTTING_DOWN)
         self.watches.wake()
@@ -100,7 +117,7 @@ class NativeService:
     # -- host streams ------------------------------------------------------------------------------------
 
     async def host_stream(self, call: ServerCall) -> Status:
-        if self._replica.stopping():
+        if self._epochs.stopped:
             raise SHUTTING_DOWN.error()
         if len(self._host_streams) >= self._settings.streams_max:
             text = f"this replica holds {len(self._host_streams)} host streams, the most allowed"
@@ -115,7 +132,7 @@ class NativeService:
             del self._host_streams[host_stream]
         if end.code in REFUSALS:
             caller = str(call.peer or f"host {hello.name[:NAME_LENGTH_MAX]!r}")
-            self._replica.refused.note(caller, end.text)
+            self._refused.note(caller, end.text)
             if self._refusals.is_due(caller, end.text, asyncio.get_running_loop().time()):
                 log.warning("refused a host", caller=caller, reason=end.text)
         return end
@@ -169,23 +186,23 @@ class NativeService:
         """Return the route to the leader; a Status, which ends the host's stream, if there will be none; or a text that
         says why there is none yet."""
         self._contact.address = ""
-        awaited = self._replica.restore_awaited()
+        awaited = self._group.restore_awaited()
         if awaited is not None:
             return Status(Code.UNAVAILABLE, awaited)
-        leader_epoch, leader = self._replica.leader_epoch, self._replica.engine.leadership().leader
+        leader_epoch, leader = self._epochs.current, self._group.leader_id()
         if leader_epoch is not None and not leader_epoch.closed:
             runner = await _runner_of(leader_epoch, hello.namespace)
             if isinstance(runner, NativeRunner):
-                if self._sending_on is None and len(self._replica.replica_ids()) > 1:
+                if self._sending_on is None and len(self._group.replica_ids()) > 1:
                     self._sending_on = asyncio.get_running_loop().call_later(1, self._send_hosts_on)
                 return LocalRoute(runner, to_host)
             return runner or f"namespace {hello.namespace} could not be created yet"
         if leader is None:
             return "no leader is known"
-        if leader == self._replica.engine.replica_id:
+        if leader == self._group.replica_id:
             return "this replica was elected, but its epoch has not begun"
         try:
-            address = self._replica.leader_address(leader)
+            address = self._group.leader_address(leader)
         except UnknownLeaderAddressError as error:
             self._contact.failed(str(error), passing=False)
             return Status(Code.UNAVAILABLE, str(error))
@@ -200,7 +217,7 @@ class NativeService:
         elif self._leaders[leader, address].is_silent():
             await self._leaders.pop((leader, address)).close()
             return f"the leader {leader} does not answer at {address}"
-        namespace = self._replica.state.native.get(hello.namespace)
+        namespace = self._group.state.native.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
         return RelayedRoute(self._leaders[leader, address], leader, to_host, tick_ms * GATHERED_PART_OF_TICK / 1000)
 
@@ -224,9 +241,9 @@ class NativeService:
         return await serve_relay(call, self._runner_of_relayed, self._settings.streams_max)
 
     async def _runner_of_relayed(self, namespace: str) -> NativeRunner | Status:
-        leader_epoch = self._replica.leader_epoch
+        leader_epoch = self._epochs.current
         if leader_epoch is None or leader_epoch.closed:
-            return Status(Code.UNAVAILABLE, f"{self._replica.engine.replica_id} does not lead")
+            return Status(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
         return await _runner_of(leader_epoch, namespace) or Status(Code.UNAVAILABLE, "the epoch ended")
 
     # -- tables for others -------------------------------------------------------------------------------
@@ -247,7 +264,7 @@ class NativeService:
         watch.version, watch.digest = request.have_version, request.have_digest
         sign_of_life_s = sign_of_life_ms(namespace.policy, namespace.settings) / 1000
         try:
-            while request.namespace in self._replica.state.native and self._closed() is None:
+            while request.namespace in self._group.state.native and self._closed() is None:
                 for table in watch.changes() or [b""]:
                     await call.write(table + self._staleness(namespace))
                 await watch.wait(sign_of_life_s)
@@ -258,30 +275,30 @@ class NativeService:
 
     def _closed(self) -> Status | None:
         """Return why this replica has no tables to show, or None."""
-        if self._replica.stopping():
+        if self._epochs.stopped:
             return SHUTTING_DOWN
-        awaited = self._replica.restore_awaited()
+        awaited = self._group.restore_awaited()
         return None if awaited is None else Status(Code.UNAVAILABLE, awaited)
 
     def _staleness(self, namespace: NativeNamespace) -> bytes:
         """The fields of a WatchUpdate beside its tables."""
         update = host_pb2.WatchUpdate(
             policy=namespace.policy.value,
-            applied_index=self._replica.state.applied_index,
-            leader_known=self._replica.engine.leadership().leader is not None,
+            applied_index=self._group.state.applied_index,
+            leader_known=self._group.leader_id() is not None,
             leave_ms=namespace.settings.leave_ms,
             silence_ms=silence_ms(namespace.policy, namespace.settings),
         )
         return update.SerializeToString()
 
     def _namespace(self, name: str) -> NativeNamespace:
-        state, awaited = self._replica.state, self._replica.restore_awaited()
+        state, awaited = self._group.state, self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)
         if name in state.namespaces:
             raise StatusError(Code.FAILED_PRECONDITION, f"namespace {name} is for sidecars")
         if name not in state.native:
-            if self._replica.engine.leadership().leader is None:  # this replica's log may lack the namespace
+            if self._group.leader_id() is None:  # this replica's log may lack the namespace
                 raise StatusError(Code.UNAVAILABLE, "no leader is known")
             raise StatusError(Code.NOT_FOUND, f"no namespace {name}: the first host that joins it creates it")
         return state.native[name]

@@ -8,23 +8,23 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from callboard.consensus.interface import ProposalError
 from callboard.core.state import feature_levels
 from callboard.core.state.commands import RaiseFeatureLevel
 from callboard.protos.generated import relays_pb2
+from callboard.server.group import GroupView
+from callboard.server.leader.epoch import LeaderEpoch
+from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.logs import server_logger
 from callboard.server.requests import unary
+from callboard.server.settings import ServerSettings
+from callboard.system import System
 from callboard.transport import ServerCall, Service, StatusError
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import RenewedCertificates
 from callboard.util.log_throttle import LastingTrouble
-
-if TYPE_CHECKING:
-    from callboard.server.leader.epoch import LeaderEpoch
-    from callboard.server.replica import Replica
 
 log = server_logger(__name__)
 
@@ -38,9 +38,19 @@ REPORT_COUNTS_MS = 2500
 class Upgrade:
     """One replica's part, as leader and as follower. `known`: the newest feature level that this replica implements."""
 
-    def __init__(self, replica: Replica, certificates: RenewedCertificates | None) -> None:
+    def __init__(
+        self,
+        group: GroupView,
+        epochs: EpochManager,
+        settings: ServerSettings,
+        system: System,
+        certificates: RenewedCertificates | None,
+    ) -> None:
         self.known = feature_levels.KNOWN_FEATURE_LEVEL
-        self._replica = replica
+        self._group = group
+        self._epochs = epochs
+        self._settings = settings
+        self._system = system
         self._certificates = certificates
         self._reports: dict[str, tuple[int, int]] = {}
         """By replica id: the level that it knows, and the time in milliseconds until which that counts."""
@@ -53,22 +63,22 @@ class Upgrade:
     def awaited(self) -> tuple[int, list[str]]:
         """Return the level to which this leader is to raise its group, and the replicas for which it waits; 0 and none
         if this replica does not lead, or has nothing to raise."""
-        replica, leader_epoch = self._replica, self._replica.leader_epoch
+        leader_epoch = self._epochs.current
         if leader_epoch is None:
             return 0, []
-        level = replica.settings.feature_level or (self.known if leader_epoch.began_new else 0)
-        if level <= replica.state.feature_level:
+        level = self._settings.feature_level or (self.known if leader_epoch.began_new else 0)
+        if level <= self._group.state.feature_level:
             return 0, []
-        now_ms = replica.system.clock.now_ms()
+        now_ms = self._system.clock.now_ms()
         knowing = {name for name, (known, until_ms) in self._reports.items() if known >= level and now_ms < until_ms}
-        return level, sorted(replica.replica_ids() - knowing - {replica.settings.replica_id})
+        return level, sorted(self._group.replica_ids() - knowing - {self._group.replica_id})
 
     async def run(self) -> None:
         """Report to the leader, or raise the level as leader, until the group has the newest level that this replica
         knows. A group's level never falls."""
-        while self._replica.state.feature_level < self.known:
-            if self._replica.leader_epoch is not None:
-                await self._raise(self._replica.leader_epoch)
+        while self._group.state.feature_level < self.known:
+            if self._epochs.current is not None:
+                await self._raise(self._epochs.current)
             else:
                 await self._report()
             await asyncio.sleep(REPORT_S)
@@ -85,17 +95,17 @@ class Upgrade:
                     log.info("raised the feature level", feature_level=level)
 
     async def _report(self) -> None:
-        replica, leader = self._replica, self._replica.leader_id()
-        report = relays_pb2.KnownLevel(replica_id=replica.settings.replica_id, level=self.known)
+        leader = self._group.leader_id()
+        report = relays_pb2.KnownLevel(replica_id=self._group.replica_id, level=self.known)
         if leader is None or leader == report.replica_id:
             return
         # An older leader has no such service. A leader that misses a report says so itself.
         with suppress(StatusError, UnknownLeaderAddressError):
-            address = replica.leader_address(leader)
+            address = self._group.leader_address(leader)
             if address is None:
                 return
             expects = ReplicaIdentity(frozenset({leader}))
-            channel = replica.system.wire.dial(
+            channel = self._system.wire.dial(
                 address, message_bytes=1024, certificates=self._certificates, expects=expects
             )
             try:
@@ -104,6 +114,6 @@ class Upgrade:
                 await channel.close()
 
     async def _reported(self, report: relays_pb2.KnownLevel, _call: ServerCall) -> relays_pb2.Noted:
-        if report.replica_id in self._replica.replica_ids():
-            self._reports[report.replica_id] = report.level, self._replica.system.clock.now_ms() + REPORT_COUNTS_MS
+        if report.replica_id in self._group.replica_ids():
+            self._reports[report.replica_id] = report.level, self._system.clock.now_ms() + REPORT_COUNTS_MS
         return relays_pb2.Noted()

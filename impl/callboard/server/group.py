@@ -1,0 +1,45 @@
+"""One replica's read-only view of its group."""
+
+from __future__ import annotations
+
+from callboard.consensus.interface import Engine
+from callboard.core.state.records import ReplicatedState
+from callboard.server.leader.epoch import restore_awaited
+from callboard.server.leader_address import address_of
+from callboard.server.settings import ServerSettings
+from callboard.server.state_machine import ReplicatedStateMachine
+
+
+class GroupView:
+    """The group's state, members and leader as known locally. No read asks a quorum, so any may be stale."""
+
+    def __init__(self, settings: ServerSettings, engine: Engine, state_machine: ReplicatedStateMachine) -> None:
+        self._settings = settings
+        self._engine = engine
+        self._state_machine = state_machine
+        self.replica_id = settings.replica_id
+        self.port = settings.port
+        """This replica's gRPC port. Updated after binding, because the setting may be 0."""
+
+    @property
+    def state(self) -> ReplicatedState:
+        """The replicated state as applied here."""
+        return self._state_machine.state
+
+    def replica_ids(self) -> frozenset[str]:
+        """Replicas of the group: those that the settings name and, with etcd, those that stand for election."""
+        named = {peer.replica_id for peer in self._settings.engine.peers} | dict(self._settings.native.replicas).keys()
+        return frozenset(named.union(self._engine.status().peers_connected))
+
+    def leader_address(self, leader: str) -> str | None:
+        """Where this replica dials the gRPC services of `leader`; None if the leader has not announced it yet. Raises
+        UnknownLeaderAddressError if the settings give no usable address."""
+        return address_of(leader, self.state, self._settings, self.port)
+
+    def leader_id(self) -> str | None:
+        """Id of the leader, as far as this replica knows; None if it knows none."""
+        return self._engine.leadership().leader
+
+    def restore_awaited(self) -> str | None:
+        """Why nobody may join or change anything before a restore, as one line, or None."""
+        return restore_awaited(self.state, self._settings)

@@ -1,0 +1,142 @@
+"""Starts an epoch when this replica is elected, and ends it when the replica is deposed or stops."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from callboard.consensus.interface import Engine, Leadership, ProposalError
+from callboard.server.dapr.runner import SidecarRunner
+from callboard.server.failing_work import FailingWork
+from callboard.server.group import GroupView
+from callboard.server.hosts.driver import NativeRunner
+from callboard.server.leader.epoch import LeaderEpoch
+from callboard.server.leader_address import own_address
+from callboard.server.logs import server_logger
+from callboard.server.metrics import Metrics
+from callboard.server.settings import ServerSettings
+from callboard.server.state_machine import ReplicatedStateMachine
+from callboard.system import System
+
+log = server_logger(__name__)
+
+SHUTTING_DOWN = "placement server is shutting down"
+
+
+def not_leader_text(replica_id: str) -> str:
+    """Return the text at which sidecars try the next address."""
+    return f"node id={replica_id} is not a leader. Only the leader can serve requests"
+
+
+class EpochManager:
+    """Owns the current `LeaderEpoch`. Calls `on_halt` with the reason if an epoch cannot be started."""
+
+    def __init__(
+        self,
+        settings: ServerSettings,
+        engine: Engine,
+        state_machine: ReplicatedStateMachine,
+        group: GroupView,
+        *,
+        metrics: Metrics,
+        system: System,
+        failing: FailingWork,
+        on_halt: Callable[[str], None],
+    ) -> None:
+        self._settings = settings
+        self._engine = engine
+        self._state_machine = state_machine
+        self._group = group
+        self._metrics = metrics
+        self._system = system
+        self._failing = failing
+        self._on_halt = on_halt
+        self.current: LeaderEpoch | None = None
+        self.stopped = False
+        """Whether the server is shutting down: no epoch starts, and services reject new streams."""
+        self._starting_epoch: asyncio.Task[None] | None = None
+        self._term_of_epoch = -1
+        self._started = asyncio.Event()
+
+    def leads(self) -> bool:
+        """Whether this replica serves hosts as leader."""
+        return self.current is not None
+
+    def stop(self) -> None:
+        """End the current epoch and start no other. Idempotent."""
+        self.stopped = True
+        self._end_epoch("UNAVAILABLE", SHUTTING_DOWN)
+
+    def on_leadership(self, leadership: Leadership) -> None:
+        """Start an epoch if the engine has elected this replica, and end the current one if it no longer leads."""
+        if leadership.is_local and (self.stopped or leadership.term == self._term_of_epoch):
+            return
+        if self.current is not None and self._group.state.successor is None:
+            self._metrics.leadership_lost.inc()
+        self._end_epoch("FAILED_PRECONDITION", not_leader_text(self._settings.replica_id))
+        if leadership.is_local:
+            self._term_of_epoch = leadership.term
+            self._starting_epoch = asyncio.ensure_future(self._start_epoch())
+
+    async def _start_epoch(self) -> None:
+        while not self.stopped:
+            try:
+                address = own_address(self._settings, self._group.port)
+                leader_epoch = await LeaderEpoch.start(
+                    self._engine,
+                    self._state_machine,
+                    self._metrics,
+                    self._settings,
+                    self._on_deposed,
+                    system=self._system,
+                    address=address,
+                    failing=self._failing,
+                )
+            except ProposalError:  # the proposer has logged it
+                await asyncio.sleep(0.1)
+                continue
+            except Exception as error:
+                log.exception("starting an epoch failed")
+                # A replica that stays elected and never leads would stop the whole group.
+                self._on_halt(f"starting an epoch failed: {error!r}")
+                return
+            if self._state_machine.state.epoch != leader_epoch.number:
+                leader_epoch.close("FAILED_PRECONDITION", not_leader_text(self._settings.replica_id))
+                continue
+            self.current = leader_epoch
+            self._started.set()
+            self._metrics.leader_status.set(1)
+            return
+
+    def _on_deposed(self, reason: str) -> None:
+        """End this replica's epoch, because another one has begun in the log."""
+        log.info("deposed", reason=reason)
+        self._end_epoch("FAILED_PRECONDITION", not_leader_text(self._settings.replica_id))
+        if self._engine.leadership().is_local and not self.stopped:  # a former leader's late command began the other
+            self._starting_epoch = asyncio.ensure_future(self._start_epoch())
+
+    async def wait(self) -> LeaderEpoch:
+        """Return this replica's epoch as soon as it leads. Cancel-safe."""
+        while self.current is None:
+            await self._started.wait()
+        return self.current
+
+    def _end_epoch(self, code: str, text: str) -> None:
+        """End this replica's epoch, or the start of one, and the streams that the epoch serves."""
+        if self._starting_epoch is not None:
+            self._starting_epoch.cancel()
+        leader_epoch, self.current = self.current, None
+        self._started.clear()
+        self._term_of_epoch = -1
+        self._metrics.leader_status.set(0)
+        if leader_epoch is not None:
+            log.info("ended its epoch", epoch=leader_epoch.number, reason=text)
+            leader_epoch.close(code, text)
+
+    def runners(self) -> dict[str, SidecarRunner]:
+        """Runners of all namespaces while leading."""
+        return dict(self.current.runners) if self.current is not None else {}
+
+    def native_runners(self) -> dict[str, NativeRunner]:
+        """Runners of all native namespaces while leading."""
+        return dict(self.current.native_runners) if self.current is not None else {}
