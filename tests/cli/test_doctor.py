@@ -11,6 +11,7 @@ import json
 import re
 import resource
 import shutil
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -23,12 +24,11 @@ from attrs import evolve
 from click.testing import CliRunner, Result
 
 from callboard.cli.doctor import host_rules as host_diagnosis
-from callboard.cli.doctor.replica_rules import _id_of, diagnose, earlier, is_serving, not_examined, verdict
+from callboard.cli.doctor.command import _why_unanswered
+from callboard.cli.doctor.replica_rules import _id_of, earlier, is_serving, not_examined, verdict
 from callboard.cli.doctor.reports import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
-from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
-from callboard.consensus.interface import NOT_JOINED
-from callboard.consensus.pysyncobj_engine.identity import DISK_LOST
+from callboard.consensus.interface import LinkCode
 from callboard.core.state.commands import TakeStore
 from callboard.core.state.host_history import FLAPS
 from callboard.core.state.records import ReplicatedState
@@ -37,11 +37,11 @@ from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore,
 from callboard.host.common.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.server.hosts.stream import LeaderContact
-from callboard.server.leader.epoch import WAITS_FOR_RESTORE, restore_awaited
+from callboard.server.leader.epoch import restore_awaited
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.system import ComputerClock, System
-from callboard.transport import Code, StatusError
+from callboard.transport import Code, ConnectFailure, StatusError
 from callboard.transport.identity import HostIdentity, OperatorIdentity
 from callboard.transport.over_grpc import NO_CONNECTION, GrpcChannel
 from callboard.version import VERSION
@@ -51,12 +51,19 @@ from harness.cluster.certificates import replica as replica_identity
 from harness.cluster.hosts import HostProcess, demo_host
 from harness.cluster.processes import Cluster, PortLease, ServerProcess, wait_until
 from harness.faults.nemesis.disk import small_disk
+from tests.cli.rewording import diagnose
 from tests.server.support import PATIENT, callboard, host_of, join, memory_settings, serving, until
 from tests.support.cart import Cart
 
 pytestmark = pytest.mark.process
 
 OF_A_BUSY_COMPUTER = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stood still"
+
+
+@pytest.fixture(autouse=True)
+def check_rewording(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also diagnose every report from a real cluster with reworded messages."""
+    monkeypatch.setattr("callboard.cli.doctor.command.diagnose", diagnose)
 
 
 async def run(*arguments: str) -> Result:
@@ -301,7 +308,7 @@ async def test_commands_wait_for_a_slow_connection_as_long_as_their_timeout(monk
     async def slow(channel: GrpcChannel, method: str, message: bytes, *, timeout_ms: int) -> bytes:
         attempts[channel] += 1
         if attempts[channel] < 3:
-            raise StatusError(Code.UNAVAILABLE, NO_CONNECTION, sent=False)
+            raise StatusError(Code.UNAVAILABLE, NO_CONNECTION, sent=False, failure=ConnectFailure.TIMEOUT)
         return await real(channel, method, message, timeout_ms=timeout_ms)
 
     async with serving() as replica, host_of(replica, "h", Cart, store=MemoryStore()):
@@ -340,13 +347,13 @@ def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_can
 @pytest.mark.parametrize(("epoch", "applied"), [(0, 0), (1, 2), (1, 9)], ids=["lost disk", "lags", "only its flag"])
 def test_one_replica_that_awaits_a_restore_does_not_speak_for_its_group(epoch: int, applied: int) -> None:
     follower = admin_pb2.StatusReply(replica_id="r1", epoch=epoch, applied_index=applied)
-    follower.restore_awaited = WAITS_FOR_RESTORE
+    follower.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
     leader = admin_pb2.StatusReply(replica_id="r2", epoch=1, applied_index=9, leading=True)
     leader.namespaces.add(name="shop", policy="exclusive")
     found = Examination([ReplicaReport("h:1", follower), ReplicaReport("h:2", leader)])
     assert is_serving(found)
     assert [each.what for each in diagnose(found)] == ["Namespace shop has no host: calls to its actors fail."]
-    leader.restore_awaited = WAITS_FOR_RESTORE
+    leader.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
     assert not is_serving(found)
     assert [each.what for each in diagnose(found)] == ["This group is empty and waits for its data."]
 
@@ -354,16 +361,18 @@ def test_one_replica_that_awaits_a_restore_does_not_speak_for_its_group(epoch: i
 def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_restore() -> None:
     reason = restore_awaited(ReplicatedState(), evolve(memory_settings(), await_restore=True))
     assert reason
-    peers = [admin_pb2.Peer(replica_id=name, trouble=DISK_LOST) for name in ("r1", "r2")]
+    peers = [admin_pb2.Peer(replica_id=name, code=LinkCode.DIRECTORY_CHANGED) for name in ("r1", "r2")]
     health = admin_pb2.Health(peers=peers, never_met=["r1", "r2"])
-    reply = admin_pb2.StatusReply(replica_id="r3", restore_awaited=reason, health=health)
+    reply = admin_pb2.StatusReply(
+        replica_id="r3", restore_awaited=reason, admission=admin_pb2.ADMISSION_AWAITING_LEADER, health=health
+    )
     found = Examination([ReplicaReport("h:1", reply)], "no quorum")
     assert "restore" not in f"{reason} {diagnose(found)}"
     assert "if the cluster is new" in verdict(found)
 
 
 def test_the_failed_writes_of_a_former_leader_are_no_outage() -> None:
-    health = admin_pb2.Health(failing_work=["ConfirmEpoch: not committed"])
+    health = admin_pb2.Health(failing_work=["ConfirmEpoch: not committed"], epoch_writes_fail=True)
     former = admin_pb2.StatusReply(replica_id="r1", leader="r2", health=health)
     leader = admin_pb2.StatusReply(replica_id="r2", leader="r2", leading=True)
     assert is_serving(Examination([ReplicaReport("h:1", former), ReplicaReport("h:2", leader)]))
@@ -396,16 +405,17 @@ def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_i
 
 
 @pytest.mark.parametrize(
-    ("caller", "reason", "is_finding"),
+    ("caller", "role", "is_finding"),
     [
-        ("10.0.0.1", "its certificate is refused (it names 'client default/shop')", True),
-        ("10.0.0.1", "its certificate is refused (it names 'operator ada')", False),
-        ("operator ada", "only hosts may call this", False),
+        ("10.0.0.1", "client", True),
+        ("10.0.0.1", "", False),
+        ("10.0.0.1", "operator", False),
+        ("operator ada", "operator", False),
     ],
 )
-def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, reason: str, *, is_finding: bool) -> None:
+def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, role: str, *, is_finding: bool) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
-    reply.health.refusals.add(caller=caller, reason=reason, count=23)
+    reply.health.refusals.add(caller=caller, reason="rejected", role=role, count=23)
     found = Examination([ReplicaReport("h:1", reply)])
     assert (len(diagnose(found)), len(earlier(found))) == (is_finding, not is_finding)
 
@@ -413,7 +423,7 @@ def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, reason
 def test_one_attempt_that_each_replica_has_refused_is_no_finding() -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leading=name == "r1") for name in ("r1", "r2", "r3")]
     for reply in replies:
-        reply.health.refusals.add(caller="host default/h1", reason="it has another store", count=1)
+        reply.health.refusals.add(caller="host default/h1", reason="it has another store", role="host", count=1)
     found = Examination([ReplicaReport("h:1", reply) for reply in replies])
     assert (len(diagnose(found)), len(earlier(found))) == (0, 1)
 
@@ -422,24 +432,23 @@ def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
     for work, begin in (("ConfirmEpoch", "The cluster does not serve"), ("RaiseFences", "The cluster serves")):
         reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
         reply.health.failing_work.append(f"{work}: etcd refused: database space exceeded")
+        reply.health.epoch_writes_fail = work == "ConfirmEpoch"
         assert verdict(Examination([ReplicaReport("h:1", reply)])).startswith(begin)
 
 
 @pytest.mark.parametrize(
-    ("alarms", "command"),
-    [("alarm:NOSPACE", "etcdctl alarm disarm"), ("alarm:CORRUPT", ""), ("alarm:NOSPACE alarm:CORRUPT", "")],
+    ("alarms", "command"), [("NOSPACE", "etcdctl alarm disarm"), ("CORRUPT", ""), ("NOSPACE CORRUPT", "")]
 )
 def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, command: str) -> None:
-    reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_details={ALARMS: alarms})
+    reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     assert [each.command for each in diagnose(Examination([ReplicaReport("h:1", reply)]))] == [command]
 
 
 @pytest.mark.parametrize(
-    ("alarms", "begin"),
-    [("none", "No replica leads"), ("memberID:7 alarm:NOSPACE ", "etcd has raised the alarm NOSPACE")],
+    ("alarms", "begin"), [("", "No replica leads"), ("NOSPACE", "etcd has raised the alarm NOSPACE")]
 )
 def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
-    reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_details={ALARMS: alarms})
+    reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     found = Examination([ReplicaReport("h:1", reply)])
     assert verdict(found).startswith("The cluster does not serve: no replica leads")
     assert [each.what[: len(begin)] for each in diagnose(found)] == [begin]
@@ -470,11 +479,11 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
     ]
     for (reply, other), contact in zip(permutations(replies), ("yes", "no"), strict=True):
         reply.health.peers.add(replica_id=other.replica_id)
-        reply.engine_details[IN_CONTACT] = contact
+        reply.engine_unreachable = contact == "no"
     (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("Replica r2 runs, but does not reach etcd")
     for reply in replies:
-        reply.engine_details.update({IN_CONTACT: "yes", "cluster_id": f"of-{reply.replica_id}"})
+        reply.engine_unreachable, reply.cluster_id = False, f"of-{reply.replica_id}"
     (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("The replicas belong to different clusters: r1 at h:1 to of-r1")
     alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
@@ -484,11 +493,10 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
 
 @pytest.mark.parametrize("needs", ["", "etcd"])
 @pytest.mark.parametrize("second", ["r1", "r2"])
-@pytest.mark.parametrize("its_cluster", ["a", "b", NOT_JOINED])
+@pytest.mark.parametrize("its_cluster", ["a", "b", ""])
 def test_separate_clusters_are_not_taken_for_one(needs: str, second: str, its_cluster: str) -> None:
     def report(address: str, name: str, cluster: str) -> ReplicaReport:
-        details = {"cluster_id": cluster}
-        reply = admin_pb2.StatusReply(replica_id=name, engine_needs=needs, leading=True, engine_details=details)
+        reply = admin_pb2.StatusReply(replica_id=name, engine_needs=needs, leading=True, cluster_id=cluster)
         return ReplicaReport(address, reply)
 
     found = Examination([report("h:1", "r1", "a"), report("h:2", second, its_cluster)])
@@ -614,3 +622,44 @@ async def test_clocks_that_differ() -> None:
             await late.stop()
     assert result.exit_code == 1
     assert re.search(r"The clock of replica r2 is 3,(600|5\d\d) s behind the others\.", result.output)
+
+
+def test_the_rewording_check_catches_a_rule_that_matches_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    def match_text(found: Examination) -> bool:
+        return "restore" in found.replies["r1"].restore_awaited
+
+    reply = admin_pb2.StatusReply(replica_id="r1", restore_awaited="waits for a restore")
+    monkeypatch.setattr("callboard.cli.doctor.replica_rules._is_closed", match_text)
+    with pytest.raises(AssertionError, match="rewording"):
+        diagnose(Examination([ReplicaReport("h:1", reply)]))
+
+
+@pytest.mark.parametrize("text", ["reworded", "its certificate speaks for another host"])
+@pytest.mark.parametrize(
+    ("failure", "expected"),
+    [
+        (ConnectFailure.WRONG_IDENTITY, Unanswered.OTHER),
+        (ConnectFailure.SERVER_CERTIFICATE, Unanswered.CERTIFICATE),
+        (ConnectFailure.TIMEOUT, Unanswered.MUTE),
+        (ConnectFailure.HANDSHAKE_TIMEOUT, Unanswered.MUTE),
+        (None, Unanswered.HANGS_UP),
+    ],
+)
+async def test_connection_errors_are_classified_by_code(
+    text: str, failure: ConnectFailure | None, expected: Unanswered
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        error = StatusError(Code.UNAVAILABLE, text, failure=failure)
+        assert await _why_unanswered(f"127.0.0.1:{listener.getsockname()[1]}", error) is expected
+
+
+async def test_a_replica_reports_failing_epoch_writes_by_code() -> None:
+    async with serving() as replica:
+        for work in ("RaiseFences", "ConfirmEpoch"):
+
+            def fail(work: str = work) -> bool:
+                replica.failing.failed(work, "no space", passing=False)
+                return replica.failing.keeps_failing(work)
+
+            await until(fail, "the failure persists")
+            assert replica.health.report().epoch_writes_fail is (work == "ConfirmEpoch")

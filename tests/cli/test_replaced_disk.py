@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from callboard.cli.doctor.replica_rules import diagnose, verdict
+from callboard.cli.doctor.replica_rules import verdict
 from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.cli.main import main
+from callboard.consensus.interface import LinkCode, LinkFailure
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.identity import open_real_directory
 from callboard.core.state.snapshot import decode_state
@@ -22,6 +23,7 @@ from callboard.server.settings import NativeSettings
 from callboard.transport.identity import OperatorIdentity
 from harness.cluster.certificates import Authority
 from harness.cluster.processes import DEADLINE_S
+from tests.cli.rewording import diagnose
 from tests.server.support import PATIENT, callboard, group, join, until
 
 
@@ -68,19 +70,21 @@ def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_
             empty = next((each for each in (own, other) if each in lost), None)
             trouble = f"replica r{empty} comes with directory {directory!r}: its disk was lost or exchanged"
             peer = reply.health.peers.add(replica_id=f"r{other}", connected=not empty and other != down)
-            peer.trouble = trouble if empty else ""
+            if empty:
+                peer.trouble, peer.changed_replica = trouble, f"r{empty}"
+                peer.code = LinkCode.STALE_TICKET if "." in directory else LinkCode.DIRECTORY_CHANGED
         reports.append(ReplicaReport(f"h:{own}", reply))
     findings = [each for each in diagnose(Examination(reports)) if "another data directory" in str(each)]
     assert [each.command for each in findings] == [f"callboard {command}"] * len(lost)
     assert ("an earlier ticket" in findings[0].what) is ("." in directory)
 
 
-@pytest.mark.parametrize("trouble", ["its disk was lost or exchanged", "cluster id 'a' of r2 is not b"])
-def test_doctor_advises_to_begin_again_if_a_directory_changed_at_the_first_start(trouble: str) -> None:
+@pytest.mark.parametrize("code", [LinkCode.DIRECTORY_CHANGED, LinkCode.CLUSTER_MISMATCH])
+def test_doctor_advises_to_begin_again_if_a_directory_changed_at_the_first_start(code: LinkCode) -> None:
     reports = []
     for own, other in (("r1", "r2"), ("r2", "r1")):
         reply = admin_pb2.StatusReply(replica_id=own)
-        reply.health.peers.add(replica_id=other, trouble=trouble)
+        reply.health.peers.add(replica_id=other, trouble="rejected", code=code)
         reports.append(ReplicaReport(f"{own}:1", reply))
     findings = str(list(diagnose(Examination(reports, "no"))))
     assert "move all their data directories away" in findings
@@ -91,11 +95,17 @@ def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_i
     reports = []
     for own in ("r1", "r2", "r3"):
         reply = admin_pb2.StatusReply(replica_id=own, commit_index=9 * (own == "r2"), applied_index=9 * (own == "r2"))
-        reply.engine_details["role_in_group"] = "joining without a vote" if own == "r3" else "full member"
+        reply.non_voting = own == "r3"
         reply.health.data_dir, reply.health.never_met[:] = own, ["r2"] * (own == "r1")
         for other in sorted({"r1", "r2", "r3"} - {own}):
             trouble = "replica r1 comes with directory 'x': its disk was lost or exchanged" * ("r1" in (own, other))
-            reply.health.peers.add(replica_id=other, connected=not trouble, trouble=trouble)
+            reply.health.peers.add(
+                replica_id=other,
+                connected=not trouble,
+                trouble=trouble,
+                code=trouble and LinkCode.DIRECTORY_CHANGED,
+                changed_replica=trouble and "r1",
+            )
         reports.append(ReplicaReport(f"{own}:1", reply))
     found = Examination(reports, "no quorum")
     assert "not counting r3" in verdict(found)
@@ -111,7 +121,12 @@ def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticke
         reply.health.data_dir = "data"
         for other in sorted({"r1", "r2", "r3"} - {own}):
             trouble = "" if other in linked else "replica r3 has peer set 2, not 3"
-            reply.health.peers.add(replica_id=other, connected=other in linked, trouble=trouble)
+            reply.health.peers.add(
+                replica_id=other,
+                connected=other in linked,
+                trouble=trouble,
+                code=trouble and LinkCode.PEER_SET_MISMATCH,
+            )
         reports.append(ReplicaReport(f"{own}:1", reply))
     assert "callboard replica create --data-dir data ticket" in [
         each.command for each in diagnose(Examination(reports))
@@ -161,7 +176,7 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
             stack.push_async_callback(replica.stop)
 
         def refused(replica: Replica) -> bool:
-            return "disk was lost" in dict(replica.engine.status().troubles).get(survivor, "")
+            return "disk was lost" in dict(replica.engine.status().troubles).get(survivor, LinkFailure()).text
 
         await until(lambda: all(map(refused, lost)) or any(each.leads() for each in lost), "the survivor is met")
         assert all(survivor in each.engine.status().never_met for each in lost)

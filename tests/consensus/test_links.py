@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from attrs import define, evolve, field
 
-from callboard.consensus.interface import EngineStartError, Peer
+from callboard.consensus.interface import EngineStartError, LinkFailure, Peer
 from callboard.consensus.pysyncobj_engine import transport
 from callboard.consensus.pysyncobj_engine.codec import BadMessage
 from callboard.consensus.pysyncobj_engine.identity import Directory
@@ -220,14 +220,14 @@ async def test_a_silent_link_is_closed(plain: Group) -> None:
     caller = await plain.accepted()
     assert await caller.is_cut_off()
     await eventually(lambda: a.events.down == ["b"], "the link is gone")
-    assert "nothing was heard" in a.links.troubles["b"]
+    assert "nothing was heard" in a.links.troubles["b"].text
 
 
 async def test_the_callee_says_why_it_refuses(plain: Group) -> None:
     await plain.start("a")
     plain.directories["b"] = Directory.open(SimDisk(), "b", ("a", "c"))
     b = await plain.start("b")
-    await eventually(lambda: "lost or exchanged" in b.links.troubles.get("a", ""), "b knows the reason")
+    await eventually(lambda: "lost or exchanged" in b.links.troubles.get("a", LinkFailure()).text, "b knows the reason")
     assert b.events.up == []
 
 
@@ -242,7 +242,9 @@ async def test_another_program_at_a_peers_address_is_named(plain: Group) -> None
     other = await asyncio.start_server(answer, "127.0.0.1", 0)
     peers = (Peer("a", "127.0.0.1", other.sockets[0].getsockname()[1]), Peer("c", "127.0.0.1", 1))
     b = await plain.start("b", lambda options: evolve(options, peers=peers, reconnect_ms=60_000))
-    await eventually(lambda: "another program than callboard" in b.links.troubles.get("a", ""), "b knows the reason")
+    await eventually(
+        lambda: "another program than callboard" in b.links.troubles.get("a", LinkFailure()).text, "b knows the reason"
+    )
     other.close()
 
 
@@ -274,7 +276,9 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
     files = secure.files(replica_identity("c"))
     a = await secure.start("a", lambda options: evolve(options, tls=RenewedCertificates(files), silence_ms=2000))
     await secure.start("b", lambda options: evolve(options, silence_ms=2000))
-    await eventually(lambda: "speaks for replica c" in secure.sides["b"].links.troubles.get("a", ""), "b refuses")
+    await eventually(
+        lambda: "speaks for replica c" in secure.sides["b"].links.troubles.get("a", LinkFailure()).text, "b refuses"
+    )
     secure.authority.write(files.ca.parent, replica_identity("a"))
     await eventually(lambda: a.events.up == ["b"], "the renewed certificate is accepted")
     files.certificate.write_bytes(secure.authority.issue(replica_identity("a"))[0])  # without its key

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 def troubles(cluster: EngineCluster, replica: str) -> list[str]:
-    return [reason for _, reason in cluster.engines[replica].status().troubles]
+    return [reason.text for _, reason in cluster.engines[replica].status().troubles]
 
 
 def details(cluster: EngineCluster, replica: str) -> dict[str, str]:

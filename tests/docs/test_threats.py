@@ -19,6 +19,7 @@ from aiohttp import ClientError, ClientSession, TCPConnector
 from attrs import define, evolve, field, frozen
 from google.protobuf.message import Message
 
+from callboard.consensus.interface import LinkFailure
 from callboard.core.hosts.messages import Hello
 from callboard.core.state.slot_records import NativeHostRecord
 from callboard.core.state.versions import Policy
@@ -285,7 +286,10 @@ def dialled_by_replicas(certifier: Certifier) -> Door:
         try:
             await links.start("a", lambda options: evolve(options, tls=intruder.certificates))
             b = await links.start("b")
-            await until(lambda: bool(b.events.up) or "certificate" in b.links.troubles.get("a", ""), "b has dialled")
+            await until(
+                lambda: bool(b.events.up) or "certificate" in b.links.troubles.get("a", LinkFailure()).text,
+                "b has dialled",
+            )
             return bool(b.events.up)
         finally:
             await links.close()

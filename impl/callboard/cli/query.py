@@ -25,7 +25,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.admin.service import SERVICE
 from callboard.server.hosts.history import recent_losses
-from callboard.transport import NO_ANSWER, Channel, Code, StatusError
+from callboard.transport import NO_ANSWER, Channel, Code, ConnectFailure, StatusError
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
 from callboard.transport.over_grpc import NO_CONNECTION, GrpcWire
 from callboard.transport.tls import ClientTlsFiles, RenewedCertificates
@@ -182,7 +182,7 @@ def patiently(call: Call[Reply], options: dict[str, Any]) -> Call[Reply]:
             try:
                 return await call(channel)
             except StatusError as error:
-                if error.text != NO_CONNECTION:
+                if error.failure is not ConnectFailure.TIMEOUT:
                     raise
         return await call(channel)
 

@@ -27,6 +27,7 @@ An engine runs in the event loop that called `start`; none of its methods may be
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import StrEnum
 from pathlib import Path
 from random import Random
 from typing import Any, ClassVar, Protocol, runtime_checkable
@@ -133,6 +134,28 @@ class EngineLimits:
     """Largest command; a larger one is refused with `NotApplied` before it is sent anywhere."""
 
 
+class LinkCode(StrEnum):
+    """Why two replicas have no link."""
+
+    OTHER = ""
+    DIRECTORY_CHANGED = "directory_changed"
+    """One of them has a different data directory than the group remembers."""
+    STALE_TICKET = "stale_ticket"
+    """The same, and that directory was created from an outdated or already used replacement ticket."""
+    CLUSTER_MISMATCH = "cluster_mismatch"
+    PEER_SET_MISMATCH = "peer_set_mismatch"
+
+
+@frozen
+class LinkFailure:
+    """Why there is no link to a peer: a text for people, and a code for programs."""
+
+    text: str = ""
+    code: LinkCode = LinkCode.OTHER
+    changed_replica: str = ""
+    """The replica whose data directory changed, if that is the reason."""
+
+
 @frozen
 class EngineStatus:
     """Figures for `callboard status`, the console and metrics. Values of `details` are for people."""
@@ -145,7 +168,7 @@ class EngineStatus:
     durable: bool
     peers_connected: tuple[str, ...]
     details: tuple[tuple[str, str], ...] = ()
-    troubles: tuple[tuple[str, str], ...] = ()
+    troubles: tuple[tuple[str, LinkFailure], ...] = ()
     """(replica id, reason) of peers to which this replica has no link, as far as it knows the reason."""
     never_met: tuple[str, ...] = ()
     """Replicas that a new group waits for before it can begin."""
@@ -157,6 +180,14 @@ class EngineStatus:
     """Each of the last few syncs took at least so many seconds."""
     needs: str = ""
     """Condition for a quorum, as half a sentence; empty: a majority of the replicas has to run."""
+    cluster_id: str = ""
+    """Empty until this replica has joined a cluster."""
+    non_voting: bool = False
+    """Whether this replica is a replacement that has no vote yet."""
+    unreachable: bool = False
+    """Whether this replica has no contact with the external service that keeps the log."""
+    alarms: tuple[str, ...] = ()
+    """The alarm types that this service has raised."""
 
 
 class StateMachine(Protocol):

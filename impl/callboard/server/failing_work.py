@@ -51,3 +51,8 @@ class FailingWork:
         """The work that fails again and again now, each with the reason."""
         now_s = asyncio.get_running_loop().time()
         return [f"{work}: {why}" for (work, _), (trouble, why) in self._troubles.items() if trouble.lasts(now_s)]
+
+    def keeps_failing(self, work: str) -> bool:
+        """Whether `work` is failing persistently, for any reason."""
+        now_s = asyncio.get_running_loop().time()
+        return any(name == work and trouble.lasts(now_s) for (name, _), (trouble, _) in self._troubles.items())

@@ -4,6 +4,7 @@ the log."""
 from __future__ import annotations
 
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -11,7 +12,8 @@ from pathlib import Path
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.consensus.interface import Engine, EngineStatus
+from callboard.consensus.interface import Engine, EngineStatus, LinkFailure
+from callboard.core.state.commands import ConfirmEpoch, StartEpoch
 from callboard.protos.generated import admin_pb2
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
@@ -101,7 +103,7 @@ class HealthReporter:
     def report(self) -> admin_pb2.Health:
         """Report the state of a replica's process, files, links and certificates to `callboard doctor`."""
         settings, clock, status = self._settings, self._clock, self._engine.status()
-        connected, troubles = set(status.peers_connected), dict(status.troubles)
+        connected, troubles = set(status.peers_connected), defaultdict(LinkFailure, status.troubles)
         report = admin_pb2.Health(
             wall_ms=clock.wall_ms(),
             peers=[
@@ -109,7 +111,9 @@ class HealthReporter:
                     replica_id=peer.replica_id,
                     address=joined(peer.host, peer.port),
                     connected=peer.replica_id in connected,
-                    trouble=troubles.get(peer.replica_id, ""),
+                    trouble=troubles[peer.replica_id].text,
+                    code=troubles[peer.replica_id].code,
+                    changed_replica=troubles[peer.replica_id].changed_replica,
                 )
                 for peer in settings.engine.peers
                 if peer.replica_id != settings.replica_id
@@ -118,6 +122,7 @@ class HealthReporter:
             feature_level_known=self._upgrade.known,
             never_met=status.never_met,
             failing_work=[*self._failing.lasting(), *self._contact.lasting()],
+            epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
             sync_ms=int(1000 * status.last_syncs_s),
             refusals=self._refused.of_last_day(),
             lost_files=self.lost_files(),
@@ -139,7 +144,7 @@ def awaited(settings: ServerSettings, status: EngineStatus) -> str:
         return f"an election: {status.needs}"
     peers = [peer.replica_id for peer in settings.engine.peers if peer.replica_id != settings.replica_id]
     missing = [peer for peer in peers if peer not in status.peers_connected]
-    reasons = "; ".join(f"{peer}: {reason}" for peer, reason in status.troubles if peer in missing)
+    reasons = "; ".join(f"{peer}: {reason.text}" for peer, reason in status.troubles if peer in missing)
     known = f" ({reasons})" if reasons else ""
     if status.never_met:
         return f"no link to {', '.join(status.never_met)}{known}; a replica without data waits until it has met all"

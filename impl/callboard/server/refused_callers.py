@@ -17,6 +17,7 @@ from callboard.consensus.disk import REFUSALS_FILE
 from callboard.core.state.host_history import KEPT_S
 from callboard.protos.generated import admin_pb2
 from callboard.system import Clock
+from callboard.transport.identity import ANONYMOUS, Claim
 from callboard.util.log_throttle import REFUSALS_KEPT
 
 WRITE_AFTER_S = 10.0
@@ -38,12 +39,13 @@ class RefusedCallers:
                 stored = admin_pb2.Health.FromString(self._path.read_bytes()).refusals
                 self._kept = {(each.caller, each.reason): each for each in stored[-REFUSALS_KEPT:]}
 
-    def note(self, caller: str, reason: str) -> None:
+    def note(self, caller: str, reason: str, claim: Claim = ANONYMOUS) -> None:
         """Count and remember a refusal. `caller`: whom its certificate speaks for, or else its computer."""
         self._counter.inc()
         key = caller[:TEXT_LENGTH_MAX], reason[:TEXT_LENGTH_MAX]
         refusal = self._kept.pop(key, admin_pb2.Refusal(caller=key[0], reason=key[1]))
         self._kept[key] = refusal
+        refusal.role, refusal.certificate_rejected, refusal.host = claim.role, claim.certificate_rejected, claim.host
         refusal.count, refusal.last_at_s = refusal.count + 1, self._clock.wall_ms() // 1000
         if len(self._kept) > REFUSALS_KEPT:
             del self._kept[next(iter(self._kept))]

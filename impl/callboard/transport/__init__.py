@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from typing import Protocol, TypeAlias
 
 from attrs import field, frozen
 
-from callboard.transport.identity import ANY_REPLICA, Identity, ServingIdentity
+from callboard.transport.identity import ANY_REPLICA, Claim, Identity, ServingIdentity
 from callboard.transport.tls import RenewedCertificates
 from callboard.util.futures import TimeLimit
 
@@ -65,16 +65,31 @@ NO_ANSWER = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED}
 """The codes of calls that a server neither answered nor refused. CANCELLED: the server stopped meanwhile."""
 
 
+class ConnectFailure(Enum):
+    """Why a client could not connect."""
+
+    TIMEOUT = auto()
+    HANDSHAKE_TIMEOUT = auto()
+    WRONG_IDENTITY = auto()
+    """The server's certificate is trusted, but does not identify the expected server."""
+    SERVER_CERTIFICATE = auto()
+    """The server's certificate is untrusted, expired or unreadable."""
+    CLIENT_CERTIFICATE = auto()
+    """The server appears to require or reject the client's certificate."""
+
+
 class StatusError(Exception):
     """A call ends with a status that is not OK. Methods of servers raise it, and clients get it.
 
     `sent`: False if surely nothing of the call has reached the server.
+    `failure`: why the client could not connect, if known. It is not sent over the network.
     """
 
-    def __init__(self, code: str, text: str, *, sent: bool = True) -> None:
+    def __init__(self, code: str, text: str, *, sent: bool = True, failure: ConnectFailure | None = None) -> None:
         super().__init__(f"{code}: {text}")
         self.status = Status(code, text)
         self.sent = sent
+        self.failure = failure
 
     @property
     def code(self) -> Code:
@@ -160,8 +175,8 @@ class ServerLimits:
     keepalive_timeout_ms: int = 20_000
 
 
-Refused: TypeAlias = Callable[[str, str], None]
-"""Takes note of a refused client, and of the reason."""
+Refused: TypeAlias = Callable[[str, str, Claim], None]
+"""Takes note of a refused client, the reason, and who the client claims to be."""
 
 
 class Server(Protocol):

@@ -37,6 +37,10 @@ class CertificateError(ValueError):
     """A certificate speaks for nobody, or for somebody else. The message is the rest of a sentence about it."""
 
 
+class UnreadableCertificateError(CertificateError):
+    """A certificate is missing or cannot be parsed."""
+
+
 @frozen
 class ReplicaIdentity:
     """Each of the replicas `ids`: takes part in consensus, serves, and reads.
@@ -120,6 +124,22 @@ ServingIdentity: TypeAlias = ReplicaIdentity | HostIdentity
 ANY_REPLICA = ReplicaIdentity()
 READERS = (ReplicaIdentity, HostIdentity, ClientIdentity, OperatorIdentity)
 """The identities that may read everything: all but sidecars, which only join."""
+
+
+@frozen
+class Claim:
+    """Who a rejected caller claims to be. For diagnostics only: it may be unverified."""
+
+    role: str
+    certificate_rejected: bool = False
+    """Whether the TLS handshake rejected the certificate that makes the claim."""
+    host: str = ""
+    """NAMESPACE/NAME, if the rejected certificate is a host's."""
+
+
+ANONYMOUS = Claim("")
+UNKNOWN_ROLE = "unknown"
+"""The role of a caller whose certificate has no valid identity."""
 
 
 def _dns_name(role: str, *names: str) -> str:
@@ -265,7 +285,7 @@ def _extensions(certificate: x509.Certificate) -> x509.Extensions:
     try:
         return certificate.extensions
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
-        raise CertificateError(f"has an extension that cannot be read: {error}") from None
+        raise UnreadableCertificateError(f"has an extension that cannot be read: {error}") from None
 
 
 def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> list[str]:
@@ -353,7 +373,7 @@ def peer_identity(connection: ssl.SSLObject | None) -> Identity:
     """
     chain = _verified_chain(connection)
     if not chain:
-        raise CertificateError("of the caller is missing")
+        raise UnreadableCertificateError("of the caller is missing")
     peer, *issuers = chain
     for issuer in issuers[:-1]:
         if not _is_authority(issuer):
@@ -373,6 +393,20 @@ def claimed_by(connection: ssl.SSLObject) -> str:
     except CertificateError:
         who = ", ".join(sorted(facts.names))
     return f" (it names {who[:SERVER_NAME_BYTES_MAX]!r}, valid until {_day(facts.not_after_s)})"
+
+
+def read_claim(connection: ssl.SSLObject) -> Claim:
+    """Return the claim of the peer certificate that a handshake has just rejected."""
+    try:
+        facts = facts_of(_verified_chain(connection)[0])
+    except (IndexError, ValueError):
+        return ANONYMOUS
+    try:
+        identity = facts.identity()
+    except CertificateError:
+        return Claim(UNKNOWN_ROLE, certificate_rejected=True)
+    host = f"{identity.namespace}/{identity.name}" if isinstance(identity, HostIdentity) else ""
+    return Claim(identity.role, certificate_rejected=True, host=host[:SERVER_NAME_BYTES_MAX])
 
 
 def _verified_chain(connection: Any) -> list[x509.Certificate]:

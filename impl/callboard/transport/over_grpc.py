@@ -17,6 +17,7 @@ from attrs import define
 
 from callboard.transport import (
     Code,
+    ConnectFailure,
     Refused,
     ServerLimits,
     Service,
@@ -33,6 +34,7 @@ from callboard.transport.identity import (
     Identity,
     ServingIdentity,
     SidecarIdentity,
+    UnreadableCertificateError,
     check,
     peer_identity,
 )
@@ -61,7 +63,6 @@ METHODS_END_MS = 1_000
 CONNECT_MS = 1_000
 """The longest wait of a unary call for a connection to its server."""
 NO_CONNECTION = "the server accepts no connection"
-NO_HANDSHAKE = "the server does not answer"
 NEVER_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed")
 """The texts of gRPC errors after which a request surely did not leave."""
 _LAST_ATTEMPT = re.compile(
@@ -83,6 +84,10 @@ _REASONS = {
     r"Unwrap failed \(TSI_DATA_CORRUPTED\)": "the server refuses our certificate, and its log says why",
 }
 """What gRPC says of a failed connection, and what it means."""
+_CLIENT_REJECTED = re.compile(
+    rf"{NEVER_CONNECTED[0]}; .*(Socket closed|certificate)|Unwrap failed \(TSI_DATA_CORRUPTED\)"
+)
+"""gRPC's errors when a server rejects the client's certificate. The library has no code for that."""
 METHOD_CANCELLED = Status(Code.CANCELLED, "the method was cancelled")
 """Sent when a method is cancelled: without it gRPC would never end the client's call."""
 CONNECTED = frozenset({grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.CONNECTING})
@@ -387,7 +392,7 @@ class GrpcChannel:
                         return grpc_channel
                     await grpc_channel.wait_for_state_change(state)
         except TimeoutError:
-            raise StatusError(Code.UNAVAILABLE, NO_CONNECTION, sent=False) from None
+            raise StatusError(Code.UNAVAILABLE, NO_CONNECTION, sent=False, failure=ConnectFailure.TIMEOUT) from None
         except asyncio.CancelledError:
             if _task_is_cancelled():
                 raise
@@ -431,22 +436,28 @@ class GrpcChannel:
         ssl connects first and looks at all of it. Then gRPC trusts this certificate only: nobody without its key can
         answer.
         """
+        failure = None
         try:
             return await self._verified_channel(certificates)
         except CertificateError as error:
             reason = f"its certificate {error}"
+            unreadable = isinstance(error, UnreadableCertificateError)
+            failure = ConnectFailure.SERVER_CERTIFICATE if unreadable else ConnectFailure.WRONG_IDENTITY
         except ssl.SSLCertVerificationError as error:
             reason = f"its certificate is refused: {error.strerror}"
+            failure = ConnectFailure.SERVER_CERTIFICATE
         except ssl.SSLError as error:
             reason = "the server has no TLS" if error.reason == "WRONG_VERSION_NUMBER" else str(error)
+            if "CERTIFICATE" in (error.reason or ""):  # an OpenSSL code, such as SSLV3_ALERT_BAD_CERTIFICATE
+                failure = ConnectFailure.CLIENT_CERTIFICATE
         except TimeoutError:
-            reason = NO_HANDSHAKE
+            reason, failure = "the server does not answer", ConnectFailure.HANDSHAKE_TIMEOUT
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
             reason = reason or "the connection ended during the TLS handshake"  # asyncio's error has no text
         except ValueError as error:  # of the address
             reason = str(error)
-        raise StatusError(Code.UNAVAILABLE, reason, sent=False)
+        raise StatusError(Code.UNAVAILABLE, reason, sent=False, failure=failure)
 
     async def _verified_channel(self, certificates: Certificates) -> grpc.aio.Channel:
         """Verify the server, and return a channel to it. Raises OSError, TimeoutError, CertificateError."""
@@ -577,9 +588,10 @@ async def _error(call: grpc.aio.StreamStreamCall[Any, Any]) -> StatusError:
 def _status_error(error: grpc.aio.AioRpcError) -> StatusError:
     text = error.details() or ""
     never_sent = error.code() is grpc.StatusCode.UNAVAILABLE and any(words in text for words in NEVER_CONNECTED)
+    failure = ConnectFailure.CLIENT_CERTIFICATE if _CLIENT_REJECTED.search(text) else None
     for pattern, meaning in _REASONS.items():
         text = re.sub(pattern, meaning, text)
-    return StatusError(error.code().name, _LAST_ATTEMPT.sub("", text), sent=not never_sent)
+    return StatusError(error.code().name, _LAST_ATTEMPT.sub("", text), sent=not never_sent, failure=failure)
 
 
 class GrpcWire:

@@ -20,7 +20,7 @@ from typing import cast
 from urllib.parse import quote
 
 from callboard.transport import Code, Refused, Service, StatusError
-from callboard.transport.identity import CertificateError, Identity
+from callboard.transport.identity import ANONYMOUS, UNKNOWN_ROLE, CertificateError, Claim, Identity, read_claim
 from callboard.transport.listener import AddressError, Listener, computer_of
 from callboard.transport.tls import Certificates, PrivateDirectory, RenewedCertificates
 from callboard.util.log_throttle import Refusals
@@ -111,12 +111,12 @@ class TlsTerminator:
             identity = self.identity(peer)
         except CertificateError as error:
             if peer.rpartition("/")[2] in self._clients:
-                self.refused("a client", f"its certificate {str(error)!r}")
+                self.refused("a client", f"its certificate {str(error)!r}", Claim(UNKNOWN_ROLE))
             raise StatusError(Code.PERMISSION_DENIED, f"the certificate {error}") from None
         try:
             service.admit(identity)
         except StatusError as error:
-            self.refused(str(identity), error.text)
+            self.refused(str(identity), error.text, Claim(identity.role))
             raise
         return identity
 
@@ -151,12 +151,12 @@ class TlsTerminator:
             client.transport.abort()
             self._report("port %d: a client has to go, %s does not lead to the gRPC server: %s", self._directory, error)
 
-    def refused(self, address: object, reason: str) -> None:
+    def refused(self, address: object, reason: str, claim: Claim = ANONYMOUS) -> None:
         """Report a refused client. `address`: its socket's, or its name."""
         caller = str(computer_of(address))
         self._report("port %d: refused %s: %s", caller, reason)
         if self._refused is not None:
-            self._refused(caller, reason)
+            self._refused(caller, reason, claim)
 
     def _forget(self, name: str) -> None:
         del self._clients[name]
@@ -281,7 +281,7 @@ class _ClientSide(_Side):
             self._write()
             return
         except ssl.SSLCertVerificationError as error:
-            self._refuse(f"its certificate is refused: {error.strerror}")
+            self._refuse(f"its certificate is refused: {error.strerror}", read_claim(self._tls))
             return
         except ssl.SSLError as error:
             self._refuse(f"TLS failed: {error.reason or error}")
@@ -294,9 +294,9 @@ class _ClientSide(_Side):
         self.transport.pause_reading()
         self._connecting = asyncio.ensure_future(self._terminator.connect(self))
 
-    def _refuse(self, reason: str) -> None:
+    def _refuse(self, reason: str, claim: Claim = ANONYMOUS) -> None:
         """Send the client the reason, as an alert of TLS. The listener ends the connection if the client does not."""
-        self._terminator.refused(self.transport.get_extra_info("peername"), reason)
+        self._terminator.refused(self.transport.get_extra_info("peername"), reason, claim)
         self._end_writing()
 
     def _end_writing(self) -> None:

@@ -22,7 +22,7 @@ from callboard.cli.doctor.replica_rules import diagnose, earlier, is_serving, no
 from callboard.cli.doctor.reports import Examination, Finding, HostReport, ReplicaReport, Unanswered
 from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
 from callboard.protos.generated import actors_pb2, admin_pb2
-from callboard.transport import NO_ANSWER, Channel, Code, StatusError
+from callboard.transport import NO_ANSWER, Channel, Code, ConnectFailure, StatusError
 from callboard.transport.identity import (
     ANY_REPLICA,
     CertificateError,
@@ -32,7 +32,6 @@ from callboard.transport.identity import (
     problems_of,
     read_der,
 )
-from callboard.transport.over_grpc import NO_CONNECTION, NO_HANDSHAKE
 from callboard.util.addresses import joined, parse_host_port
 from callboard.util.futures import TimeLimit
 
@@ -43,6 +42,11 @@ HOSTS_MAX = 1000
 HOSTS_AT_ONCE = 100
 HEALTH = "/callboard.actors.v1.Actors/Health"
 WIDTH = 80
+CERTIFICATE_FAILURES = {
+    ConnectFailure.WRONG_IDENTITY,
+    ConnectFailure.SERVER_CERTIFICATE,
+    ConnectFailure.CLIENT_CERTIFICATE,
+}
 
 Answer = TypeVar("Answer")
 Reply = TypeVar("Reply", admin_pb2.HandoffReply, admin_pb2.ListMembersReply)
@@ -203,10 +207,12 @@ async def _unanswered(address: str, error: StatusError, options: dict[str, Any])
         reason = "no connection came about" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
         remedy = "See whether its computer runs, and whether the network lets this one through."
         return ReplicaReport(address, problem=f"cannot be reached: {reason}", remedy=remedy)
-    return await _listens_without_answer(address, text, options)
+    return await _listens_without_answer(address, text, error.failure, options)
 
 
-async def _listens_without_answer(address: str, text: str, options: dict[str, Any]) -> ReplicaReport:
+async def _listens_without_answer(
+    address: str, text: str, failure: ConnectFailure | None, options: dict[str, Any]
+) -> ReplicaReport:
     """Find out why a replica accepts connections, but does not answer: TLS, or the process is frozen."""
     host, port = parse_host_port(address)
     with_tls = options["tls_ca_file"] is not None
@@ -242,13 +248,13 @@ async def _listens_without_answer(address: str, text: str, options: dict[str, An
     if with_tls and options["tls_cert_file"] is None:
         remedy = "Give --tls-cert-file and --tls-key-file of a certificate that may read."
         return ReplicaReport(address, problem="answers nobody without a certificate", remedy=remedy)
-    if text == NO_CONNECTION:
+    if failure is ConnectFailure.TIMEOUT:
         problem = (
             f"runs, but did not answer within {options['timeout_ms'] / 1000:g} s: it or this computer is overloaded"
         )
         return ReplicaReport(address, problem=problem, remedy="Ask again with a longer --timeout.")
     remedy = "Correct the address, or look at its log."
-    if with_tls and "certificate" in text:
+    if with_tls and failure in CERTIFICATE_FAILURES:
         remedy = (
             "See that --tls-ca-file has the authority of the replica's certificate, that the replica's file of "
             "authorities has that of --tls-cert-file, and that no certificate has expired, "
@@ -345,12 +351,15 @@ async def _health(host: HostReport, options: dict[str, Any]) -> HostReport:
 
 
 async def _why_unanswered(address: str, error: StatusError) -> Unanswered:
-    if error.text.startswith("its certificate"):
-        return Unanswered.OTHER if "speaks for" in error.text else Unanswered.CERTIFICATE
+    if error.failure is ConnectFailure.WRONG_IDENTITY:
+        return Unanswered.OTHER
+    if error.failure is ConnectFailure.SERVER_CERTIFICATE:
+        return Unanswered.CERTIFICATE
     failure = await _connection_failure(address)
     if failure is not None:
         return Unanswered.CLOSED if isinstance(failure, ConnectionRefusedError) else Unanswered.NO_ROUTE
-    if error.code is Code.DEADLINE_EXCEEDED or error.text in {NO_CONNECTION, NO_HANDSHAKE}:
+    timed_out = error.failure in {ConnectFailure.TIMEOUT, ConnectFailure.HANDSHAKE_TIMEOUT}
+    if error.code is Code.DEADLINE_EXCEEDED or timed_out:
         return Unanswered.MUTE
     return Unanswered.HANGS_UP if error.code is Code.UNAVAILABLE else Unanswered.NOT_ASKED
 

@@ -17,6 +17,7 @@ from callboard.core.state.host_history import FLAPS
 from callboard.core.state.slot_records import Cause
 from callboard.protos.generated import actors_pb2
 from callboard.server.hosts.history import recent_losses
+from callboard.transport.identity import ANONYMOUS, Claim, OperatorIdentity, ReplicaIdentity
 
 FINDINGS_MAX = 10
 """Hosts that get findings of their own; one more finding names the others."""
@@ -244,18 +245,18 @@ def refusals(found: Examination) -> Iterator[tuple[str, bool]]:
     """Yield a sentence for each caller that replicas refused in the last day, the newest first, and whether this is a
     finding: it goes on, the caller has a name, and no other finding is about the caller. An operator's refusals are
     no finding: one command is refused many times, and then ends with an error of its own."""
-    seen: dict[tuple[str, str], list[tuple[int, int, str]]] = defaultdict(list)
+    seen: dict[tuple[str, str, Claim], list[tuple[int, int, str]]] = defaultdict(list)
     for name, reply in sorted(found.replies.items()):
         for each in reply.health.refusals:
             ago_s = max(0, reply.health.wall_ms // 1000 - each.last_at_s)
-            seen[each.caller, each.reason].append((ago_s, each.count, name))
-    examined = ["'replica ", *(f"'host {each.namespace}/{each.name}'" for each in found.hosts if each.was_examined)]
-    for (caller, reason), cases in sorted(seen.items(), key=lambda each: min(each[1])):
+            claim = Claim(each.role, each.certificate_rejected, each.host)
+            seen[each.caller, each.reason, claim].append((ago_s, each.count, name))
+    examined = {f"{each.namespace}/{each.name}" for each in found.hosts if each.was_examined}
+    for (caller, reason, claim), cases in sorted(seen.items(), key=lambda each: min(each[1])):
         ago_s, times = min(cases)[0], sum(count for _, count, _ in cases)
-        has_name = " " in caller or "it names" in reason
-        is_operator = caller.startswith("operator ") or "it names 'operator " in reason
+        explained = claim.certificate_rejected and (claim.role == ReplicaIdentity.role or claim.host in examined)
         repeats = max(count for _, count, _ in cases) >= REFUSED_MIN  # one attempt may ask each replica once
-        lasts = ago_s <= REFUSED_WITHIN_S and repeats and not is_operator
+        lasts = ago_s <= REFUSED_WITHIN_S and repeats and claim.role != OperatorIdentity.role
         replicas = ", ".join(name for _, _, name in cases)
         text = f"{replicas} refused {caller} {times_text(times)}, last {ago(ago_s)}: {reason}"
-        yield printable(text), has_name and lasts and not any(each in reason for each in examined)
+        yield printable(text), claim != ANONYMOUS and lasts and not explained

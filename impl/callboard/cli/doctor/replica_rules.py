@@ -6,7 +6,6 @@ again as a missing link of the others.
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -14,20 +13,25 @@ from itertools import chain
 from attrs import frozen
 
 from callboard.cli.doctor.host_rules import RENEW, host_findings, refusals
-from callboard.cli.doctor.reports import Examination, Finding, ReplicaReport, Unanswered, in_namespace, removal
+from callboard.cli.doctor.link_rules import check_links
+from callboard.cli.doctor.reports import (
+    Examination,
+    Finding,
+    ReplicaReport,
+    Unanswered,
+    count_replicas,
+    explain_isolation,
+    find_missing_replicas,
+    find_non_voters,
+    in_namespace,
+    removal,
+)
 from callboard.cli.printing import ago, duration, listed, moment, times_text
-from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT
-from callboard.consensus.interface import NOT_JOINED
-from callboard.consensus.pysyncobj_engine.identity import DISK_LOST, WITHOUT_VOTE
-from callboard.core.hosts.views import FINISHES_TURNS, THE_LEADER
-from callboard.core.state.commands import ConfirmEpoch, StartEpoch
 from callboard.core.state.slot_records import FORMER_LIFE
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.history import recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
-from callboard.server.leader.epoch import WAITS_FOR_RESTORE
-from callboard.util.addresses import moved_addresses
 
 SERVES = "The cluster serves:"
 SYNC_IS_SLOW_MS = 100
@@ -61,7 +65,7 @@ def diagnose(found: Examination) -> list[Finding]:
     """All problems, the worst first."""
     if separate := list(_separate_clusters(found)):  # the other rules would mix what several clusters say
         return [*separate, *_silent_replicas(found)]
-    may_cost_the_quorum = (_silent_replicas, _links, _etcd, _restore, _certificates)
+    may_cost_the_quorum = (_silent_replicas, check_links, _etcd, _restore, _certificates)
     others = (
         _disks,
         _files,
@@ -85,12 +89,15 @@ def diagnose(found: Examination) -> list[Finding]:
 def not_examined(found: Examination) -> list[str]:
     """Say what the findings leave open, because nobody could be asked."""
     open_ends = []
-    if found.replies and not found.unconfirmed and found.handoff is None and not _restore_awaited(found):
+    if found.replies and not found.unconfirmed and found.handoff is None and not _is_closed(found):
         open_ends.append("slots that wait and hosts that are silent: the leader did not answer, or was not asked")
-    if found.lacks_members and not _restore_awaited(found):
+    if found.lacks_members and not _is_closed(found):
         open_ends.append("all hosts: no replica listed them")
-    if 0 < _asked(found) < _group_size(found):
-        unnamed = {*_missing_ids(found), *(name for reply in found.replies.values() for name in reply.peers_connected)}
+    if 0 < _asked(found) < count_replicas(found):
+        unnamed = {
+            *find_missing_replicas(found),
+            *(name for reply in found.replies.values() for name in reply.peers_connected),
+        }
         open_ends.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: --address does not name them")
     unasked = [each for each in found.hosts if each.unanswered is Unanswered.NOT_ASKED and each.is_member]
     if unasked:
@@ -111,10 +118,10 @@ def _newest(found: Examination) -> admin_pb2.StatusReply:
     return max(replies, key=lambda reply: (reply.applied_index, reply.leading), default=admin_pb2.StatusReply())
 
 
-def _restore_awaited(found: Examination) -> str:
-    """Return why the group admits nobody, or nothing. A replica that lags or has no data cannot tell."""
+def _is_closed(found: Examination) -> bool:
+    """Whether the group admits nobody. A replica that lags or has no data cannot tell."""
     newest = _newest(found)
-    return newest.restore_awaited if newest.epoch else ""
+    return bool(newest.epoch) and newest.admission != admin_pb2.ADMISSION_OPEN
 
 
 def earlier(found: Examination) -> list[str]:
@@ -142,22 +149,21 @@ def _unexplained(found: Examination) -> Finding:
 def _writes_fail(found: Examination) -> bool:
     """Whether the elected replica has failed for long to write the entries on which all leases depend."""
     not_following = (reply for reply in found.replies.values() if reply.leader in {"", reply.replica_id})
-    failing = (work for reply in not_following for work in reply.health.failing_work)
-    return any(work.startswith((StartEpoch.__name__, ConfirmEpoch.__name__)) for work in failing)
+    return any(reply.health.epoch_writes_fail for reply in not_following)
 
 
 def _nobody_leads(found: Examination) -> bool:
     """Whether all replicas on etcd answered, and none of them led, then or when asked for its slots. etcd confirms
     reads also without a leader of the replicas."""
     replies = found.replies.values()
-    if found.unconfirmed or found.handoff is not None or len(replies) < _group_size(found):
+    if found.unconfirmed or found.handoff is not None or len(replies) < count_replicas(found):
         return False
-    return not _restore_awaited(found) and all(reply.engine_needs and not reply.leading for reply in replies)
+    return not _is_closed(found) and all(reply.engine_needs and not reply.leading for reply in replies)
 
 
 def _leader_is_unreached(found: Examination) -> bool:
     """Whether neither the leader nor a member answered `doctor`, although `doctor` asked all replicas."""
-    if found.handoff is not None or not len(found.replies) < _group_size(found) <= _asked(found):
+    if found.handoff is not None or not len(found.replies) < count_replicas(found) <= _asked(found):
         return False
     has_members = any(each.is_member and each.health is not None for each in found.hosts)
     return not has_members and not any(reply.leader in found.replies for reply in found.replies.values())
@@ -165,12 +171,18 @@ def _leader_is_unreached(found: Examination) -> bool:
 
 def is_serving(found: Examination) -> bool:
     """Whether the answers show that the cluster serves."""
-    return verdict(found).startswith(SERVES)
+    return _explain_outage(found) is None
 
 
-def verdict(found: Examination) -> str:
-    """Say in one sentence whether the cluster serves, and which replica leads."""
-    replies, size = found.replies, _group_size(found)
+def _name_leader(found: Examination) -> str:
+    replies = found.replies
+    leader = next((name for name, reply in replies.items() if reply.leading), "")
+    return leader or next((reply.leader for reply in replies.values() if reply.leader), "an unknown replica")
+
+
+def _explain_outage(found: Examination) -> str | None:
+    """Say why the cluster does not serve, or why that is unknown; None if it serves."""
+    replies, size = found.replies, count_replicas(found)
     if not replies:
         return "No replica answered: whether the cluster serves is not known. --address names its replicas."
     if any(_separate_clusters(found)):
@@ -182,7 +194,7 @@ def verdict(found: Examination) -> str:
             needed = f"{new} begins when all {size} replicas run and are connected. Later a majority is enough"
         else:
             needed = next(iter(replies.values())).engine_needs or needed
-        if voteless := ", ".join(sorted(_without_vote(found))):
+        if voteless := ", ".join(sorted(find_non_voters(found))):
             needed += f", not counting {voteless}: a replacement has no vote until a leader has sent it the log"
         if _others_may_serve(found):
             return (
@@ -191,19 +203,26 @@ def verdict(found: Examination) -> str:
             )
         effect = "Without it hosts lose their leases, and calls to actors fail."
         return f"The cluster does not serve: {needed}. {effect}{_salvage(found)}"
-    if _restore_awaited(found):
+    if _is_closed(found):
         return "This group of replicas runs, but serves nobody."
     if _writes_fail(found):
         return "The cluster does not serve: its leader cannot write. Hosts lose their leases, and calls to actors fail."
     if _nobody_leads(found):
         return "The cluster does not serve: no replica leads. Hosts lose their leases, and calls to actors fail."
-    leader = next((name for name, reply in replies.items() if reply.leading), "")
-    leader = leader or next((reply.leader for reply in replies.values() if reply.leader), "an unknown replica")
     if _leader_is_unreached(found):
+        leader = _name_leader(found)
         return (
             f"Whether the cluster serves is not known: no leader answered. If {leader} leads, and hosts cannot reach "
             "its --port either, stop that replica, so that another one leads."
         )
+    return None
+
+
+def verdict(found: Examination) -> str:
+    """Say in one sentence whether the cluster serves, and which replica leads."""
+    if outage := _explain_outage(found):
+        return outage
+    replies, size, leader = found.replies, count_replicas(found), _name_leader(found)
     members = [each for each in found.hosts if each.is_member]
     answered = sum(each.health is not None for each in members)
     hosts = f" and {answered} of {len(members)} hosts" if members else ""
@@ -217,16 +236,10 @@ def verdict(found: Examination) -> str:
 
 def _others_may_serve(found: Examination) -> bool:
     """Return whether the replicas that this computer has not heard could serve alone, as beyond a partition."""
-    size = _group_size(found)
+    size = count_replicas(found)
     unheard = size - len(found.replies) - sum(report.is_down for report in found.reports)
     one_is_enough = any(reply.engine_needs for reply in found.replies.values())  # the quorum is etcd's
     return unheard > (0 if one_is_enough else size // 2)
-
-
-def _without_vote(found: Examination) -> set[str]:
-    """Return the replacements that have no vote, and cannot get one since no quorum answers."""
-    replies = found.replies.items() if found.unconfirmed else ()
-    return {name for name, reply in replies if WITHOUT_VOTE in reply.engine_details.values()}
 
 
 def _salvage(found: Examination) -> str:
@@ -235,9 +248,9 @@ def _salvage(found: Examination) -> str:
         (reply.applied_index, name, reply.health.data_dir)
         for name, reply in found.replies.items()
         if reply.health.data_dir and not reply.engine_needs and not reply.health.never_met
-        if name not in _without_vote(found)
+        if name not in find_non_voters(found)
     ]
-    if not left or len(left) > _group_size(found) // 2:
+    if not left or len(left) > count_replicas(found) // 2:
         return ""
     _, name, directory = max(left)
     return (
@@ -251,16 +264,9 @@ def _asked(found: Examination) -> int:
     return len(found.replies) + sum(report.reply is None for report in found.reports)
 
 
-def _group_size(found: Examination) -> int:
-    """With etcd, a replica's --initial-cluster need not name the others."""
-    named = {peer.replica_id for reply in found.replies.values() for peer in reply.health.peers}
-    connected = {name for reply in found.replies.values() for name in reply.peers_connected}
-    return len(named | connected | found.replies.keys()) or len(found.reports)
-
-
 def _silent_replicas(found: Examination) -> Iterator[Finding]:
     """Report replicas that did not answer. If all did, report others that no replica has a link to."""
-    missing = _missing_ids(found)
+    missing = find_missing_replicas(found)
     silent = [report for report in found.reports if report.reply is None]
     for report in silent:
         name = _id_of(report, silent, missing)
@@ -270,20 +276,13 @@ def _silent_replicas(found: Examination) -> Iterator[Finding]:
     if silent:
         return
     for replica_id in missing:
-        reasons = _reasons_against(found, replica_id)
+        reasons = explain_isolation(found, replica_id)
         if reasons is not None:
             because = f" ({reasons})" if reasons else ""
             yield Finding(
                 f"Replica {replica_id} was not asked, and no other replica is connected with it{because}.",
                 "Look whether it runs, and give its address in --address to have it examined too.",
             )
-
-
-def _missing_ids(found: Examination) -> dict[str, str]:
-    """Return the ids of replicas without a status, with the hosts of their consensus ports."""
-    peers = [peer for reply in found.replies.values() for peer in reply.health.peers]
-    named = {peer.replica_id: peer.address.rpartition(":")[0] for peer in peers}
-    return {name: host for name, host in sorted(named.items()) if name not in found.replies}
 
 
 def _id_of(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: Mapping[str, str]) -> str | None:
@@ -294,21 +293,12 @@ def _id_of(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: Mapp
     return here[0] if len(here) == 1 else None
 
 
-def _reasons_against(found: Examination, replica_id: str) -> str | None:
-    """Return why other replicas have no link to this one; None if one of them has a link."""
-    peers = [peer for reply in found.replies.values() for peer in reply.health.peers if peer.replica_id == replica_id]
-    if any(peer.connected for peer in peers):
-        return None
-    return "; ".join(sorted({peer.trouble for peer in peers if peer.trouble}))
-
-
 def _etcd(found: Examination) -> Iterator[Finding]:
     """Report the alarms of etcd, which then takes no writes. Without an alarm, report if no replica leads.
 
     Only NOSPACE gets a command: clearing CORRUPT would let a damaged member of etcd serve the log again.
     """
-    details = (reply.engine_details.get(ALARMS, "") for reply in found.replies.values())
-    alarms = sorted(set(re.findall(r"alarm:(\w+)", " ".join(details))))
+    alarms = sorted({alarm for reply in found.replies.values() for alarm in reply.engine_alarms})
     what = f"etcd has raised the alarm {', '.join(alarms)}, and takes no writes."
     if alarms == ["NOSPACE"]:
         remedy = "Its quota is used up: raise the quota, or compact and defragment. Then clear the alarm:"
@@ -323,13 +313,12 @@ def _etcd(found: Examination) -> Iterator[Finding]:
 
 
 def _separate_clusters(found: Examination) -> Iterator[Finding]:
-    """Report replicas of different clusters, unless all have the same peers and `_links` reports the refusals."""
+    """Report replicas of different clusters, unless all have the same peers and a link rule applies."""
     replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
-    ids = {name: reply.engine_details.get("cluster_id", NOT_JOINED) for name, reply in sorted(replies.items())}
-    ids = {name: cluster for name, cluster in ids.items() if cluster != NOT_JOINED}
+    ids = {name: reply.cluster_id for name, reply in sorted(replies.items()) if reply.cluster_id}
     on_etcd = any(reply.engine_needs for reply in replies.values())
     groups = {frozenset([one.replica_id, *(peer.replica_id for peer in one.health.peers)]) for one in replies.values()}
-    if len(set(ids.values())) <= 1 or (not on_etcd and len(groups) == 1 and any(_links(found))):
+    if len(set(ids.values())) <= 1 or (not on_etcd and len(groups) == 1 and any(check_links(found))):
         return
     for name in ids if on_etcd else ():
         if prefix := replies[name].engine_details.get("prefix"):
@@ -343,131 +332,12 @@ def _separate_clusters(found: Examination) -> Iterator[Finding]:
     )
 
 
-def _links(found: Examination) -> Iterator[Finding]:
-    """Report pairs of replicas that both answered and have no link to each other."""
-    replies = found.replies
-    if any(reply.engine_needs for reply in replies.values()):  # replicas on etcd have no links of their own
-        apart = sorted(name for name, reply in replies.items() if reply.engine_details.get(IN_CONTACT) == "no")
-        for name in apart if len(apart) < len(replies) else ():
-            yield Finding(f"Replica {name} runs, but does not reach etcd, or is refused there.", "Its log says why.")
-        return
-    troubles = " ".join(peer.trouble for reply in replies.values() for peer in reply.health.peers if not peer.connected)
-    is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies.values())
-    if is_empty and len(replies) > _group_size(found) // 2 and (DISK_LOST in troubles or "cluster id" in troubles):
-        yield Finding(
-            "The replicas have no data, and refuse each other: a data directory has changed since some of them met.",
-            "If this is the cluster's first start, stop all replicas, move all their data directories away, and start "
-            "them again. Otherwise start them with their former directories, or restore a backup.",
-        )
-        return
-    refused = {name for name, reply in replies.items() if any(each.problems for each in reply.health.certificates)}
-    lost: set[str] = set()
-    told: set[frozenset[str]] = set()
-    for name, reply in sorted(replies.items()):
-        for peer in reply.health.peers:
-            if peer.replica_id in replies and not peer.connected and DISK_LOST in peer.trouble:
-                lost.add(peer.replica_id if f"replica {peer.replica_id} comes with" in peer.trouble else name)
-    # After `callboard replica replace` the others have a higher peer set than any new directory.
-    unticketed = {
-        name
-        for name, reply in replies.items()
-        if reply.health.never_met and any("has peer set" in peer.trouble for peer in reply.health.peers)
-    }
-    lost |= unticketed
-    yield from (_lost_directory(found, name, lost=len(lost), replaced=name in unticketed) for name in sorted(lost))
-    cut_off = [
-        name for name, reply in sorted(replies.items()) if name not in lost | refused and _is_cut_off(reply, found)
-    ]
-    for name in cut_off:
-        reasons = "; ".join(sorted({peer.trouble for peer in replies[name].health.peers if peer.trouble}))
-        yield _without_links(name, reasons, replies[name].health.data_dir)
-    for name, reply in sorted(replies.items(), reverse=True):  # of two replicas, the one with the greater id dials
-        for peer in reply.health.peers:
-            pair = frozenset((name, peer.replica_id))
-            if peer.connected or peer.replica_id not in replies or pair & {*lost, *refused, *cut_off} or pair in told:
-                continue
-            if reply.health.never_met and peer.replica_id not in reply.health.never_met:
-                continue  # they have met, and begin to use their link when the group is complete
-            told.add(pair)
-            other = next((each for each in replies[peer.replica_id].health.peers if each.replica_id == name), None)
-            reason = peer.trouble or (other.trouble if other is not None else "") or "neither of them knows why"
-            advice = (
-                f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
-                "both have the same --initial-cluster. If one of them has just started, ask again."
-            )
-            if "has peer set" in reason:
-                advice = f"If `callboard replica replace` was interrupted, repeat it. {advice}"
-            yield Finding(
-                f"Replicas {' and '.join(sorted(pair))} both run, but have no link to each other: {reason}.", advice
-            )
-
-
-def _without_links(name: str, reasons: str, data_dir: str) -> Finding:
-    """Report a replica that has no link while the others have links to each other."""
-    if "has peer set" in reasons:
-        return Finding(
-            f"The others refuse replica {name}: its data directory does not fit the last `callboard replica replace`.",
-            f"If that command was interrupted, repeat it. If it replaced {name}, stop {name}, move its data directory "
-            "away, and run on its computer, with the last ticket:",
-            f"callboard replica create --data-dir {data_dir} ticket",
-        )
-    return Finding(
-        f"Replica {name} runs, but has no link to any other replica{f' ({reasons})' if reasons else ''}. "
-        "The others have links to each other.",
-        "See that the network lets links between the consensus ports through, and compare --initial-cluster.",
-    )
-
-
-def _is_cut_off(reply: admin_pb2.StatusReply, found: Examination) -> bool:
-    others = [each for each in found.replies.values() if each is not reply]
-    return (
-        bool(reply.health.peers)
-        and not reply.peers_connected
-        and sum(bool(each.peers_connected) for each in others) > 1
-    )
-
-
-def _lost_directory(found: Examination, name: str, *, lost: int, replaced: bool) -> Finding:
-    """Report one of `lost` replicas that run on new directories. `replaced`: the group has accepted a ticket before."""
-    what = (
-        f"Replica {name} came back with another data directory than the one that the others remember, so they "
-        "refuse it: it has forgotten what it had acknowledged."
-    )
-    wrong_flag = "If only --data-dir was wrong, start it with the former directory."
-    empty = {each for each, reply in found.replies.items() if reply.health.never_met} | _without_vote(found)
-    if len(empty) > _group_size(found) // 2:
-        restore = "restore the state of a replica that is left, or else your last backup"
-        return Finding(what, f"{wrong_flag} A majority of the replicas cannot be replaced: {restore}.")
-    if lost > 1:  # `replica replace` needs all other replicas
-        return Finding(what, f"{wrong_flag} If several disks are lost, move the cluster:", "callboard resize --help")
-    replace = f"callboard replica replace {name} ticket"
-    down = listed([each for each in _missing_ids(found) if _reasons_against(found, each) is not None])
-    if down:
-        remedy = f"{wrong_flag} If its disk was lost, start {down} first: `{replace}` needs all other replicas."
-        if found.unconfirmed:  # `resize` needs a quorum
-            return Finding(what, remedy)
-        return Finding(what, f"{remedy} If several disks are lost, move the cluster:", "callboard resize --help")
-    troubles = " ".join(peer.trouble for reply in found.replies.values() for peer in reply.health.peers)
-    # Only the id of a directory that was made from a ticket has a dot.
-    if re.search(rf"replica {re.escape(name)} comes with directory '\w+\.", troubles):
-        cause = "was made from an earlier ticket, or from one that another directory had used"
-        first = f"Unless the last ticket is unused, run `{replace}`. Then stop {name}, move its data directory away"
-    elif replaced:
-        cause = "was not made from a ticket"
-        first = f"Unless you have done so since its disk was lost, run `{replace}`. Then stop {name}"
-    else:
-        return Finding(what, f"{wrong_flag} If its disk was lost:", replace)
-    return Finding(
-        f"{what} Its new directory {cause}.",
-        f"{first}, and run on its computer:",
-        f"callboard replica create --data-dir {found.replies[name].health.data_dir} ticket",
-    )
-
-
 def _restore(found: Examination) -> Iterator[Finding]:
-    reason = _restore_awaited(found)
-    addresses = ",".join(moved_addresses(reason))
-    if addresses:
+    if not _is_closed(found):
+        return
+    newest = _newest(found)
+    if newest.admission == admin_pb2.ADMISSION_MOVED:
+        addresses = ",".join(newest.successor_addresses)
         yield Finding(
             f"This group of replicas has ended, for a move of the cluster to {addresses}.",
             "If the new group still waits for its data, repeat `callboard resize` at once. Stop these replicas "
@@ -475,7 +345,7 @@ def _restore(found: Examination) -> Iterator[Finding]:
             "Ask there:",
             f"callboard doctor --address {addresses}",
         )
-    elif reason.startswith(WAITS_FOR_RESTORE):
+    elif newest.admission == admin_pb2.ADMISSION_AWAITING_RESTORE:
         yield Finding(
             "This group is empty and waits for its data.",
             "To move a cluster here, or to finish an interrupted move, use `callboard resize`. To begin a new "
@@ -483,7 +353,7 @@ def _restore(found: Examination) -> Iterator[Finding]:
             "--etcd-prefix. After a disaster:",
             "callboard restore FILE",
         )
-    elif reason:
+    else:
         what = "A restore into this group is not complete, and no host may join."
         yield Finding(
             what, "If `callboard resize` was interrupted, repeat that. Else repeat:", "callboard restore FILE"
@@ -493,7 +363,7 @@ def _restore(found: Examination) -> Iterator[Finding]:
 def _backups(found: Examination) -> Iterator[Finding]:
     """Report backups that have stopped. A cluster that never had one may be a trial; only the alert reports that."""
     newest = _newest(found)
-    if 0 < newest.last_backup_ms < newest.health.wall_ms - BACKUP_IS_OLD_MS and not newest.restore_awaited:
+    if 0 < newest.last_backup_ms < newest.health.wall_ms - BACKUP_IS_OLD_MS and not _is_closed(found):
         yield Finding(
             f"The last backup was made at {moment(newest.last_backup_ms)}, more than a day ago.",
             "See in the log of your backup job why it fails. Meanwhile:",
@@ -562,7 +432,7 @@ def _troubles(found: Examination) -> Iterator[Finding]:
 
 def _without_hosts(found: Examination) -> Iterator[Finding]:
     """Report namespaces and actor types without hosts, but not those of sidecars: only their members call actors."""
-    if found.unconfirmed or _restore_awaited(found):
+    if found.unconfirmed or _is_closed(found):
         return
     newest = _newest(found)
     joined = {each.namespace for each in found.hosts if each.is_member}  # these were read after the replicas' replies
@@ -626,13 +496,13 @@ def fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]:
 
 def waits_for_leader(item: admin_pb2.WaitingSlots) -> bool:
     """Whether the slots wait until the leader raises their fences, and not for an earlier owner."""
-    return any(giver.cause == THE_LEADER.why for giver in item.givers)
+    return any(giver.is_leader for giver in item.givers)
 
 
 def _slots(found: Examination) -> Iterator[Finding]:
     """Report slots that wait until an earlier owner releases them, by this owner."""
     slots: dict[tuple[str, str, str], int] = defaultdict(int)
-    remaining: dict[tuple[str, str, str], int | None] = {}
+    givers: dict[tuple[str, str, str], admin_pb2.SlotGiver] = {}
     for item in found.handoff.waiting if found.handoff is not None else ():
         if item.waited_ms < WAIT_IS_LONG_MS or waits_for_leader(item):
             continue
@@ -642,20 +512,21 @@ def _slots(found: Examination) -> Iterator[Finding]:
         }
         for key, giver in longest.items():
             slots[key] += item.count
-            remaining[key] = giver.remaining_ms if giver.HasField("remaining_ms") else None
+            givers[key] = giver
     for (namespace, host, why), count in sorted(slots.items()):
-        left_ms = remaining[namespace, host, why]
+        giver = givers[namespace, host, why]
+        left_ms = giver.remaining_ms if giver.HasField("remaining_ms") else None
         if left_ms == 0:
             continue  # the leader gives them to their new owners now
         remedy: tuple[str, ...]
         if left_ms is not None:
             remedy = (f"Wait: they are served in {duration(left_ms)} at the latest.",)
-        elif why == FINISHES_TURNS:
+        elif giver.retained:
             remedy = ("`callboard cancel` cancels such a turn. This names them:", "callboard handoff")
         else:
             remedy = (f"Look at the log of {host}. If it does not run any more:", removal(namespace, host))
         who = "hosts that served it, or its state store, before" if host == FORMER_LIFE else f"{host}: {why}"
-        whose = "the actors of these turns" if why == FINISHES_TURNS else "their actors"
+        whose = "the actors of these turns" if giver.retained else "their actors"
         yield Finding(f"In namespace {namespace}, {count:,} slots wait for {who}. Calls to {whose} wait too.", *remedy)
 
 
@@ -712,7 +583,7 @@ def _versions(found: Examination) -> Iterator[Finding]:
                 f"Run the version of {name} there. Until then the cluster works at level {reply.feature_level}.",
             )
             return
-    if len(replies) < _group_size(found) or found.unconfirmed:
+    if len(replies) < count_replicas(found) or found.unconfirmed:
         return  # the silent replicas may be older
     known = min((reply.health.feature_level_known for reply in replies.values()), default=0)
     level = max((reply.feature_level for reply in replies.values()), default=0)

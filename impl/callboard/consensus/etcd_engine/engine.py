@@ -16,7 +16,7 @@ from callboard.consensus.etcd_engine.joining import check_directory, join_cluste
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
 from callboard.consensus.etcd_engine.reads import ConfirmedReads
-from callboard.consensus.etcd_engine.settings import ALARMS, IN_CONTACT, EtcdSettings
+from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
@@ -118,6 +118,7 @@ class EtcdEngine:
         self._failure: asyncio.Future[EngineFailed] | None = None
         self._state = "new"
         self._cluster_id = ""
+        self._alarms: tuple[str, ...] = ()
         self._about_etcd: tuple[tuple[str, str], ...] = ()
 
     def leadership(self) -> Leadership:
@@ -132,6 +133,7 @@ class EtcdEngine:
     def status(self) -> EngineStatus:
         leadership = self.leadership()
         candidates = self._election.candidates() if self._election.is_fresh else ()
+        in_contact = self._election.in_contact and self._election.is_fresh
         return EngineStatus(
             engine=ENGINE,
             replica_id=self.replica_id,
@@ -144,10 +146,13 @@ class EtcdEngine:
                 ("cluster_id", self._cluster_id or NOT_JOINED),
                 ("prefix", self._settings.prefix),
                 ("endpoint", self._client.endpoint),
-                (IN_CONTACT, "yes" if self._election.in_contact and self._election.is_fresh else "no"),
+                ("in contact with etcd", "yes" if in_contact else "no"),
                 ("snapshot at", str(self._follower.snapshot_index)),
                 *self._about_etcd,
             ),
+            cluster_id=self._cluster_id or "",
+            unreachable=not in_contact,
+            alarms=self._alarms,
             needs="a majority of etcd's members has to run (etcdctl endpoint health --cluster), and a replica has to "
             "reach them",
         )
@@ -318,12 +323,15 @@ class EtcdEngine:
         while True:
             try:
                 answer = await self._client.status(timeout_ms=CALL_TIMEOUT_MS)
+                # etcd lists each alarm as an AlarmMember in protobuf text format.
+                self._alarms = tuple(re.findall(r"alarm:(\w+)", " ".join(answer.errors)))
                 self._about_etcd = (
                     ("etcd version", answer.version),
                     ("etcd database bytes", f"{answer.dbSize}, in use {answer.dbSizeInUse}"),
-                    (ALARMS, ", ".join(answer.errors) or "none"),
+                    ("etcd alarms", ", ".join(answer.errors) or "none"),
                 )
             except (EtcdUnreachable, EtcdRefused) as error:
+                self._alarms = ()
                 self._about_etcd = (("etcd version", f"unknown: {error}"),)
             await asyncio.sleep(ASK_ETCD_EVERY_S)
 

@@ -12,11 +12,6 @@ from callboard.consensus.interface import Engine, EngineNotYetError, EngineSetti
 from callboard.transport.tls import ClientTlsFiles
 from callboard.util.addresses import first_exposed, parse_host_port, parse_host_ports
 
-ALARMS = "etcd alarms"
-"""The key in a replica's status details that has the errors in etcd's own status, or "none"."""
-IN_CONTACT = "in contact with etcd"
-"""The key in a replica's status details that says whether etcd answers this replica: "yes" or "no"."""
-
 
 @frozen
 class EtcdSettings(EngineSettings):

@@ -26,7 +26,7 @@ from callboard.consensus.interface import (
 )
 from callboard.consensus.pysyncobj_engine import replace
 from callboard.consensus.pysyncobj_engine.core import Core, CoreView, Joining
-from callboard.consensus.pysyncobj_engine.identity import WITHOUT_VOTE, Directory
+from callboard.consensus.pysyncobj_engine.identity import Directory
 from callboard.consensus.pysyncobj_engine.journal import JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
@@ -91,6 +91,8 @@ class PysyncobjEngine:
             details=tuple(self._details()),
             troubles=tuple(sorted(self._links.troubles.items())) if self._links is not None else (),
             never_met=self._never_met(),
+            cluster_id=self._directory.identity.cluster_id if self._directory is not None else "",
+            non_voting=self._directory is not None and self._directory.identity.joining,
             syncs=core.journal.figures.syncs if core is not None else 0,
             sync_s=core.journal.figures.sync_s if core is not None else 0.0,
             last_syncs_s=min(core.journal.figures.last_s) if core is not None else 0.0,
@@ -337,7 +339,7 @@ class PysyncobjEngine:
                 ("cluster_id", identity.cluster_id or NOT_JOINED),
                 ("peer_set", str(identity.peer_set)),
                 ("directory_id", identity.directory_id),
-                ("role_in_group", WITHOUT_VOTE if identity.joining else "full member"),
+                ("role_in_group", "joining without a vote" if identity.joining else "full member"),
             ]
         if self._core is not None:
             journal = self._core.journal

@@ -30,7 +30,7 @@ from callboard.consensus.disk import (
     require_empty,
     write_atomically,
 )
-from callboard.consensus.interface import EngineStartError
+from callboard.consensus.interface import EngineStartError, LinkCode
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 
@@ -40,15 +40,16 @@ PROTOCOL_VERSION = 1
 PROTOCOL_NAME = "callboard-raft"
 TICKET_END = "."
 """Ends the part of a directory id that a ticket has fixed."""
-DISK_LOST = "its disk was lost or exchanged"
-"""A replica says this of a peer that comes with another data directory."""
-LOST = f"{DISK_LOST} (callboard replica --help says how to replace it)"
-WITHOUT_VOTE = "joining without a vote"
-"""A replacement says this of itself in the details of its engine."""
+LOST = "its disk was lost or exchanged (callboard replica --help says how to replace it)"
 
 
 class PeerRefused(Exception):
     """This replica refuses a peer. The message gives the reason in one line."""
+
+    def __init__(self, text: str, code: LinkCode = LinkCode.OTHER, changed_replica: str = "") -> None:
+        super().__init__(text)
+        self.code = code
+        self.changed_replica = changed_replica
 
 
 class RaftIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -181,7 +182,11 @@ class Directory:
         own = self.identity
         self._check_group(hello)
         if hello.cluster_id and hello.replica_id not in own.directories:
-            raise PeerRefused(f"replica {own.replica_id} comes with a new directory into a group that has met: {LOST}")
+            raise PeerRefused(
+                f"replica {own.replica_id} comes with a new directory into a group that has met: {LOST}",
+                LinkCode.DIRECTORY_CHANGED,
+                own.replica_id,
+            )
 
     def meet(self, hello: LinkHello) -> bool:
         """Check a peer's hello, and store its directory id if it is new. Returns whether Raft may use the link.
@@ -198,11 +203,16 @@ class Directory:
         if known is not None and known != hello.directory_id:
             raise PeerRefused(
                 f"replica {hello.replica_id} comes with directory {hello.directory_id!r}, but {known} is remembered: "
-                f"{LOST}"
+                f"{LOST}",
+                LinkCode.STALE_TICKET if TICKET_END in hello.directory_id else LinkCode.DIRECTORY_CHANGED,
+                hello.replica_id,
             )
         if own.formed and hello.cluster_id:
             if own.cluster_id != hello.cluster_id:
-                raise PeerRefused(f"cluster id {hello.cluster_id!r} of {hello.replica_id} is not {own.cluster_id}")
+                raise PeerRefused(
+                    f"cluster id {hello.cluster_id!r} of {hello.replica_id} is not {own.cluster_id}",
+                    LinkCode.CLUSTER_MISMATCH,
+                )
             if own.membership() != hello.membership:
                 raise PeerRefused(
                     f"replica {hello.replica_id} disagrees about the directories of peer set {own.peer_set}"
@@ -237,7 +247,10 @@ class Directory:
         if hello.replicas != own.replicas:
             raise PeerRefused(f"replica {hello.replica_id} knows the group {hello.replicas}, not {own.replicas}")
         if hello.peer_set != own.peer_set:
-            raise PeerRefused(f"replica {hello.replica_id} has peer set {hello.peer_set}, not {own.peer_set}")
+            raise PeerRefused(
+                f"replica {hello.replica_id} has peer set {hello.peer_set}, not {own.peer_set}",
+                LinkCode.PEER_SET_MISMATCH,
+            )
 
     def _refuse_old_journal(self, names: list[str]) -> None:
         if JOURNAL_FILE not in names:

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import msgspec
 from attrs import define
 
-from callboard.consensus.interface import EngineNotYetError, EngineStartError, Peer
+from callboard.consensus.interface import EngineNotYetError, EngineStartError, LinkCode, LinkFailure, Peer
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS, BadMessage
 from callboard.consensus.pysyncobj_engine.identity import Directory, LinkHello, PeerRefused
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
@@ -75,6 +75,9 @@ class _Link:
 
 class _Refusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="refused"):
     reason: str
+    code: str = ""
+    """A `LinkCode`, or a code that only a newer peer knows."""
+    changed_replica: str = ""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -111,7 +114,7 @@ class RaftLinks:
         self._links: dict[str, _Link] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
-        self._said: dict[str, str] = {}
+        self._said: dict[str, LinkFailure] = {}
         self._peer_ids = frozenset(peer.replica_id for peer in options.peers)
         self._refusals = Refusals()
         settings = options.settings
@@ -120,7 +123,7 @@ class RaftLinks:
         )
 
     @property
-    def troubles(self) -> dict[str, str]:
+    def troubles(self) -> dict[str, LinkFailure]:
         """Peer id -> why there is no link to it, as far as known."""
         return dict(self._said)
 
@@ -224,8 +227,8 @@ class RaftLinks:
             judged_in = answer.peer_set
         except PeerRefused as refusal:
             if hello.replica_id in self._peer_ids:  # not logged here: a stranger can send one such hello after another
-                self._said[hello.replica_id] = _reason(refusal)
-            writer.write(_frame(_encoder.encode(_Refusal(_reason(refusal)))))
+                self._said[hello.replica_id] = _classify(refusal)
+            writer.write(_frame(_encoder.encode(_Refusal(_reason(refusal), refusal.code, refusal.changed_replica))))
             await writer.drain()
             raise
         writer.write(_frame(_encoder.encode(answer)))
@@ -239,7 +242,7 @@ class RaftLinks:
             try:
                 await self._dial(peer)
             except _LINK_ERRORS as error:
-                self._trouble(peer.replica_id, _reason(error))
+                self._trouble(peer.replica_id, _classify(error))
             await asyncio.sleep(self._options.reconnect_ms / 1000)
 
     async def _dial(self, peer: Peer) -> None:
@@ -302,7 +305,7 @@ class RaftLinks:
                     self._events.received(peer_id, payload)
         except _LINK_ERRORS as error:
             if self._links.get(peer_id) is link:
-                self._trouble(peer_id, _reason(error))
+                self._trouble(peer_id, _classify(error))
         finally:
             self._drop(link)
 
@@ -355,7 +358,7 @@ class RaftLinks:
             late = now - due > silence / 4
             for link in list(self._links.values()):
                 if now - link.heard_at > silence and not late:
-                    self._trouble(link.peer_id, f"nothing was heard for {self._options.silence_ms} ms")
+                    self._trouble(link.peer_id, LinkFailure(f"nothing was heard for {self._options.silence_ms} ms"))
                     self._drop(link)
                 elif now - link.said_at >= silence / 4:
                     self._write(link, b"")
@@ -366,11 +369,11 @@ class RaftLinks:
         if not self._closed and self._refusals.is_due(caller, reason, asyncio.get_running_loop().time()):
             logger.warning("refused a connection to the consensus port from %s: %s", caller, reason)
 
-    def _trouble(self, peer_id: str, reason: str) -> None:
+    def _trouble(self, peer_id: str, reason: LinkFailure) -> None:
         if self._closed or self._said.get(peer_id) == reason:
             return
         self._said[peer_id] = reason
-        logger.warning("no link to replica %s: %s", peer_id, reason)
+        logger.warning("no link to replica %s: %s", peer_id, reason.text)
 
 
 def _frame(payload: bytes) -> bytes:
@@ -385,7 +388,16 @@ def _decode_hello(payload: bytes) -> LinkHello:
             refusal = msgspec.msgpack.decode(payload, type=_Refusal)
         except DECODE_ERRORS:
             raise BadMessage("not a hello") from error
-    raise PeerRefused(f"refused by the other side: {refusal.reason[:REASON_LENGTH_MAX]!r}")
+    code = next((each for each in LinkCode if each == refusal.code), LinkCode.OTHER)
+    raise PeerRefused(
+        f"refused by the other side: {refusal.reason[:REASON_LENGTH_MAX]!r}", code, refusal.changed_replica
+    )
+
+
+def _classify(error: BaseException) -> LinkFailure:
+    if isinstance(error, PeerRefused):
+        return LinkFailure(_reason(error), error.code, error.changed_replica)
+    return LinkFailure(_reason(error))
 
 
 def _tls_reason(error: BaseException) -> str:

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 from callboard.protos.generated import host_pb2 as _host_pb2
 import sys
@@ -18,6 +19,28 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _Admission:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AdmissionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Admission.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ADMISSION_OPEN: _Admission.ValueType  # 0
+    ADMISSION_MOVED: _Admission.ValueType  # 1
+    ADMISSION_RESTORING: _Admission.ValueType  # 2
+    ADMISSION_AWAITING_LEADER: _Admission.ValueType  # 3
+    ADMISSION_AWAITING_RESTORE: _Admission.ValueType  # 4
+
+class Admission(_Admission, metaclass=_AdmissionEnumTypeWrapper):
+    """Whether a group accepts hosts and changes, and if not, why."""
+
+ADMISSION_OPEN: Admission.ValueType  # 0
+ADMISSION_MOVED: Admission.ValueType  # 1
+ADMISSION_RESTORING: Admission.ValueType  # 2
+ADMISSION_AWAITING_LEADER: Admission.ValueType  # 3
+ADMISSION_AWAITING_RESTORE: Admission.ValueType  # 4
+Global___Admission: _TypeAlias = Admission  # noqa: Y015
 
 @_typing.final
 class StatusRequest(_message.Message):
@@ -89,6 +112,12 @@ class StatusReply(_message.Message):
     HEALTH_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_MS_FIELD_NUMBER: _builtins.int
+    ADMISSION_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_ADDRESSES_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    NON_VOTING_FIELD_NUMBER: _builtins.int
+    ENGINE_UNREACHABLE_FIELD_NUMBER: _builtins.int
+    ENGINE_ALARMS_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     callboard_version: _builtins.str
     leader: _builtins.str
@@ -117,6 +146,14 @@ class StatusReply(_message.Message):
     """where the leader serves, as it has announced; empty if that is not known"""
     last_backup_ms: _builtins.int
     """when the last backup was made: milliseconds since 1970; 0 if none was"""
+    admission: Global___Admission.ValueType
+    """Programs decide by the following fields; `engine_details` and `restore_awaited` are for people."""
+    cluster_id: _builtins.str
+    """empty until the replica has joined a cluster"""
+    non_voting: _builtins.bool
+    """a replacement that has not received the log yet"""
+    engine_unreachable: _builtins.bool
+    """the replica has no contact with etcd"""
     @_builtins.property
     def peers_connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -126,6 +163,14 @@ class StatusReply(_message.Message):
     @_builtins.property
     def health(self) -> Global___Health:
         """only if the request asks for it"""
+
+    @_builtins.property
+    def successor_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with ADMISSION_MOVED"""
+
+    @_builtins.property
+    def engine_alarms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """etcd's alarm types, such as NOSPACE"""
 
     def __init__(
         self,
@@ -153,10 +198,16 @@ class StatusReply(_message.Message):
         health: Global___Health | None = ...,
         leader_address: _builtins.str = ...,
         last_backup_ms: _builtins.int = ...,
+        admission: Global___Admission.ValueType = ...,
+        successor_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        cluster_id: _builtins.str = ...,
+        non_voting: _builtins.bool = ...,
+        engine_unreachable: _builtins.bool = ...,
+        engine_alarms: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "callboard_version", b"callboard_version", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "health", b"health", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "peers_connected", b"peers_connected", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admission", b"admission", "applied_index", b"applied_index", "callboard_version", b"callboard_version", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_alarms", b"engine_alarms", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "engine_unreachable", b"engine_unreachable", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "health", b"health", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "non_voting", b"non_voting", "peers_connected", b"peers_connected", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_addresses", b"successor_addresses", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -184,6 +235,7 @@ class Health(_message.Message):
     SYNC_MS_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     LOST_FILES_FIELD_NUMBER: _builtins.int
+    EPOCH_WRITES_FAIL_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     """the replica's clock when it answered: milliseconds since 1970"""
     feature_level_known: _builtins.int
@@ -199,6 +251,8 @@ class Health(_message.Message):
     disk_free_bytes: _builtins.int
     sync_ms: _builtins.int
     """each of the last syncs of its log took at least so long"""
+    epoch_writes_fail: _builtins.bool
+    """`failing_work` includes the log entries on which all leases depend"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Peer]:
         """the other replicas of its group"""
@@ -244,10 +298,11 @@ class Health(_message.Message):
         sync_ms: _builtins.int = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
         lost_files: _abc.Iterable[_builtins.str] | None = ...,
+        epoch_writes_fail: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "refusals", b"refusals", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "refusals", b"refusals", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -263,12 +318,21 @@ class Refusal(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     LAST_AT_S_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_REJECTED_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     caller: _builtins.str
     """whom its certificate speaks for, or else its computer"""
     reason: _builtins.str
     count: _builtins.int
     last_at_s: _builtins.int
     """seconds since 1970"""
+    role: _builtins.str
+    """claimed by the caller: replica, host, client, operator, sidecar or unknown; empty if anonymous"""
+    certificate_rejected: _builtins.bool
+    """in the TLS handshake"""
+    host: _builtins.str
+    """NAMESPACE/NAME, if the rejected certificate is a host's"""
     def __init__(
         self,
         *,
@@ -276,10 +340,13 @@ class Refusal(_message.Message):
         reason: _builtins.str = ...,
         count: _builtins.int = ...,
         last_at_s: _builtins.int = ...,
+        role: _builtins.str = ...,
+        certificate_rejected: _builtins.bool = ...,
+        host: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "count", b"count", "last_at_s", b"last_at_s", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "certificate_rejected", b"certificate_rejected", "count", b"count", "host", b"host", "last_at_s", b"last_at_s", "reason", b"reason", "role", b"role"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -293,12 +360,18 @@ class Peer(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     CONNECTED_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    CHANGED_REPLICA_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     address: _builtins.str
     """where this replica dials the peer's consensus port"""
     connected: _builtins.bool
     trouble: _builtins.str
     """why there is no connection, if this replica knows"""
+    code: _builtins.str
+    """directory_changed, stale_ticket, cluster_mismatch or peer_set_mismatch; empty for other reasons"""
+    changed_replica: _builtins.str
+    """with the first two codes: the replica whose data directory changed"""
     def __init__(
         self,
         *,
@@ -306,10 +379,12 @@ class Peer(_message.Message):
         address: _builtins.str = ...,
         connected: _builtins.bool = ...,
         trouble: _builtins.str = ...,
+        code: _builtins.str = ...,
+        changed_replica: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "connected", b"connected", "replica_id", b"replica_id", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "changed_replica", b"changed_replica", "code", b"code", "connected", b"connected", "replica_id", b"replica_id", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1221,11 +1296,14 @@ class SlotGiver(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     RETAINED_FIELD_NUMBER: _builtins.int
     TURNS_FIELD_NUMBER: _builtins.int
+    IS_LEADER_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     incarnation: _builtins.int
     cause: _builtins.str
     remaining_ms: _builtins.int
     """at most so long, if there is a bound"""
+    is_leader: _builtins.bool
+    """the slots wait for new fencing tokens from the leader, not for a host"""
     @_builtins.property
     def retained(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """ids of the actors that still have turns there; the owner serves all others"""
@@ -1243,10 +1321,11 @@ class SlotGiver(_message.Message):
         remaining_ms: _builtins.int | None = ...,
         retained: _abc.Iterable[_builtins.str] | None = ...,
         turns: _abc.Iterable[_host_pb2.MovedTurn] | None = ...,
+        is_leader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "remaining_ms", b"remaining_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "cause", b"cause", "host", b"host", "incarnation", b"incarnation", "remaining_ms", b"remaining_ms", "retained", b"retained", "turns", b"turns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "cause", b"cause", "host", b"host", "incarnation", b"incarnation", "is_leader", b"is_leader", "remaining_ms", b"remaining_ms", "retained", b"retained", "turns", b"turns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__remaining_ms: _TypeAlias = _typing.Literal["remaining_ms"]  # noqa: Y015
     _WhichOneofArgType__remaining_ms: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms"]  # noqa: Y015

@@ -19,6 +19,7 @@ from callboard.server.group import GroupView
 from callboard.server.health import HealthReporter
 from callboard.server.hosts import views as native_views
 from callboard.server.hosts.history import departures
+from callboard.server.leader.epoch import decide_admission
 from callboard.server.leader.manager import EpochManager
 from callboard.server.requests import Request, decoded, only_request, unary
 from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS, ServerSettings
@@ -131,6 +132,12 @@ class AdminService:
             engine_details=dict(engine.details),
             engine_needs=engine.needs,
             restore_awaited=self._group.restore_awaited() or "",
+            admission=decide_admission(state, self._settings),
+            successor_addresses=state.successor.addresses if state.successor is not None else (),
+            cluster_id=engine.cluster_id,
+            non_voting=engine.non_voting,
+            engine_unreachable=engine.unreachable,
+            engine_alarms=engine.alarms,
             successor_name=state.awaiting,
             health=self._health.report() if request.health else None,
         )

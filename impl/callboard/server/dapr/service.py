@@ -24,7 +24,7 @@ from callboard.server.metrics import Metrics
 from callboard.server.refused_callers import RefusedCallers
 from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
 from callboard.transport import Code, ServerCall, Service, Status, StatusError
-from callboard.transport.identity import SidecarIdentity
+from callboard.transport.identity import Claim, SidecarIdentity
 from callboard.util.byte_window import ByteWindow
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import Refusals
@@ -131,7 +131,7 @@ class SidecarService:
     def _record_refusal(self, host: placement_pb2.Host, status: str, text: str) -> Status:
         """Record and log the refusal of a sidecar, which retries for ever. Returns the status that ends its stream."""
         name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
-        self._refused.note(f"sidecar {name!r}", text)
+        self._refused.note(f"sidecar {name!r}", text, Claim(SidecarIdentity.role))
         if self._refusals.is_due(name, text, asyncio.get_running_loop().time()):
             log.warning("refused a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
         return Status(status, text)

@@ -34,7 +34,7 @@ from callboard.server.refused_callers import RefusedCallers
 from callboard.server.requests import only_request
 from callboard.server.settings import NativeSettings
 from callboard.transport import Code, ServerCall, Service, Status, StatusError, Wire
-from callboard.transport.identity import READERS, CertificateError, HostIdentity, ReplicaIdentity, check
+from callboard.transport.identity import READERS, CertificateError, Claim, HostIdentity, ReplicaIdentity, check
 from callboard.transport.tls import RenewedCertificates
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import Refusals
@@ -132,7 +132,7 @@ class NativeService:
             del self._host_streams[host_stream]
         if end.code in REFUSALS:
             caller = str(call.peer or f"host {hello.name[:NAME_LENGTH_MAX]!r}")
-            self._refused.note(caller, end.text)
+            self._refused.note(caller, end.text, Claim(HostIdentity.role))
             if self._refusals.is_due(caller, end.text, asyncio.get_running_loop().time()):
                 log.warning("refused a host", caller=caller, reason=end.text)
         return end

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from callboard.core.hosts.views import LeaseState, Waiting
+from callboard.core.hosts.views import THE_LEADER, LeaseState, Waiting
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import NOBODY, HostMark, NativeMember, NativeNamespace, slot_of
 from callboard.protos.convert import description_of, message_of
@@ -164,6 +164,7 @@ def explained(
                     host=giver.name,
                     incarnation=giver.incarnation,
                     cause=giver.why,
+                    is_leader=giver == THE_LEADER,
                     remaining_ms=giver.remaining_ms,
                     retained=giver.retained,
                     turns=[

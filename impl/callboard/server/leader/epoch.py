@@ -26,6 +26,7 @@ from callboard.core.state.records import LeaderService, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace
 from callboard.core.state.slot_records import Cause, NativeNamespace
 from callboard.core.state.tracing import TraceSink
+from callboard.protos.generated import admin_pb2
 from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
 from callboard.server.hosts.driver import NativeRunner
@@ -42,8 +43,26 @@ from callboard.util.addresses import moved_text
 log = server_logger(__name__)
 
 
-WAITS_FOR_RESTORE = "waits for a restore"
 RESTORE_COMMAND = "`callboard resize` if a cluster moves here, else `callboard restore`"
+_ADMISSION_TEXTS = {
+    admin_pb2.ADMISSION_RESTORING: f"a restore is not complete; if it was interrupted, repeat {RESTORE_COMMAND}",
+    admin_pb2.ADMISSION_AWAITING_LEADER: (
+        "this replica has no data, and waits for a leader; if this lasts, `callboard doctor` says why"
+    ),
+    admin_pb2.ADMISSION_AWAITING_RESTORE: f"waits for a restore: run or repeat {RESTORE_COMMAND}",
+}
+
+
+def decide_admission(state: ReplicatedState, settings: ServerSettings) -> admin_pb2.Admission.ValueType:
+    """Return whether this group accepts hosts and changes, as a reason code."""
+    if state.successor is not None:
+        return admin_pb2.ADMISSION_MOVED
+    if state.restoring:
+        return admin_pb2.ADMISSION_RESTORING
+    if state.is_new and (settings.await_restore or state.awaiting):
+        # Without an epoch, perhaps only this replica has lost its disk, and the group serves.
+        return admin_pb2.ADMISSION_AWAITING_RESTORE if state.epoch else admin_pb2.ADMISSION_AWAITING_LEADER
+    return admin_pb2.ADMISSION_OPEN
 
 
 def restore_awaited(state: ReplicatedState, settings: ServerSettings) -> str | None:
@@ -53,13 +72,7 @@ def restore_awaited(state: ReplicatedState, settings: ServerSettings) -> str | N
     """
     if state.successor is not None:
         return moved_text(state.successor.addresses)
-    if state.restoring:
-        return f"a restore is not complete; if it was interrupted, repeat {RESTORE_COMMAND}"
-    if state.is_new and (settings.await_restore or state.awaiting):
-        if not state.epoch:  # perhaps only this replica has lost its disk, and the group serves
-            return "this replica has no data, and waits for a leader; if this lasts, `callboard doctor` says why"
-        return f"{WAITS_FOR_RESTORE}: run or repeat {RESTORE_COMMAND}"
-    return None
+    return _ADMISSION_TEXTS.get(decide_admission(state, settings))
 
 
 class NamespaceRefusedError(Exception):
