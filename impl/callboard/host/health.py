@@ -9,6 +9,7 @@ from callboard.host.common.limits import Figures
 from callboard.host.membership import Membership
 from callboard.host.runtime.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.host.settings import Endpoint
+from callboard.host.stores.base import StoreTakenError
 from callboard.protos.generated import actors_pb2
 from callboard.system import Clock
 from callboard.transport.identity import HostIdentity
@@ -70,6 +71,8 @@ class Health:
         # Samples come with renewals, which are rare with long leases and stop without a replica.
         _, turns, failed = next((each for each in self._samples if now_ms - each[0] <= RECENT_MS), self._samples[-1])
         failed_ms, store_trouble = figures.store_trouble
+        if now_ms - failed_ms >= RECENT_MS:
+            store_trouble = ""
         return actors_pb2.HostHealth(
             namespace=self._namespace,
             name=self._endpoint.name,
@@ -89,10 +92,15 @@ class Health:
             ],
             turns=figures.turns - turns,
             failed=[
-                actors_pb2.FailedCalls(reason=reason, count=count, last=figures.last_failed[reason])
+                actors_pb2.FailedCalls(
+                    reason=reason,
+                    count=count,
+                    last=": ".join(figures.last_failed[reason]),
+                    store_taken=figures.last_failed[reason][1] == StoreTakenError.__name__,
+                )
                 for reason, count in (figures.failed_calls - failed).most_common()
             ],
-            store_trouble=self._membership.runner.store_trouble
-            or (store_trouble if now_ms - failed_ms < RECENT_MS else ""),
+            store_trouble=self._membership.runner.store_trouble or store_trouble,
+            store_taken=figures.store_taken and bool(store_trouble) and not self._membership.runner.store_trouble,
             unreached=self._pool.list_unreachable(),
         )

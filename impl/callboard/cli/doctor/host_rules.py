@@ -195,7 +195,7 @@ def _failed_calls(host: HostReport, health: actors_pb2.HostHealth, explained: se
         if failed.count >= max(FAILED_MIN, share * health.turns) and failed.reason not in explained:
             unknown = f"of '{printable(failed.reason)}'", "Look at its log."  # of a newer host
             meaning, remedy = FAILURES.get(failed.reason, unknown)
-            if failed.last.endswith("StoreTakenError") and not health.store_trouble:
+            if failed.store_taken and not health.store_trouble:
                 remedy = "If you have just run `callboard namespace take-store`, ask again in a minute."
             yield Finding(
                 f"{_title(host)} ran {health.turns:,} turns in the last minute, and {failed.count:,} calls failed "
@@ -206,13 +206,13 @@ def _failed_calls(host: HostReport, health: actors_pb2.HostHealth, explained: se
 
 def _stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
     """One finding for each namespace, since its hosts share one state store."""
-    troubled: dict[str, dict[str, str]] = defaultdict(dict)
+    troubled: dict[str, dict[str, actors_pb2.HostHealth]] = defaultdict(dict)
     for host in hosts:
         if host.health is not None and host.health.store_trouble:
-            troubled[host.namespace][host.name] = printable(host.health.store_trouble)
+            troubled[host.namespace][host.name] = host.health
     for namespace, reasons in troubled.items():
-        store, reason = f"The state store of namespace {namespace}", next(iter(reasons.values()))
-        if reason.startswith("StoreTakenError"):
+        store, first = f"The state store of namespace {namespace}", next(iter(reasons.values()))
+        if first.store_taken:
             yield Finding(
                 f"{store} belongs to another cluster, and refuses {listed(list(reasons))}.",
                 "If this cluster is to have the store, stop the hosts of the other cluster, and then:",
@@ -220,7 +220,8 @@ def _stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
             )
         else:
             yield Finding(
-                f"{store} has failed within the last minute, at {listed(list(reasons))}: {reason}.",
+                f"{store} has failed within the last minute, at {listed(list(reasons))}: "
+                f"{printable(first.store_trouble)}.",
                 "Look at the database, and at the network to it. Calls that load or save state fail meanwhile.",
             )
 

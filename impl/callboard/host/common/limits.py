@@ -108,10 +108,12 @@ class Figures:
     cancelled: int = 0
     failed_calls: Counter[str] = field(factory=lambda: Counter(dict.fromkeys(FAILURES.values(), 0)))
     """Calls that this host answered with an error, by reason."""
-    last_failed: dict[str, str] = field(factory=dict)
-    """For each reason: method and error of the last such call."""
+    last_failed: dict[str, tuple[str, str]] = field(factory=dict)
+    """For each reason: method and error class of the last such call."""
     store_trouble: tuple[int, str] = (0, "")
     """When an access to the state store last failed, and why."""
+    store_taken: bool = False
+    """Whether that access failed because another cluster owns the store."""
 
     def record_failed_call(self, method: str, error: CallError) -> None:
         """Count a failed call of TYPE.METHOD, unless its caller tries again by itself."""
@@ -120,7 +122,7 @@ class Figures:
             name = error.error_type if isinstance(error, ActorFailedError) else type(error).__name__
             reason = "store" if name == StoreUnavailableError.__name__ else reason
             self.failed_calls[reason] += 1
-            self.last_failed[reason] = f"{method:.200}: {name}"
+            self.last_failed[reason] = method[:200], name
 
     @property
     def turns(self) -> int:

@@ -73,6 +73,7 @@ class StoreAccess:
         answered = isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError)
         if isinstance(error, StoreTakenError) or (not answered and isinstance(error, Exception)):
             self._figures.store_trouble = (self._clock.now_ms(), f"{type(error).__name__}: {error!s:.300}")
+            self._figures.store_taken = isinstance(error, StoreTakenError)
         if answered or activation.attribute is None or not activation.right.fence:
             self._executor.begin_closing(activation, DeactivationReason.STORE)
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0c\x61\x63tors.proto\x12\x13\x63\x61llboard.actors.v1\"\x0f\n\rHealthRequest\"\xfc\x02\n\nHostHealth\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07wall_ms\x18\x03 \x01(\x04\x12\x11\n\thas_lease\x18\x04 \x01(\x08\x12\x12\n\nno_contact\x18\x05 \x01(\t\x12\x1c\n\x14\x63\x65rtificate_problems\x18\x06 \x03(\t\x12*\n\x06stalls\x18\x07 \x03(\x0b\x32\x1a.callboard.actors.v1.Stall\x12\r\n\x05turns\x18\x08 \x01(\x04\x12\x30\n\x06\x66\x61iled\x18\t \x03(\x0b\x32 .callboard.actors.v1.FailedCalls\x12\x15\n\rstore_trouble\x18\n \x01(\t\x12\x41\n\tunreached\x18\x0b \x03(\x0b\x32..callboard.actors.v1.HostHealth.UnreachedEntry\x1a\x30\n\x0eUnreachedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"X\n\x05Stall\x12\x0e\n\x06\x61go_ms\x18\x01 \x01(\x04\x12\n\n\x02ms\x18\x02 \x01(\x04\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x14\n\x0cprocessor_ms\x18\x05 \x01(\x04\":\n\x0b\x46\x61iledCalls\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\t\"m\n\rCallerMessage\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x19\n\x11payload_bytes_max\x18\x02 \x01(\r\x12\r\n\x05\x63\x61lls\x18\x03 \x03(\x0c\x12\x10\n\x08given_up\x18\x04 \x03(\x04\x12\r\n\x05taken\x18\x05 \x03(\x04\"_\n\x0bHostMessage\x12\x19\n\x11payload_bytes_max\x18\x01 \x01(\r\x12\x0f\n\x07replies\x18\x02 \x03(\x0c\x12\x16\n\tlast_call\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0c\n\n_last_call\"\xc6\x02\n\rInvokeRequest\x12\x12\n\nactor_type\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\x0c\x12\x10\n\x08\x63hain_id\x18\x06 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x07 \x01(\r\x12\x0c\n\x04path\x18\x08 \x03(\t\x12\x0e\n\x06number\x18\n \x01(\x04\x12\x12\n\ntimeout_ms\x18\x0b \x01(\r\x12K\n\rtrace_context\x18\r \x03(\x0b\x32\x34.callboard.actors.v1.InvokeRequest.TraceContextEntry\x12\x17\n\x0fresults_wait_ms\x18\x0c \x01(\r\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x90\x01\n\x0bInvokeReply\x12\x10\n\x06result\x18\x01 \x01(\x0cH\x00\x12/\n\x07\x66\x61ilure\x18\x02 \x01(\x0b\x32\x1c.callboard.actors.v1.FailureH\x00\x12\x12\n\x08streamed\x18\x04 \x01(\x0cH\x00\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0f\n\x07\x63hanged\x18\x05 \x01(\x08\x42\t\n\x07outcome\"\x83\x03\n\x07\x46\x61ilure\x12/\n\x04kind\x18\x01 \x01(\x0e\x32!.callboard.actors.v1.Failure.Kind\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x12\n\nerror_type\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\r\n\x05owner\x18\x05 \x01(\x04\x12\x12\n\nowner_name\x18\x06 \x01(\t\x12\x15\n\rowner_address\x18\x07 \x01(\t\x12\x0f\n\x07\x61t_turn\x18\x0b \x01(\x08\x12\x13\n\x0b\x65rror_class\x18\x08 \x01(\t\x12\x13\n\x0b\x65rror_state\x18\t \x01(\x0c\x12\x11\n\ttraceback\x18\n \x01(\t\"\x8b\x01\n\x04Kind\x12\x13\n\x0fUNKNOWN_OUTCOME\x10\x00\x12\r\n\tNOT_OWNER\x10\x01\x12\x0e\n\nNOT_SERVED\x10\x02\x12\x08\n\x04\x42USY\x10\x03\x12\x0c\n\x08\x42\x41\x44_CALL\x10\x04\x12\x0e\n\nREENTRANCY\x10\x05\x12\x10\n\x0c\x41\x43TOR_FAILED\x10\x06\x12\x15\n\x11\x41\x43TIVATION_FAILED\x10\x07\x32\xad\x01\n\x06\x41\x63tors\x12T\n\x08\x45xchange\x12\".callboard.actors.v1.CallerMessage\x1a .callboard.actors.v1.HostMessage(\x01\x30\x01\x12M\n\x06Health\x12\".callboard.actors.v1.HealthRequest\x1a\x1f.callboard.actors.v1.HostHealthb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0c\x61\x63tors.proto\x12\x13\x63\x61llboard.actors.v1\"\x0f\n\rHealthRequest\"\x91\x03\n\nHostHealth\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07wall_ms\x18\x03 \x01(\x04\x12\x11\n\thas_lease\x18\x04 \x01(\x08\x12\x12\n\nno_contact\x18\x05 \x01(\t\x12\x1c\n\x14\x63\x65rtificate_problems\x18\x06 \x03(\t\x12*\n\x06stalls\x18\x07 \x03(\x0b\x32\x1a.callboard.actors.v1.Stall\x12\r\n\x05turns\x18\x08 \x01(\x04\x12\x30\n\x06\x66\x61iled\x18\t \x03(\x0b\x32 .callboard.actors.v1.FailedCalls\x12\x15\n\rstore_trouble\x18\n \x01(\t\x12\x41\n\tunreached\x18\x0b \x03(\x0b\x32..callboard.actors.v1.HostHealth.UnreachedEntry\x12\x13\n\x0bstore_taken\x18\x0c \x01(\x08\x1a\x30\n\x0eUnreachedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"X\n\x05Stall\x12\x0e\n\x06\x61go_ms\x18\x01 \x01(\x04\x12\n\n\x02ms\x18\x02 \x01(\x04\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x14\n\x0cprocessor_ms\x18\x05 \x01(\x04\"O\n\x0b\x46\x61iledCalls\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\t\x12\x13\n\x0bstore_taken\x18\x04 \x01(\x08\"m\n\rCallerMessage\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x19\n\x11payload_bytes_max\x18\x02 \x01(\r\x12\r\n\x05\x63\x61lls\x18\x03 \x03(\x0c\x12\x10\n\x08given_up\x18\x04 \x03(\x04\x12\r\n\x05taken\x18\x05 \x03(\x04\"_\n\x0bHostMessage\x12\x19\n\x11payload_bytes_max\x18\x01 \x01(\r\x12\x0f\n\x07replies\x18\x02 \x03(\x0c\x12\x16\n\tlast_call\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0c\n\n_last_call\"\xc6\x02\n\rInvokeRequest\x12\x12\n\nactor_type\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\x0c\x12\x10\n\x08\x63hain_id\x18\x06 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x07 \x01(\r\x12\x0c\n\x04path\x18\x08 \x03(\t\x12\x0e\n\x06number\x18\n \x01(\x04\x12\x12\n\ntimeout_ms\x18\x0b \x01(\r\x12K\n\rtrace_context\x18\r \x03(\x0b\x32\x34.callboard.actors.v1.InvokeRequest.TraceContextEntry\x12\x17\n\x0fresults_wait_ms\x18\x0c \x01(\r\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x90\x01\n\x0bInvokeReply\x12\x10\n\x06result\x18\x01 \x01(\x0cH\x00\x12/\n\x07\x66\x61ilure\x18\x02 \x01(\x0b\x32\x1c.callboard.actors.v1.FailureH\x00\x12\x12\n\x08streamed\x18\x04 \x01(\x0cH\x00\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0f\n\x07\x63hanged\x18\x05 \x01(\x08\x42\t\n\x07outcome\"\x83\x03\n\x07\x46\x61ilure\x12/\n\x04kind\x18\x01 \x01(\x0e\x32!.callboard.actors.v1.Failure.Kind\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x12\n\nerror_type\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\r\n\x05owner\x18\x05 \x01(\x04\x12\x12\n\nowner_name\x18\x06 \x01(\t\x12\x15\n\rowner_address\x18\x07 \x01(\t\x12\x0f\n\x07\x61t_turn\x18\x0b \x01(\x08\x12\x13\n\x0b\x65rror_class\x18\x08 \x01(\t\x12\x13\n\x0b\x65rror_state\x18\t \x01(\x0c\x12\x11\n\ttraceback\x18\n \x01(\t\"\x8b\x01\n\x04Kind\x12\x13\n\x0fUNKNOWN_OUTCOME\x10\x00\x12\r\n\tNOT_OWNER\x10\x01\x12\x0e\n\nNOT_SERVED\x10\x02\x12\x08\n\x04\x42USY\x10\x03\x12\x0c\n\x08\x42\x41\x44_CALL\x10\x04\x12\x0e\n\nREENTRANCY\x10\x05\x12\x10\n\x0c\x41\x43TOR_FAILED\x10\x06\x12\x15\n\x11\x41\x43TIVATION_FAILED\x10\x07\x32\xad\x01\n\x06\x41\x63tors\x12T\n\x08\x45xchange\x12\".callboard.actors.v1.CallerMessage\x1a .callboard.actors.v1.HostMessage(\x01\x30\x01\x12M\n\x06Health\x12\".callboard.actors.v1.HealthRequest\x1a\x1f.callboard.actors.v1.HostHealthb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,27 +38,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HEALTHREQUEST']._serialized_start=37
   _globals['_HEALTHREQUEST']._serialized_end=52
   _globals['_HOSTHEALTH']._serialized_start=55
-  _globals['_HOSTHEALTH']._serialized_end=435
-  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_start=387
-  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_end=435
-  _globals['_STALL']._serialized_start=437
-  _globals['_STALL']._serialized_end=525
-  _globals['_FAILEDCALLS']._serialized_start=527
-  _globals['_FAILEDCALLS']._serialized_end=585
-  _globals['_CALLERMESSAGE']._serialized_start=587
-  _globals['_CALLERMESSAGE']._serialized_end=696
-  _globals['_HOSTMESSAGE']._serialized_start=698
-  _globals['_HOSTMESSAGE']._serialized_end=793
-  _globals['_INVOKEREQUEST']._serialized_start=796
-  _globals['_INVOKEREQUEST']._serialized_end=1122
-  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_start=1071
-  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_end=1122
-  _globals['_INVOKEREPLY']._serialized_start=1125
-  _globals['_INVOKEREPLY']._serialized_end=1269
-  _globals['_FAILURE']._serialized_start=1272
-  _globals['_FAILURE']._serialized_end=1659
-  _globals['_FAILURE_KIND']._serialized_start=1520
-  _globals['_FAILURE_KIND']._serialized_end=1659
-  _globals['_ACTORS']._serialized_start=1662
-  _globals['_ACTORS']._serialized_end=1835
+  _globals['_HOSTHEALTH']._serialized_end=456
+  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_start=408
+  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_end=456
+  _globals['_STALL']._serialized_start=458
+  _globals['_STALL']._serialized_end=546
+  _globals['_FAILEDCALLS']._serialized_start=548
+  _globals['_FAILEDCALLS']._serialized_end=627
+  _globals['_CALLERMESSAGE']._serialized_start=629
+  _globals['_CALLERMESSAGE']._serialized_end=738
+  _globals['_HOSTMESSAGE']._serialized_start=740
+  _globals['_HOSTMESSAGE']._serialized_end=835
+  _globals['_INVOKEREQUEST']._serialized_start=838
+  _globals['_INVOKEREQUEST']._serialized_end=1164
+  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_start=1113
+  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_end=1164
+  _globals['_INVOKEREPLY']._serialized_start=1167
+  _globals['_INVOKEREPLY']._serialized_end=1311
+  _globals['_FAILURE']._serialized_start=1314
+  _globals['_FAILURE']._serialized_end=1701
+  _globals['_FAILURE_KIND']._serialized_start=1562
+  _globals['_FAILURE_KIND']._serialized_end=1701
+  _globals['_ACTORS']._serialized_start=1704
+  _globals['_ACTORS']._serialized_end=1877
 # @@protoc_insertion_point(module_scope)

@@ -69,6 +69,7 @@ class HostHealth(_message.Message):
     FAILED_FIELD_NUMBER: _builtins.int
     STORE_TROUBLE_FIELD_NUMBER: _builtins.int
     UNREACHED_FIELD_NUMBER: _builtins.int
+    STORE_TAKEN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     name: _builtins.str
     wall_ms: _builtins.int
@@ -81,6 +82,8 @@ class HostHealth(_message.Message):
     """of the last minute, like the next"""
     store_trouble: _builtins.str
     """why an access to the state store failed within the last minute"""
+    store_taken: _builtins.bool
+    """the reason for `store_trouble` is that another cluster owns the store"""
     @_builtins.property
     def certificate_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """each a sentence that names the file"""
@@ -109,10 +112,11 @@ class HostHealth(_message.Message):
         failed: _abc.Iterable[Global___FailedCalls] | None = ...,
         store_trouble: _builtins.str = ...,
         unreached: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        store_taken: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_trouble", b"store_trouble", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_taken", b"store_taken", "store_trouble", b"store_trouble", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -161,21 +165,25 @@ class FailedCalls(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
+    STORE_TAKEN_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     """as in the metric callboard_host_failed_calls_total"""
     count: _builtins.int
     last: _builtins.str
     """TYPE.METHOD and the class of the error"""
+    store_taken: _builtins.bool
+    """the last call failed because another cluster owned the state store"""
     def __init__(
         self,
         *,
         reason: _builtins.str = ...,
         count: _builtins.int = ...,
         last: _builtins.str = ...,
+        store_taken: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "last", b"last", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "last", b"last", "reason", b"reason", "store_taken", b"store_taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
