@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from attrs import define, evolve
+from attrs import asdict, define, evolve
 from click.testing import CliRunner, Result
 
 from callboard.cli.main import main
 from callboard.consensus.etcd_engine.settings import EtcdSettings
-from callboard.consensus.interface import EngineStatus, Peer
+from callboard.consensus.interface import EngineStatus, Peer, StateMachine
 from callboard.consensus.memory import MemoryEngine, MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.state.commands import CommitNativeBatch
@@ -79,12 +79,18 @@ class OnlyLife(MemoryEngine):
         return evolve(super().status(), durable=True)
 
 
+class OnlyLifeSettings(MemorySettings):
+    def build(self, replica_id: str, state_machine: StateMachine, **_: Any) -> OnlyLife:
+        return OnlyLife(state_machine, replica_id=replica_id)
+
+
 @asynccontextmanager
 async def serving(settings: ServerSettings | None = None) -> AsyncIterator[Replica]:
     """A started replica that is leading."""
-    replica = Replica(settings or memory_settings())
-    if isinstance(replica.settings.engine, MemorySettings):
-        replica.engine = OnlyLife(replica.state_machine, replica_id=replica.settings.replica_id)
+    settings = settings or memory_settings()
+    if isinstance(settings.engine, MemorySettings):
+        settings = evolve(settings, engine=OnlyLifeSettings(**asdict(settings.engine, recurse=False)))
+    replica = Replica(settings)
     await replica.start()
     try:
         await until(replica.leads, "the replica starts its epoch")
