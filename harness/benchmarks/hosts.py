@@ -28,7 +28,7 @@ from attrs import define, field, frozen
 from rich.console import Console
 from rich.table import Table
 
-from callboard.cli.dependent import dependent
+from callboard.cli.dependent import wrap_command
 from callboard.core.hosts import host as native_host
 from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
 from callboard.core.hosts.host_events import Ended, EndReason
@@ -169,7 +169,7 @@ class Crowd:
     async def start(cls, addresses: Sequence[str], part: int, hosts: int, churn: float) -> Self:
         """Start a process whose hosts join."""
         options = ("--part", str(part), "--hosts", str(hosts), "--churn", str(churn))
-        line = dependent(sys.executable, "-m", "harness.benchmarks.hosts", *options, *addresses)
+        line = wrap_command(sys.executable, "-m", "harness.benchmarks.hosts", *options, *addresses)
         pipes = asyncio.subprocess.PIPE
         return cls(await asyncio.create_subprocess_exec(*line, stdin=pipes, stdout=pipes))
 

@@ -44,7 +44,7 @@ from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.dapr.generated import placement_pb2
-from callboard.server.dapr.tables import bare_order, update_order
+from callboard.server.dapr.tables import encode_bare_order, encode_update_order
 from harness.tools.documents import terminal_table
 
 NAMESPACE = "bench"
@@ -237,10 +237,10 @@ def full_changes(hosts: int, types: int, clock: Clock) -> list[Change]:
         after = after_state.namespaces[NAMESPACE]
         version, members = after.version.wire, after.members
         payload, leader_ms = clock.median_ms(
-            lambda version=version, members=members: update_order(version, members, REPLICATION_FACTOR)  # type: ignore[misc]
+            lambda version=version, members=members: encode_update_order(version, members, REPLICATION_FACTOR)  # type: ignore[misc]
         )
         _, host_ms = clock.median_ms(lambda payload=payload: placement_pb2.PlacementOrder.FromString(payload))  # type: ignore[misc]
-        orders = len(payload) + sum(len(bare_order(name, version)) for name in ("lock", "unlock"))
+        orders = len(payload) + sum(len(encode_bare_order(name, version)) for name in ("lock", "unlock"))
         changes.append(Change(what, hosts, types, FULL, 0, 0, orders, orders, apply_ms, leader_ms, host_ms))
     return changes
 

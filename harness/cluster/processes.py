@@ -24,7 +24,7 @@ import click
 from attrs import frozen
 from prometheus_client.parser import text_string_to_metric_families
 
-from callboard.cli.dependent import dependent
+from callboard.cli.dependent import wrap_command
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.transport import Channel, StatusError
@@ -155,7 +155,7 @@ class Process:
         self.wanted, self.started_ns = True, time.monotonic_ns()
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                dependent(*self.command),
+                wrap_command(*self.command),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -51,7 +51,7 @@ class _Client:
             proposer = Proposer(engine, observe_latency_s=lambda _: None, limits=LIMITS, trace=self.trace)
             try:
                 await proposer.open()
-                await proposer.unprotected(CreateNamespace(NAMESPACE))
+                await proposer.propose_unprotected(CreateNamespace(NAMESPACE))
                 while self.random.random() < 0.9:
                     await self._do_something(proposer)
                     await self._think()
@@ -66,7 +66,7 @@ class _Client:
         if what < 0.3:
             await self._read()
         elif what < 0.33:
-            await proposer.unprotected(RaiseGeneration(self.state.generation + 1))
+            await proposer.propose_unprotected(RaiseGeneration(self.state.generation + 1))
         else:
             try:
                 async with asyncio.timeout(GIVEN_UP_S if self.random.random() < 0.2 else None):

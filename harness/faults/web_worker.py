@@ -18,7 +18,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from callboard.cli.dependent import end_with
+from callboard.cli.dependent import exit_with_parent
 from callboard.host import CallError
 from callboard.host.common.invocation import encode_failure
 from harness.faults.web_servers import OPTIONS, SERVER_PID
@@ -28,7 +28,7 @@ from harness.faults.workload_host import Journal, host_of
 @asynccontextmanager
 async def lifespan(_app: Starlette) -> AsyncIterator[None]:
     """Run a host for as long as the worker runs."""
-    end_with(int(os.environ[SERVER_PID]))
+    exit_with_parent(int(os.environ[SERVER_PID]))
     options = argparse.Namespace(**json.loads(os.environ[OPTIONS]), listen="127.0.0.1:0", dial="")
     options.name += f"-{os.getpid()}"
     Path(options.workers, str(os.getpid())).touch()  # noqa: ASYNC240

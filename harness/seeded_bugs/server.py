@@ -19,7 +19,7 @@ from callboard.server.admin import changes as admin_changes
 from callboard.server.admin.changes import AdminChanges
 from callboard.server.admin.service import AdminService
 from callboard.server.hosts import views as native_views
-from callboard.server.hosts.stream import ToHost
+from callboard.server.hosts.stream import HostSender
 from callboard.server.hosts.watches import Watch, Watches
 from callboard.server.leader import epoch as leader_epoch
 from callboard.server.leader.epoch import LeaderEpoch
@@ -58,7 +58,7 @@ def only_the_newest_watch_is_told(patched: pytest.MonkeyPatch) -> None:
 @bug("NothingTwice", origin="callboard 44aa615c: hosts used up their leases when leaders changed often")
 def relays_wait_longer_for_each_leader(patched: pytest.MonkeyPatch) -> None:
     """The pause before a host's stream goes to the next leader doubles, also if the last leader had answered."""
-    patched.setattr(ToHost, "used", property(lambda _: False, lambda _, __: None), raising=False)
+    patched.setattr(HostSender, "used", property(lambda _: False, lambda _, __: None), raising=False)
 
 
 @bug("GoneImpliesGateShut")
@@ -140,7 +140,7 @@ def only_the_first_leader_starts_an_epoch(patched: pytest.MonkeyPatch) -> None:
 @bug("ApplyOnce")
 def retries_have_no_number(patched: pytest.MonkeyPatch) -> None:
     """A command of unknown outcome is proposed again without its number."""
-    original = Proposer._attempts
+    original = Proposer._propose_with_retries
 
     async def attempts(self: Proposer, request: Request) -> tuple[Answer, int]:
         once = copy(self)
@@ -150,7 +150,7 @@ def retries_have_no_number(patched: pytest.MonkeyPatch) -> None:
         except OutcomeUnknown:
             return await original(self, evolve(request, request_id=UNPROTECTED))
 
-    patched.setattr(Proposer, "_attempts", attempts)
+    patched.setattr(Proposer, "_propose_with_retries", attempts)
 
 
 @bug("GoneImpliesGateShut", "SingleActivation")

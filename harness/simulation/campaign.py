@@ -12,7 +12,7 @@ from typing import Any
 
 from attrs import define, field
 
-from callboard.cli.dependent import end_with
+from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS, put_in
 from harness.simulation.effort import medians
 from harness.simulation.goals import goals
@@ -40,7 +40,7 @@ def run_seeds(seeds: range, *, jobs: int = 1, bug: str = "", embedded: bool = Fa
     if jobs == 1:
         yield from map(one, seeds)
         return
-    with multiprocessing.get_context("spawn").Pool(jobs, end_with, (os.getpid(),)) as pool:
+    with multiprocessing.get_context("spawn").Pool(jobs, exit_with_parent, (os.getpid(),)) as pool:
         yield from pool.imap(one, seeds)
 
 

@@ -19,7 +19,7 @@ from click.testing import CliRunner
 from google.protobuf.descriptor import FieldDescriptor
 
 from callboard import testing
-from callboard.cli.main import MODULES, command_named, main
+from callboard.cli.main import MODULES, load_command, main
 from callboard.cli.query import RefusedError, UnknownError
 from callboard.consensus import disk
 from callboard.consensus.etcd_engine import directory
@@ -82,7 +82,7 @@ def _python() -> Iterator[str]:
 
 def _commands() -> Iterator[str]:
     options: set[str] = set()
-    commands = [(name, command_named(name)) for name in MODULES]
+    commands = [(name, load_command(name)) for name in MODULES]
     for name, command in commands:
         commands += [(f"{name} {word}", inner) for word, inner in getattr(command, "commands", {}).items()]
         context = click.Context(command)

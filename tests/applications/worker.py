@@ -5,9 +5,9 @@ from contextlib import ExitStack
 
 from gunicorn.util import import_app
 
-from callboard.cli.dependent import end_with
+from callboard.cli.dependent import exit_with_parent
 
-end_with(os.getppid())  # workers of uvicorn outlive a server that is killed
+exit_with_parent(os.getppid())  # workers of uvicorn outlive a server that is killed
 broken = ExitStack()
 if os.environ["BUG"]:
     from harness.seeded_bugs import BUGS, put_in

@@ -12,12 +12,12 @@ from attrs import evolve
 from prometheus_client import CollectorRegistry, generate_latest
 from structlog.testing import capture_logs
 
-from callboard.cli.doctor.replica_rules import diagnose, not_examined
+from callboard.cli.doctor.replica_rules import diagnose, list_skipped_checks
 from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.host import Actor, CallError, MemoryStore, method
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import health
-from callboard.server.hosts.views import namespace_status
+from callboard.server.hosts.views import build_namespace_status
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
@@ -145,7 +145,7 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
 
         async with host_of(replica, "leaves", Lamp):
             served = scraped()
-        unserved, status = scraped(), namespace_status("default", replica.state.native["default"], None)
+        unserved, status = scraped(), build_namespace_status("default", replica.state.native["default"], None)
         for flags, is_reported in (([], True), (["--retired=default/Lamp"], False)):
             assert ("No host serves Lamp" in (await callboard(replica, "doctor", *flags)).stdout) is is_reported
     assert lasting(served, unserved) - lasting(served) == {"CallboardNoHosts"}
@@ -157,7 +157,7 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
     joined_meanwhile = admin_pb2.Member(namespace="default", host=host_pb2.HostDescription(actor_types=["Lamp"]))
     assert not diagnose(evolve(found, members=[joined_meanwhile]))
     found.replies[""].namespaces[0].unserved_types.extend(map(str, range(99)))
-    assert not_examined(found)[-1].startswith("further actor types without hosts in namespace default")
+    assert list_skipped_checks(found)[-1].startswith("further actor types without hosts in namespace default")
 
 
 async def test_alerts_of_ill_hosts() -> None:
@@ -222,7 +222,7 @@ async def test_alerts_of_slow_disks_and_failing_work() -> None:
         well = metrics(cluster)
         for _ in range(2):
             await cluster.advance(10)
-            cluster.replicas["replica-1"].failing.failed("work", "no", passing=False)
+            cluster.replicas["replica-1"].failing.record_failure("work", "no", passing=False)
         assert lasting(metrics(cluster), minutes=1) == {"CallboardFailingWork"}
     syncs, seconds = (min(name for name in well if f"_log_{part}" in name) for part in ("syncs", "sync_seconds"))
     for each_s, alerts in ((0.09, set()), (0.11, {"CallboardDiskSlow"})):
@@ -269,6 +269,6 @@ async def test_slots_without_an_owner_are_reported_while_a_cordoned_host_serves_
         await callboard(replica, "cordon", stays)
         assert "no owner now" not in " ".join((await callboard(replica, "doctor")).stdout.split())
         await leaving.aclose()
-        assert namespace_status("default", replica.state.native["default"], None).unserved_types == ["Lamp"]
+        assert build_namespace_status("default", replica.state.native["default"], None).unserved_types == ["Lamp"]
         assert "no owner now" in " ".join((await callboard(replica, "doctor")).stdout.split())
         assert "cordoned or draining" in hosts[stays].client._explain_missing_owner("Lamp")

@@ -26,7 +26,7 @@ from structlog.testing import capture_logs
 
 from callboard.cli.files import write_durably
 from callboard.cli.main import main
-from callboard.cli.printing import moment, print_reply
+from callboard.cli.printing import format_timestamp, print_reply
 from callboard.consensus.interface import ReadFailed
 from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.protos.generated import admin_pb2
@@ -367,7 +367,7 @@ async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tm
             assert replica.state.last_backup_ms == 0, "a backup that nobody has does not count"
             made = json.loads((await callboard(replica, "backup", str(file), "-o", "json")).stdout)
             made_ms = replica.state.last_backup_ms
-            facts = {"made": moment(made_ms), "namespaces": 2, "members": 2, "native_members": 2}
+            facts = {"made": format_timestamp(made_ms), "namespaces": 2, "members": 2, "native_members": 2}
             assert facts.items() <= made.items()
             await no_device_and_no_link_is_replaced(replica, tmp_path)
         assert made.items() <= json.loads(CliRunner().invoke(main, ["inspect", str(file), "-o", "json"]).stdout).items()

@@ -24,8 +24,8 @@ from attrs import evolve
 from click.testing import CliRunner, Result
 
 from callboard.cli.doctor import host_rules as host_diagnosis
-from callboard.cli.doctor.command import _why_unanswered
-from callboard.cli.doctor.replica_rules import _id_of, earlier, is_serving, not_examined, verdict
+from callboard.cli.doctor.command import _classify_failure
+from callboard.cli.doctor.replica_rules import _guess_id, is_serving, list_recent_events, list_skipped_checks, summarize
 from callboard.cli.doctor.reports import Examination, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.consensus.interface import LinkCode
@@ -286,7 +286,7 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
         calling.remove(host.name)
         return evolve(host, unanswered=Unanswered.CLOSED)
 
-    for name, value in (("HOSTS_MAX", 3), ("HOSTS_AT_ONCE", 2), ("_health", health)):
+    for name, value in (("HOSTS_MAX", 3), ("HOSTS_AT_ONCE", 2), ("_fetch_health", health)):
         monkeypatch.setattr(f"callboard.cli.doctor.command.{name}", value)
     async with serving(evolve(memory_settings(), native=NativeSettings(slot_bits=4, handoff=PATIENT))) as replica:
         await callboard(replica, "namespace", "create", "carts")
@@ -340,7 +340,7 @@ def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_can
     replies = [admin_pb2.StatusReply(replica_id=f"r{n}", health=health, engine_needs=engine_needs) for n in range(size)]
     reports = [ReplicaReport("h:1", reply) for reply in replies[:answering]]
     reports += [ReplicaReport("h:2", is_down=number < down) for number in range(size - answering)]
-    said = verdict(Examination(reports, "no quorum"))
+    said = summarize(Examination(reports, "no quorum"))
     assert said.startswith("The cluster does not serve: " if is_known else "No quorum answered: ")
 
 
@@ -368,7 +368,7 @@ def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_resto
     )
     found = Examination([ReplicaReport("h:1", reply)], "no quorum")
     assert "restore" not in f"{reason} {diagnose(found)}"
-    assert "if the cluster is new" in verdict(found)
+    assert "if the cluster is new" in summarize(found)
 
 
 def test_the_failed_writes_of_a_former_leader_are_no_outage() -> None:
@@ -391,8 +391,8 @@ def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> 
 def test_a_replica_with_two_addresses_counts_once() -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
     found = Examination([ReplicaReport(f"{host}:1", reply) for host in "ab"], handoff=admin_pb2.HandoffReply())
-    assert not_examined(found) == ["replicas r2: --address does not name them"]
-    assert "Asked: 1 of 2 replicas" in verdict(found)
+    assert list_skipped_checks(found) == ["replicas r2: --address does not name them"]
+    assert "Asked: 1 of 2 replicas" in summarize(found)
 
 
 def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_it() -> None:
@@ -417,7 +417,7 @@ def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, role: 
     reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
     reply.health.refusals.add(caller=caller, reason="rejected", role=role, count=23)
     found = Examination([ReplicaReport("h:1", reply)])
-    assert (len(diagnose(found)), len(earlier(found))) == (is_finding, not is_finding)
+    assert (len(diagnose(found)), len(list_recent_events(found))) == (is_finding, not is_finding)
 
 
 def test_one_attempt_that_each_replica_has_refused_is_no_finding() -> None:
@@ -425,7 +425,7 @@ def test_one_attempt_that_each_replica_has_refused_is_no_finding() -> None:
     for reply in replies:
         reply.health.refusals.add(caller="host default/h1", reason="it has another store", role="host", count=1)
     found = Examination([ReplicaReport("h:1", reply) for reply in replies])
-    assert (len(diagnose(found)), len(earlier(found))) == (0, 1)
+    assert (len(diagnose(found)), len(list_recent_events(found))) == (0, 1)
 
 
 def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
@@ -433,7 +433,7 @@ def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
         reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
         reply.health.failing_work.append(f"{work}: etcd refused: database space exceeded")
         reply.health.epoch_writes_fail = work == "ConfirmEpoch"
-        assert verdict(Examination([ReplicaReport("h:1", reply)])).startswith(begin)
+        assert summarize(Examination([ReplicaReport("h:1", reply)])).startswith(begin)
 
 
 @pytest.mark.parametrize(
@@ -450,16 +450,16 @@ def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, com
 def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     found = Examination([ReplicaReport("h:1", reply)])
-    assert verdict(found).startswith("The cluster does not serve: no replica leads")
+    assert summarize(found).startswith("The cluster does not serve: no replica leads")
     assert [each.what[: len(begin)] for each in diagnose(found)] == [begin]
-    assert verdict(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster serves")
+    assert summarize(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster serves")
 
 
 @pytest.mark.parametrize(("leader", "begin"), [("r1", "The cluster serves"), ("r3", "Whether the cluster serves")])
 def test_a_quorum_does_not_show_that_hosts_reach_the_leader(leader: str, begin: str) -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leader=leader, peers_connected=["r3"]) for name in ("r1", "r2")]
     found = Examination([*(ReplicaReport(each.replica_id, each) for each in replies), ReplicaReport("r3")])
-    assert verdict(found).startswith(begin)
+    assert summarize(found).startswith(begin)
     assert is_serving(found) is (leader == "r1")
 
 
@@ -488,7 +488,7 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
     assert finding.what.startswith("The replicas belong to different clusters: r1 at h:1 to of-r1")
     alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
     found = Examination([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
-    assert not_examined(found) == ["replicas r2: --address does not name them"]
+    assert list_skipped_checks(found) == ["replicas r2: --address does not name them"]
 
 
 @pytest.mark.parametrize("needs", ["", "etcd"])
@@ -515,19 +515,21 @@ async def test_a_follower_reports_that_it_cannot_relay_hosts_to_a_leader_that_it
     contact = LeaderContact()
     for contact.address in ("", "r1:50099"):
         for _ in range(20):
-            assert not contact.lasting() or contact.address
-            contact.failed("Connection refused")
+            assert not contact.list_persistent() or contact.address
+            contact.record_failure("Connection refused")
             await asyncio.sleep(1)
-    assert contact.lasting() == ["relaying hosts to the leader: Connection refused (the leader advertises r1:50099)"]
-    contact.succeeded()
-    assert not contact.lasting()
+    assert contact.list_persistent() == [
+        "relaying hosts to the leader: Connection refused (the leader advertises r1:50099)"
+    ]
+    contact.record_success()
+    assert not contact.list_persistent()
 
 
 def test_doctor_says_what_it_has_seen_and_no_more() -> None:
     leader = ReplicaReport("r1:1", admin_pb2.StatusReply(replica_id="r1", leading=True))
     found = Examination([leader], handoff=admin_pb2.HandoffReply())
     well = HostReport("a", "h", "h:1", True, health=actors_pb2.HostHealth(has_lease=True), unanswered=None)
-    assert not_examined(evolve(found, lacks_members=True)) == ["all hosts: no replica listed them"]
+    assert list_skipped_checks(evolve(found, lacks_members=True)) == ["all hosts: no replica listed them"]
 
     empty = admin_pb2.StatusReply(replica_id="r1", leading=True)
     empty.namespaces.add(name="a")
@@ -541,9 +543,11 @@ def test_doctor_says_what_it_has_seen_and_no_more() -> None:
         assert "this computer" in finding.what
 
     lost = HostReport("a", "g", "g:1", False, departed=admin_pb2.HostDepartures(has_vanished=True))
-    assert verdict(evolve(found, hosts=[well, lost])).endswith("1 of 1 hosts answered. Besides, one host has vanished.")
+    assert summarize(evolve(found, hosts=[well, lost])).endswith(
+        "1 of 1 hosts answered. Besides, one host has vanished."
+    )
     silent = [ReplicaReport(f"{host}:1") for host in "xy"]
-    assert [_id_of(each, silent, {"r2": "x", "r3": "y"}) for each in silent] == ["r2", "r3"]
+    assert [_guess_id(each, silent, {"r2": "x", "r3": "y"}) for each in silent] == ["r2", "r3"]
     for losses in (FLAPS - 1, FLAPS):
         departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)] * losses)
         findings = diagnose(evolve(found, hosts=[evolve(well, departed=departed)]))
@@ -650,7 +654,7 @@ async def test_connection_errors_are_classified_by_code(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         error = StatusError(Code.UNAVAILABLE, text, failure=failure)
-        assert await _why_unanswered(f"127.0.0.1:{listener.getsockname()[1]}", error) is expected
+        assert await _classify_failure(f"127.0.0.1:{listener.getsockname()[1]}", error) is expected
 
 
 async def test_a_replica_reports_failing_epoch_writes_by_code() -> None:
@@ -658,7 +662,7 @@ async def test_a_replica_reports_failing_epoch_writes_by_code() -> None:
         for work in ("RaiseFences", "ConfirmEpoch"):
 
             def fail(work: str = work) -> bool:
-                replica.failing.failed(work, "no space", passing=False)
+                replica.failing.record_failure(work, "no space", passing=False)
                 return replica.failing.keeps_failing(work)
 
             await until(fail, "the failure persists")

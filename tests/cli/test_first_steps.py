@@ -19,8 +19,8 @@ from attrs import evolve
 from click.testing import CliRunner
 
 from callboard import __version__
-from callboard.cli.dependent import dependent
-from callboard.cli.dev_server import listens, say_farewells
+from callboard.cli.dependent import wrap_command
+from callboard.cli.dev_server import is_listening, say_farewells
 from callboard.cli.main import main
 from callboard.core.state.records import ReplicatedState
 from callboard.host import Host, MemoryStore
@@ -40,7 +40,7 @@ def running(folder: Path, *command: str, address: str = "", complains: str = "")
     """A Python program in `folder` that is ended by Ctrl-C, and whose standard error then matches `complains`."""
     environment = _environment(folder) | {"CALLBOARD_ADDRESS": address}
     process = subprocess.Popen(
-        dependent(sys.executable, *command),
+        wrap_command(sys.executable, *command),
         cwd=folder,
         env=environment,
         stdout=subprocess.PIPE,
@@ -137,7 +137,7 @@ def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
     assert "is dead, and the cluster knows it" in killed.stderr
 
     terminal = subprocess.Popen(
-        dependent(sys.executable, "-c", IN_A_TERMINAL, *command),
+        wrap_command(sys.executable, "-c", IN_A_TERMINAL, *command),
         cwd=shop,
         env=_environment(tmp_path),
         stdin=subprocess.PIPE,
@@ -234,8 +234,8 @@ async def test_a_host_that_stands_still_is_not_taken_for_dead() -> None:
     """`callboard dev` says farewell for hosts at whose addresses nobody listens."""
     with socket.create_server(("127.0.0.1", 0)) as frozen:  # accepts nothing
         address = f"127.0.0.1:{frozen.getsockname()[1]}"
-        assert await listens(address)
-    assert not await listens(address)
+        assert await is_listening(address)
+    assert not await is_listening(address)
 
 
 async def test_the_development_server_waits_for_no_port(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 from callboard.cli import dev_server, logs, query, replace_replica, resize
-from callboard.cli.dependent import dependent
+from callboard.cli.dependent import wrap_command
 from callboard.cli.main import main
 from callboard.cli.types import DurationMs
 from callboard.protos.generated import admin_pb2
@@ -26,13 +26,13 @@ from callboard.util.addresses import moved_text
 @pytest.mark.parametrize(
     ("module", "wait"),
     [
-        (resize, lambda: resize._awaiting({"timeout_ms": 1000, "addresses": ("a:1",)})),
+        (resize, lambda: resize._wait_for_successor({"timeout_ms": 1000, "addresses": ("a:1",)})),
         (replace_replica, lambda: replace_replica._await_quorum(("a:1",), {"timeout_ms": 1000}, time.monotonic())),
     ],
 )
 def test_a_command_asks_again_until_the_group_answers(module: Any, wait: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = Mock(side_effect=[query.UnknownError("no quorum")] * 2 + [admin_pb2.StatusReply(successor_name="group")])
-    monkeypatch.setattr(module, "ask", ask)
+    monkeypatch.setattr(module, "call_cluster", ask)
     monkeypatch.setattr(time, "sleep", Mock())
     wait()
     assert ask.call_count == 3
@@ -50,10 +50,10 @@ def test_resize_says_once_why_it_waits_and_does_not_wait_for_a_group_that_has_en
     first: object, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ended = admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited=moved_text(("b:1",)))
-    monkeypatch.setattr(resize, "ask", Mock(side_effect=[first, first, ended]))
+    monkeypatch.setattr(resize, "call_cluster", Mock(side_effect=[first, first, ended]))
     monkeypatch.setattr(time, "sleep", Mock())
     with pytest.raises(query.RefusedError, match="the group at a:1 has ended"):
-        resize._awaiting({"timeout_ms": 1000, "addresses": ("a:1",)})
+        resize._wait_for_successor({"timeout_ms": 1000, "addresses": ("a:1",)})
     assert capsys.readouterr().out == f"Waiting for the new group at a:1: {said}\n"
 
 
@@ -63,14 +63,14 @@ def test_resize_ends_nothing_before_each_new_address_has_answered(
     def ask(_: object, options: dict[str, Any]) -> admin_pb2.StatusReply:
         return admin_pb2.StatusReply(successor_name="another" if options["addresses"] == ("c:1",) else "new")
 
-    monkeypatch.setattr(resize, "ask", ask)
+    monkeypatch.setattr(resize, "call_cluster", ask)
     result = CliRunner().invoke(resize.resize, [str(tmp_path / "last"), "--yes", "--to=a:1,b:1,c:1"])
     assert "--to names replicas of two groups, one of them at c:1" in " ".join(result.output.split())
 
 
 async def test_a_command_takes_all_replies_of_a_stream() -> None:
     call = Mock(end_writing=AsyncMock(), read=AsyncMock(side_effect=[b"1", b"2", None]))
-    assert await query.stream("Backup", [], 60)(Mock(stream=lambda _: call)) == [b"1", b"2"]
+    assert await query.make_stream_call("Backup", [], 60)(Mock(stream=lambda _: call)) == [b"1", b"2"]
 
 
 @pytest.mark.parametrize("command", [["config", "check"], ["replica", "accept", "--data-dir=."]])
@@ -99,9 +99,9 @@ async def test_only_a_refused_connection_proves_that_a_host_is_dead(monkeypatch:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         monkeypatch.setattr(asyncio, "wait_for", lambda work, _: work)  # no time limit on a busy computer
-        assert not await dev_server.listens(address)
+        assert not await dev_server.is_listening(address)
     monkeypatch.setattr(asyncio, "open_connection", AsyncMock(side_effect=TimeoutError))
-    assert await dev_server.listens(address)
+    assert await dev_server.is_listening(address)
 
 
 def test_a_new_application_gets_the_folders_above_it_too(tmp_path: Path) -> None:
@@ -109,11 +109,11 @@ def test_a_new_application_gets_the_folders_above_it_too(tmp_path: Path) -> None
 
 
 def test_the_log_takes_fields_that_are_no_text() -> None:
-    assert logs._without_control_characters(None, "info", {"event": "e", "count": 3}) == {"event": "e", "count": 3}
+    assert logs._escape_control_characters(None, "info", {"event": "e", "count": 3}) == {"event": "e", "count": 3}
 
 
 def test_a_dependent_program_ignores_no_signal_because_python_does() -> None:
-    ran = subprocess.run(dependent("sh", "-c", "kill -PIPE $$; exit 0"), check=False)
+    ran = subprocess.run(wrap_command("sh", "-c", "kill -PIPE $$; exit 0"), check=False)
     assert ran.returncode == -signal.SIGPIPE
 
 

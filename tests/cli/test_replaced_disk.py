@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from callboard.cli.doctor.replica_rules import verdict
+from callboard.cli.doctor.replica_rules import summarize
 from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.cli.main import main
 from callboard.consensus.interface import LinkCode, LinkFailure
@@ -108,10 +108,10 @@ def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_i
             )
         reports.append(ReplicaReport(f"{own}:1", reply))
     found = Examination(reports, "no quorum")
-    assert "not counting r3" in verdict(found)
-    assert "callboard backup FILE --data-dir r2" in verdict(found)
+    assert "not counting r3" in summarize(found)
+    assert "callboard backup FILE --data-dir r2" in summarize(found)
     assert [each.remedy.endswith("or else your last backup.") for each in diagnose(found)] == [True]
-    assert "--data-dir r3" not in verdict(Examination(reports[2:], "no quorum"))
+    assert "--data-dir r3" not in summarize(Examination(reports[2:], "no quorum"))
 
 
 def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticket() -> None:
@@ -182,7 +182,9 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
         assert all(survivor in each.engine.status().never_met for each in lost)
         request = admin_pb2.StatusRequest(health=True)
         found = Examination([ReplicaReport("h:1", await each.admin.status(request)) for each in again], "no")
-        assert f"stop {survivor}, save its state with `callboard backup FILE --data-dir {directory}`" in verdict(found)
+        assert f"stop {survivor}, save its state with `callboard backup FILE --data-dir {directory}`" in summarize(
+            found
+        )
         assert [each.remedy.endswith("or else your last backup.") for each in diagnose(found)].count(True) == 2
 
         everybody = f"--address={','.join(f'127.0.0.1:{each.grpc_port}' for each in again)}"

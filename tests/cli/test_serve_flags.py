@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from callboard.cli import serve as serve_module
 from callboard.cli.main import main
 from callboard.server.dapr.sentry import KUBERNETES_TOKEN
-from callboard.server.leader_address import own_address
+from callboard.server.leader_address import resolve_own_address
 from callboard.server.settings import ServerSettings
 from callboard.transport.tls import TlsFiles
 
@@ -111,7 +111,7 @@ def test_tls_files_select_tls_and_all_addresses(started: list[ServerSettings]) -
     assert started[0].engine.tls == started[0].tls
     on_etcd = ("--engine=etcd", "--etcd-endpoints=[::1]:1", "--id=a", "--initial-cluster=a=10.0.0.1:8201")
     assert invoke("--tls-enabled", *files, *on_etcd).exit_code == 0
-    assert own_address(started[1], 50005) == "10.0.0.1:50005", "followers relay hosts to this address"
+    assert resolve_own_address(started[1], 50005) == "10.0.0.1:50005", "followers relay hosts to this address"
 
 
 def test_the_arguments_of_daprs_chart_ask_sentry_for_a_certificate(started: list[ServerSettings]) -> None:
@@ -130,7 +130,7 @@ def test_the_arguments_of_daprs_chart_ask_sentry_for_a_certificate(started: list
     assert str(sentry.identity("dapr-placement")) == "spiffe://cluster.local/ns/dapr-system/dapr-placement"
     assert (sentry.anchors, sentry.token) == (Path(anchors), KUBERNETES_TOKEN)
     assert started[0].listen_address == ""
-    certified = started[0].certified(TlsFiles(Path("ca"), Path("identity"), Path("identity")))
+    certified = started[0].with_certificates(TlsFiles(Path("ca"), Path("identity"), Path("identity")))
     assert certified.engine.tls == certified.tls
 
 
@@ -159,7 +159,7 @@ def test_where_a_replica_says_that_it_is_reached(
 ) -> None:
     result = invoke("--id=a", "--initial-cluster=a=10.0.0.1:8201", *arguments)
     assert result.exit_code == 0, result.output
-    assert own_address(started[0], 50005) == address
+    assert resolve_own_address(started[0], 50005) == address
 
 
 def test_dial_addresses_are_apart_from_identities(started: list[ServerSettings]) -> None:

@@ -11,7 +11,7 @@ from callboard.core.state.commands import CommitNativeBatch, CreateNativeNamespa
 from callboard.core.state.slot_records import Cause, Departure, HostHistory
 from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.core.state.versions import Policy
-from callboard.server.hosts.history import departures
+from callboard.server.hosts.history import list_departures
 from spec.model.history import History
 from tests.core.log_driver import Log, native
 
@@ -36,7 +36,7 @@ def test_the_history_is_that_of_the_model(steps: list[tuple[int, str, Cause | No
             if is_member or (cause is Cause.REMOVED and name in model.vanished(now_s)):
                 model.events.append((now_s, name, cause.value))
             log.add(CommitNativeBatch(1, "n", (), (Removal(name, incarnations.get(name, 0), cause),), at_s=now_s))
-        shown = {each.name: each for each in departures("n", log.state.native["n"], now_s)}
+        shown = {each.name: each for each in list_departures("n", log.state.native["n"], now_s)}
         assert {each for each, host in shown.items() if host.has_vanished} == model.vanished(now_s)
         for each in "ab":
             causes = [departure.cause for departure in shown[each].departures] if each in shown else []

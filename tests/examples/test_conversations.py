@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 from attrs import frozen
 
-from callboard.cli.dependent import dependent
+from callboard.cli.dependent import wrap_command
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, Cluster, PortLease, wait_until
 from tests.examples.loading import example
@@ -42,7 +42,7 @@ async def service(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ser
         environment = {**os.environ, **given, "PYTHONPATH": str(REPOSITORY / "impl")}
         state, folder = tmp_path_factory.mktemp("state"), str(REPOSITORY / "impl" / "examples" / "conversations")
         for port in lease.ports:
-            command = dependent(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", folder, f"--port={port}")
+            command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", folder, f"--port={port}")
             processes.append(subprocess.Popen(command, cwd=state, env=environment))  # noqa: ASYNC220
 
         async def answers() -> bool:
@@ -145,7 +145,7 @@ async def test_answers_of_minutes_go_on_through_two_deploys(monkeypatch: pytest.
 def test_a_web_server_ends_by_a_signal_also_while_its_host_waits_for_a_replica(tmp_path: Path) -> None:
     folder = str(REPOSITORY / "impl" / "examples" / "conversations")
     environment = {**os.environ, "CALLBOARD_ADDRESS": "127.0.0.1:1", "PYTHONPATH": str(REPOSITORY / "impl")}
-    command = dependent(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", folder, "--port=0")
+    command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", folder, "--port=0")
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         assert any("no replica takes this host" in line for line in process.stderr)

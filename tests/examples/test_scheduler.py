@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from callboard.cli.dependent import dependent
+from callboard.cli.dependent import wrap_command
 from callboard.host import ActorKey, Reminder, ReminderQuery
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import REPOSITORY, PortLease
@@ -89,7 +89,7 @@ async def test_its_commands_work(tmp_path: Path) -> None:
         }
 
         async def start(*arguments: str) -> asyncio.subprocess.Process:
-            command = dependent(sys.executable, str(PROGRAM), *arguments)
+            command = wrap_command(sys.executable, str(PROGRAM), *arguments)
             pipe = asyncio.subprocess.PIPE
             return await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=surroundings, stdout=pipe)
 

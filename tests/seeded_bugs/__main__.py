@@ -13,7 +13,7 @@ from functools import partial
 
 import click
 
-from callboard.cli.dependent import end_with
+from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS
 from tests.seeded_bugs.finders import FINDERS, Limits, missed, run_finders
 
@@ -29,7 +29,7 @@ def main(*, names: Sequence[str], finders: Sequence[str], examples: int, seeds: 
     """Exit code 1 if a finder does not find a bug that it has to find, or all look and some bug is found by nobody."""
     search = partial(run_finders, finders=finders or list(FINDERS), limits=Limits(examples, seeds), quick=quick)
     wrong: list[str] = []
-    with multiprocessing.get_context("spawn").Pool(jobs, end_with, (os.getpid(),)) as pool:
+    with multiprocessing.get_context("spawn").Pool(jobs, exit_with_parent, (os.getpid(),)) as pool:
         for name, row in pool.imap_unordered(search, names or BUGS):
             for finder, result in row.items():
                 if result != "-":

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from callboard.consensus.interface import Applied, NotApplied, OutcomeUnknown, ProposalError
 from callboard.core.state.slot_records import HandoffSettings, HostMark
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, logged
+from callboard.server.admin.changes import NOTHING_CHANGED, run_logged
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
@@ -185,5 +185,5 @@ async def test_the_leader_logs_each_change_that_may_have_happened(error: BaseExc
         raise error
 
     with capture_logs() as lines, pytest.raises(type(error)):
-        await logged("ada", change, admin_pb2.DeleteNamespaceRequest(name="shop"))
+        await run_logged("ada", change, admin_pb2.DeleteNamespaceRequest(name="shop"))
     assert [each["operator"] for each in lines] == ["ada"] * is_logged

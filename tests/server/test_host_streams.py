@@ -21,7 +21,7 @@ from callboard.host import Host, HostRefusedError, MemoryStore, Router
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.hosts import driver as native_runner
-from callboard.server.hosts.stream import HostStream, LeaderContact, LeaderRoute, ToHost
+from callboard.server.hosts.stream import HostSender, HostStream, LeaderContact, LeaderRoute
 from callboard.server.leader.epoch import NamespaceRefusedError
 from callboard.server.replica import Replica
 from callboard.server.settings import NativeSettings
@@ -107,8 +107,8 @@ async def test_tables_that_are_too_large_are_not_sent(replica: Replica, monkeypa
     async with host(replica, "h1") as joined:
         await until(lambda: joined.runner.connection.streams_ended > 0, "its stream ends")
         assert joined.view is None
-        await until(lambda: bool(replica.failing.lasting()), "it fails again")
-        assert "use fewer slot bits" in replica.failing.lasting()[0]
+        await until(lambda: bool(replica.failing.list_persistent()), "it fails again")
+        assert "use fewer slot bits" in replica.failing.list_persistent()[0]
         monkeypatch.undo()
         assert await joined.client.actor(Cart, "a").add() == 1
 
@@ -153,7 +153,7 @@ async def test_a_replica_without_a_leader_denies_no_namespace(
             watch = await streamed(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
             with pytest.raises(StatusError, match="no leader is known"):
                 await watch.read()
-            assert replica.unready() == "no leader is known: an election"
+            assert replica.explain_not_ready() == "no leader is known: an election"
 
 
 async def test_watches(replica: Replica) -> None:
@@ -220,7 +220,7 @@ async def test_nor_does_it_while_no_leader_is_known() -> None:
     said = host_pb2.HostMessage(hello=host_pb2.Hello(namespace="n", name="h2")).SerializeToString()
     call = SimpleNamespace(read=AsyncMock(return_value=said))
 
-    async def nobody_leads(_: host_pb2.Hello, _to_host: ToHost) -> LeaderRoute:
+    async def nobody_leads(_: host_pb2.Hello, _to_host: HostSender) -> LeaderRoute:
         await asyncio.Event().wait()
         raise AssertionError
 

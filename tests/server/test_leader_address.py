@@ -12,7 +12,7 @@ from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.state.records import LeaderService, ReplicatedState
 from callboard.host import MemoryStore
 from callboard.server.hosts.relay import RELAY
-from callboard.server.leader_address import UnknownLeaderAddressError, address_of
+from callboard.server.leader_address import UnknownLeaderAddressError, resolve_leader_address
 from callboard.server.settings import NativeSettings, ServerSettings
 from callboard.transport import Code
 from callboard.transport.identity import HostIdentity
@@ -28,15 +28,15 @@ ANNOUNCED = ReplicatedState(leader_service=LeaderService("r1", "r1.example:7000"
 
 
 def test_the_leader_is_dialled_where_it_announced() -> None:
-    assert address_of("r1", ANNOUNCED, OURS, 50005) == "r1.example:7000"
-    assert address_of("r3", ANNOUNCED, OURS, 50005) is None, "the address is that of an earlier leader"
+    assert resolve_leader_address("r1", ANNOUNCED, OURS, 50005) == "r1.example:7000"
+    assert resolve_leader_address("r3", ANNOUNCED, OURS, 50005) is None, "the address is that of an earlier leader"
     proxied = evolve(OURS, native=NativeSettings(replicas=(("r1", "proxy:1"),)))
-    assert address_of("r1", ANNOUNCED, proxied, 50005) == "proxy:1"
+    assert resolve_leader_address("r1", ANNOUNCED, proxied, 50005) == "proxy:1"
 
 
 def test_no_replica_relays_to_itself() -> None:
     with pytest.raises(UnknownLeaderAddressError, match="is this replica's own: set --advertise-address"):
-        address_of("r1", ANNOUNCED, evolve(OURS, advertise_host="r1.example"), 7000)
+        resolve_leader_address("r1", ANNOUNCED, evolve(OURS, advertise_host="r1.example"), 7000)
 
 
 async def test_followers_relay_to_the_leader_without_being_told_where_it_is(tmp_path: Path) -> None:

@@ -81,7 +81,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             assert host.runner.protocol.incarnation == member.incarnation
             await until(lambda: told[-1][0] == address, "callboard run would say farewell to the new group")
             moved = f"the cluster moved into another group of replicas: {address}"
-            assert former.unready() == moved
+            assert former.explain_not_ready() == moved
             refused = await callboard(former, "namespace", "create", "other")
             assert (refused.exit_code, moved in refused.output) == (3, True)
             examined = await callboard(former, "doctor")

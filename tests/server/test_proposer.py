@@ -81,7 +81,7 @@ async def test_a_command_that_was_given_up_has_no_effect_after_a_later_one() -> 
     await engine.start()
     limits = ProposalLimits(attempt_timeout_ms=1000, attempts_max=2, pause_ms=1)
     proposer = Proposer(engine, observe_latency_s=lambda _: None, limits=limits)
-    await proposer.unprotected(StartEpoch("only", "nonce"))
+    await proposer.propose_unprotected(StartEpoch("only", "nonce"))
     await proposer.open()
     engine.swallowing = True
     with pytest.raises(OutcomeUnknown):
@@ -113,12 +113,12 @@ async def test_a_command_that_no_entry_takes_is_an_error_the_second_time() -> No
         for size in range(2000, 2200):
             with pytest.raises(NotApplied, match="the limit is 1024"):
                 await proposer.propose(RemoveTombstones("shop", (1,) * size))
-            assert len(failing.lasting()) == (size > 2000)
+            assert len(failing.list_persistent()) == (size > 2000)
             await asyncio.sleep(0.1)
         assert [each["log_level"] for each in logs] == ["info", "error"]
-        assert "RemoveTombstones in namespace shop: the command has 2" in failing.lasting()[0]
+        assert "RemoveTombstones in namespace shop: the command has 2" in failing.list_persistent()[0]
         await proposer.propose(RemoveTombstones("shop", (1,)))
-    assert failing.lasting() == []
+    assert failing.list_persistent() == []
     assert logs[2]["event"] == "work succeeded after all"
 
 
@@ -126,10 +126,10 @@ async def test_a_command_that_no_entry_takes_is_an_error_the_second_time() -> No
 async def test_what_may_pass_by_itself_is_an_error_after_a_while() -> None:
     failing, since_s = FailingWork(), asyncio.get_running_loop().time()
     with capture_logs() as logs:
-        while not failing.lasting():
-            failing.failed("ConfirmEpoch", "not committed within 3000 ms", passing=True)
+        while not failing.list_persistent():
+            failing.record_failure("ConfirmEpoch", "not committed within 3000 ms", passing=True)
             await asyncio.sleep(3)
     assert asyncio.get_running_loop().time() - since_s == 18
     assert [each["log_level"] for each in logs] == ["info", "error"]
     await asyncio.sleep(10)
-    assert failing.lasting() == [], "nobody tries any more"
+    assert failing.list_persistent() == [], "nobody tries any more"

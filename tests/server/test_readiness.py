@@ -10,8 +10,8 @@ import aiohttp
 import pytest
 from attrs import evolve
 
-from callboard.cli.doctor.command import _health, doctor
-from callboard.cli.doctor.host_rules import host_findings
+from callboard.cli.doctor.command import _fetch_health, doctor
+from callboard.cli.doctor.host_rules import check_hosts
 from callboard.cli.doctor.reports import Examination, HostReport
 from callboard.host import HostSettings, MemoryStore, Policy
 from callboard.protos.generated import admin_pb2
@@ -52,14 +52,14 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
                 for status, text in (await probe(port, "/healthz"), await probe(port, "/readyz")):
                     assert (status, short in text) == (503, True)
             assert replica.metrics.registry.get_sample_value("callboard_failing_work") == 1
-            assert replica.health.file_problems() == [replica.failure()]
+            assert replica.health.list_file_problems() == [replica.failure()]
             (healthy,) = (each for each in host.metrics.collect() if each.name == "callboard_host_healthy")
             assert healthy.samples[0].value == 0
             asked = HostReport("default", "h1", host.address, is_member=True)
             flags = [f"--tls-ca-file={operator.ca}", f"--tls-cert-file={operator.certificate}"]
             flags.append(f"--tls-key-file={operator.key}")
-            report = await _health(asked, doctor.make_context("doctor", flags).params)
-            (finding,) = host_findings(Examination([], hosts=[report], handoff=admin_pb2.HandoffReply()))
+            report = await _fetch_health(asked, doctor.make_context("doctor", flags).params)
+            (finding,) = check_hosts(Examination([], hosts=[report], handoff=admin_pb2.HandoffReply()))
             assert "/healthz" in finding.remedy
 
 

@@ -38,7 +38,7 @@ async def test_an_expired_certificate_is_named_everywhere_and_remembered(
     async with serving(settings) as replica:
         host = host_of(replica, "h1", Cart, store=MemoryStore(), tls=expired)
         starting = asyncio.ensure_future(host.start())
-        await until(lambda: sum(each.count for each in replica.refused.of_last_day()) >= 3, "three refusals")
+        await until(lambda: sum(each.count for each in replica.refused.list_recent()) >= 3, "three refusals")
         assert f"refused 127.0.0.1: {refusal}" in caplog.text
         assert f"the certificate of host default/h1, {expired.certificate}, expired on" in caplog.text
         said = " ".join((await callboard(replica, "doctor", *flags)).output.split())
@@ -47,7 +47,7 @@ async def test_an_expired_certificate_is_named_everywhere_and_remembered(
 
         authority.write(tmp_path / "h1", H1)
         await starting
-        refused = [each.count for each in replica.refused.of_last_day()]
+        refused = [each.count for each in replica.refused.list_recent()]
         caplog.clear()
         said = " ".join((await callboard(replica, "doctor", *flags)).output.split())
         assert "1 of 1 hosts answered" in said
@@ -58,15 +58,15 @@ async def test_an_expired_certificate_is_named_everywhere_and_remembered(
         await host.kill()
         assert not [each for each in caplog.records if each.levelno >= logging.WARNING and "port" in each.message]
     async with serving(settings) as replica:
-        assert [each.count for each in replica.refused.of_last_day()] == refused
+        assert [each.count for each in replica.refused.list_recent()] == refused
 
 
 async def test_a_replica_remembers_the_newest_refusals_and_survives_a_damaged_list(tmp_path: Path) -> None:
     (tmp_path / "refused-callers").write_bytes(b"\xff" * 9)
     async with serving(on_disk(tmp_path)) as replica:
         for number in range(REFUSALS_KEPT + 1):
-            replica.refused.note(str(number), "x" * 10_000)
-    kept = RefusedCallers(replica.system.clock, replica.metrics.refused_callers, tmp_path).of_last_day()
+            replica.refused.record(str(number), "x" * 10_000)
+    kept = RefusedCallers(replica.system.clock, replica.metrics.refused_callers, tmp_path).list_recent()
     assert (len(kept), kept[0].caller, len(kept[0].reason)) == (REFUSALS_KEPT, "1", 500)
 
 

@@ -16,7 +16,7 @@ from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.hosts import service as native_service
 from callboard.server.hosts.driver import NativeRunner
 from callboard.server.hosts.relay import RELAY, Relay
-from callboard.server.hosts.stream import RelayedRoute, ToHost
+from callboard.server.hosts.stream import HostSender, RelayedRoute
 from callboard.server.settings import NativeSettings
 from callboard.testing import ActorTestCluster
 from callboard.transport import Code, Status, StreamCall
@@ -128,7 +128,7 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
         assert all(host.membership.get_contact()[0] for host in cluster.hosts.values()), "all are connected"
         monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 0)
         service._settings = evolve(service._settings, streams_max=len(service._sent_on))
-        cluster.processes[cluster.log.leader or ""].call(service._send_hosts_on)
+        cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
         assert len(service._sent_on) == service._settings.streams_max, "the oldest host is forgotten"
 
 
@@ -153,7 +153,7 @@ async def test_a_relay_dials_again_when_its_connection_to_the_leader_has_fallen_
 
         async def is_answered() -> bool:
             """Whether the leader answers a host that waits for 2 s, here by a refusal."""
-            to_host, said = ToHost(cast("Any", None)), host_pb2.Hello(namespace="default")
+            to_host, said = HostSender(cast("Any", None)), host_pb2.Hello(namespace="default")
             route = await service._attach(said, to_host)
             assert isinstance(route, RelayedRoute)
             route.send(host_pb2.HostMessage(hello=said), by_relay=False)

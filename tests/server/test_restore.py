@@ -261,7 +261,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
         async with asyncio.timeout(DEADLINE_S):
             await joining
         assert list(target.state.native["carts"].members) == ["h1"]
-        assert target.unready() is None
+        assert target.explain_not_ready() is None
         assert (await target.admin.restorer.restore(content, 0)).generation == backup.generation + 5
         assert list(target.state.native["carts"].members) == ["h1"], "a repetition changed something"
     async with serving(settings) as target:
@@ -270,7 +270,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
 
 async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:
     """Every way into the state is shut, and says why."""
-    assert str(replica.unready()).startswith(reason)
+    assert str(replica.explain_not_ready()).startswith(reason)
     assert replica.leads()
     assert replica.metrics.registry.get_sample_value("callboard_leading") == 0, "so that CallboardNoLeader fires"
     async with sidecar(replica.grpc_port) as hand:

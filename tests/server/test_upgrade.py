@@ -11,7 +11,7 @@ import pytest
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.cli.doctor.replica_rules import diagnose, verdict
+from callboard.cli.doctor.replica_rules import diagnose, summarize
 from callboard.cli.doctor.reports import Examination, ReplicaReport
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import ProposalError
@@ -57,7 +57,7 @@ async def test_the_leader_waits_for_the_last_replica_and_names_it(
         )
 
         async def upgraded(replica: Replica) -> None:
-            replica.settings = evolve(replica.settings, feature_level=PRESENT + 1)
+            replica.upgrade._settings = evolve(replica.settings, feature_level=PRESENT + 1)
             replica.upgrade.known = PRESENT + 1
             replica.upgrade._waiting.after_s = 0
             await replica.upgrade.run()
@@ -70,10 +70,12 @@ async def test_the_leader_waits_for_the_last_replica_and_names_it(
                     tasks.create_task(upgraded(replica))
                 await until(lambda: any("feature_level" in line for line in lines), "the leader waits, or raises")
                 assert "raised the feature level" not in [line["event"] for line in lines]
-                await until(lambda: others[0].upgrade.awaited() == (PRESENT + 1, [name]), "only the last is awaited")
+                await until(
+                    lambda: others[0].upgrade.find_pending() == (PRESENT + 1, [name]), "only the last is awaited"
+                )
                 found = await examined(replicas)
                 assert any(each.what.endswith(f"know it, and waits for {name}.") for each in diagnose(found))
-                assert "3 of 3 replicas answered" in verdict(found)
+                assert "3 of 3 replicas answered" in summarize(found)
                 with pytest.raises(ProposalError, match=f"the backup has feature level {PRESENT + 1}"):
                     await others[0].admin.restorer.restore(encode_state(ReplicatedState(feature_level=PRESENT + 1)), 0)
                 assert {each.state.feature_level for each in replicas} == {PRESENT}
@@ -92,6 +94,6 @@ async def test_a_report_counts_only_for_a_while(monkeypatch: pytest.MonkeyPatch)
         for follower in followers:
             follower.upgrade.known = PRESENT + 1
             await follower.upgrade._report()
-        assert leader.upgrade.awaited() == (PRESENT + 1, [])
+        assert leader.upgrade.find_pending() == (PRESENT + 1, [])
         await cluster.advance(upgrade.REPORT_COUNTS_MS)
-        assert leader.upgrade.awaited() == (PRESENT + 1, names)
+        assert leader.upgrade.find_pending() == (PRESENT + 1, names)

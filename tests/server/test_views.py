@@ -28,11 +28,11 @@ from callboard.server.console.web import ConsoleWeb
 from callboard.server.failing_work import FailingWork
 from callboard.server.hosts import views as native_views
 from callboard.server.hosts.driver import NativeRunner
-from callboard.server.hosts.history import recent_losses
-from callboard.server.logs import GatheredLog
+from callboard.server.hosts.history import list_recent_losses
+from callboard.server.logs import BatchedLog
 from callboard.server.refused_callers import RefusedCallers
 from callboard.server.replica import Replica
-from callboard.server.requests import decoded
+from callboard.server.requests import decode_message
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.virtual_time import advance
@@ -81,13 +81,13 @@ async def test_the_console_names_each_change_once_and_keeps_a_view_for_a_moment(
 async def test_slots_wait_in_the_table_of_their_own_actor_type() -> None:
     namespace = (await leader_of("a")).state.native["first"]
     namespace, waiting = evolve(namespace, rights={}), [Waiting("Cart", 3, 2, 1, 1, 0, ())]
-    assert [view._table(namespace, kind, waiting)["waiting"] for kind in ("Cart", "Lamp")] == [[3, 4], []]
+    assert [view._render_table(namespace, kind, waiting)["waiting"] for kind in ("Cart", "Lamp")] == [[3, 4], []]
 
 
 async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner() -> None:
     leader = await leader_of("a", "b", "c")
     namespace = leader.state.native["first"]
-    assert [each.name for each in native_views.members("first", namespace, None, after="b")] == ["c"]
+    assert [each.name for each in native_views.list_members("first", namespace, None, after="b")] == ["c"]
     await change(leader, removals=tuple(Removal(each.name, each.incarnation) for each in namespace.members.values()))
     assert native_views.lookup(evolve(leader.state.native["first"], rights={}), "Cart", "x")[1:] == (None, False)
 
@@ -103,9 +103,9 @@ async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:
 
 async def test_a_request_is_refused_for_its_own_fault() -> None:
     with pytest.raises(StatusError, match="malformed message"):
-        decoded(admin_pb2.MarkHostRequest, b"\xff")
+        decode_message(admin_pb2.MarkHostRequest, b"\xff")
     with pytest.raises(StatusError, match="host"):
-        decoded(admin_pb2.MarkHostRequest, admin_pb2.MarkHostRequest(host="h" * 1000).SerializeToString())
+        decode_message(admin_pb2.MarkHostRequest, admin_pb2.MarkHostRequest(host="h" * 1000).SerializeToString())
     with pytest.raises(StatusError, match="host a and labels are both given"):
         await (await leader_of("a")).admin.changes.mark_host(
             admin_pb2.MarkHostRequest(namespace="first", host="a", labels={"zone": "z"}, cordoned=True)
@@ -123,16 +123,16 @@ async def test_a_request_is_refused_for_its_own_fault() -> None:
 def test_a_replica_without_a_leader_says_what_it_waits_for(connected: tuple[str, ...], text: str) -> None:
     settings = ServerSettings(replica_id="a", engine=PysyncobjSettings(peers=tuple(Peer(n, n, 1) for n in "abc")))
     status = EngineStatus("", "a", Leadership(None, 1, is_local=False), 0, 0, durable=True, peers_connected=connected)
-    assert health.awaited(settings, status) == text
+    assert health.explain_missing_leader(settings, status) == text
 
 
 async def test_the_log_has_each_kind_of_failing_work_and_counts_what_many_hosts_do() -> None:
     failing, logger = FailingWork(), Mock()
-    gathered = GatheredLog(logger)
+    gathered = BatchedLog(logger)
     with capture_logs():
         for _ in range(3):
             for work in ("one", "two"):
-                failing.failed(work, "too large", passing=False)
+                failing.record_failure(work, "too large", passing=False)
                 gathered.info("closed", host=work)
             await asyncio.sleep(0.3)
         await asyncio.sleep(0.2)
@@ -150,7 +150,7 @@ def test_an_observer_that_raises_harms_neither_the_state_nor_other_observers() -
 
 
 def test_a_host_that_an_operator_has_removed_has_no_recent_losses() -> None:
-    assert recent_losses(admin_pb2.HostDepartures(departures=[admin_pb2.Departure(cause=Cause.REMOVED)])) == []
+    assert list_recent_losses(admin_pb2.HostDepartures(departures=[admin_pb2.Departure(cause=Cause.REMOVED)])) == []
 
 
 @pytest.mark.parametrize("only_here", [False, True])
@@ -170,13 +170,13 @@ async def test_a_leader_ends_its_epoch_once_if_a_proposal_shows_that_it_has_to(o
 def test_a_replica_counts_each_refusal_of_a_caller_once() -> None:
     refused = RefusedCallers(Mock(wall_ms=lambda: 0), Mock(), None)
     for _ in range(3):
-        refused.note("a", "expired")
-    assert [each.count for each in refused.of_last_day()] == [3]
+        refused.record("a", "expired")
+    assert [each.count for each in refused.list_recent()] == [3]
 
 
 def test_links_keep_a_certificate_of_their_own_beside_that_of_sentry() -> None:
     own, certified = Mock(), Mock()
-    settings = ServerSettings(sentry=Mock(), engine=PysyncobjSettings(tls=own)).certified(certified)
+    settings = ServerSettings(sentry=Mock(), engine=PysyncobjSettings(tls=own)).with_certificates(certified)
     assert (settings.tls, settings.engine.tls) == (certified, own)
 
 

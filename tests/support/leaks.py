@@ -9,7 +9,7 @@ from typing import Any
 
 SURROUNDINGS = ("callboard.testing.", "callboard.testing.network", "callboard.testing.links")
 """The modules of the simulated log and network, which no test stops."""
-LINGERING = ("TurnExecutor._check_ended", "GatheredLog._write", "NativeRunner._take_repeated")
+LINGERING = ("TurnExecutor._check_ended", "BatchedLog._write", "NativeRunner._take_repeated")
 """Timers that nobody keeps: they fire once and soon, and then do nothing or write a last line of the log."""
 PATIENCE_S = 30
 """For a task that is ending. Only a task that stays reaches it."""

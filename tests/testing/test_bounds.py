@@ -244,7 +244,7 @@ async def test_a_relay_gathers_messages_briefly_and_ends_when_too_many_wait(monk
         written.append(len(relays_pb2.Parts.FromString(message).parts))
         await reads.wait()
 
-    ended = asyncio.ensure_future(relay_call.first_status(writer.run(write), writer.full()))
+    ended = asyncio.ensure_future(relay_call.wait_first_status(writer.run(write), writer.full()))
     reads.set()
     for waits_s in ((0.04, 0.02, 0.04), (0.02, 0.04, 0.04), (0.04, 0.04, 0.02)):
         for within_s in waits_s:
@@ -277,7 +277,7 @@ async def test_a_leader_sends_few_hosts_on_in_a_second(monkeypatch: pytest.Monke
         await cluster.advance(2000)
         assert len(service._host_streams) > 1
         monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 0)
-        cluster.processes[cluster.log.leader or ""].call(service._send_hosts_on)
+        cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
         assert len(service._sent_on) == 1
         await cluster.advance(1001)
         assert len(service._sent_on) == 2
@@ -328,9 +328,9 @@ async def test_few_troubles_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     logged = [refusals.is_due(caller, "", now_s) for now_s, caller in enumerate("ababcba")]
     assert logged == [True, True, False, False, True, False, True]
     for name in "aabbcc":
-        work.failed(name, "no", passing=False)
+        work.record_failure(name, "no", passing=False)
         await advance(10)
-    assert work.lasting() == ["b: no", "c: no"]
+    assert work.list_persistent() == ["b: no", "c: no"]
 
 
 def test_a_drawn_generation_follows_the_last_one_of_a_store() -> None:

@@ -13,16 +13,24 @@ import click
 from attrs import asdict, evolve
 
 from callboard.cli.files import is_standard_output, require_unused, write_durably
-from callboard.cli.printing import console, json_names, listed, moment, print_facts, table_of, warn
+from callboard.cli.printing import (
+    build_table,
+    format_names,
+    format_timestamp,
+    make_console,
+    print_facts,
+    to_json_keys,
+    warn,
+)
 from callboard.cli.query import (
     RefusedError,
     UnknownError,
-    ask,
+    call_cluster,
+    make_stream_call,
+    make_unary_call,
     output_option,
     query_options,
     require_one_cluster,
-    stream,
-    unary,
 )
 from callboard.cli.replace_replica import replace as replace_running
 from callboard.cli.types import Decorator, ReplicaId
@@ -41,7 +49,7 @@ from callboard.server.state_machine import ReplicatedStateMachine
 STANDARD_STREAM = Path("-")
 
 
-def _data_dir(text: str = "Data directory of a stopped replica.") -> Decorator:
+def _make_data_dir_option(text: str = "Data directory of a stopped replica.") -> Decorator:
     return click.option("--data-dir", required=True, type=click.Path(path_type=Path), help=text)
 
 
@@ -62,7 +70,7 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
         require_unused(file)
     if data_dir is None:
         require_one_cluster(options, f"{file} was not written")
-    content, state = fetch_backup(options) if data_dir is None else _salvaged(data_dir)
+    content, state = fetch_backup(options) if data_dir is None else _salvage(data_dir)
     if not state.namespaces and not state.native:
         source = data_dir or "the cluster"
         raise RefusedError(f"{source} has no namespaces: there is nothing to back up, and {file} was not written")
@@ -72,7 +80,7 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
     else:
         write_durably(file, content)
         if not is_standard_output(file):  # the facts would become a part of the backup
-            print_facts(f"backup in {file}", {"bytes": len(content), **_facts(state)}, output)
+            print_facts(f"backup in {file}", {"bytes": len(content), **_describe_backup(state)}, output)
     if data_dir is not None:
         warn(
             "the newest changes may be lost: this replica may have missed them.\n"
@@ -87,7 +95,7 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
         _record(state, options)
 
 
-def _salvaged(data_dir: Path) -> tuple[bytes, ReplicatedState]:
+def _salvage(data_dir: Path) -> tuple[bytes, ReplicatedState]:
     """Return the backup of a stopped replica, as bytes and decoded. Raises RefusedError."""
     replayed = ReplicatedStateMachine()
     try:
@@ -115,7 +123,7 @@ def _record(state: ReplicatedState, options: dict[str, Any]) -> None:
     """Report a stored backup to the cluster. Not before it is stored: a job that fails has to set off the alert."""
     request = admin_pb2.RecordBackupRequest(made_ms=state.last_backup_ms)
     try:
-        ask(unary("RecordBackup", request, admin_pb2.ChangeReply, options), options)
+        call_cluster(make_unary_call("RecordBackup", request, admin_pb2.ChangeReply, options), options)
     except (RefusedError, UnknownError) as error:
         warn(f"the backup is complete, but the cluster may not count it as its last one: {error.message}")
 
@@ -123,8 +131,10 @@ def _record(state: ReplicatedState, options: dict[str, Any]) -> None:
 def fetch_backup(
     options: dict[str, Any], request: admin_pb2.BackupRequest | None = None
 ) -> tuple[bytes, ReplicatedState]:
-    """Return a backup, as bytes and decoded. Raises what `ask` does."""
-    chunks = ask(stream("Backup", [request or admin_pb2.BackupRequest()], options["timeout_ms"]), options)
+    """Return a backup, as bytes and decoded. Raises what `call_cluster` does."""
+    chunks = call_cluster(
+        make_stream_call("Backup", [request or admin_pb2.BackupRequest()], options["timeout_ms"]), options
+    )
     content = b"".join(admin_pb2.BackupChunk.FromString(chunk).content for chunk in chunks)
     try:
         return content, decode_state(content)
@@ -143,11 +153,11 @@ def _read_backup(file: Path) -> tuple[bytes, ReplicatedState]:
         raise RefusedError(f"{file}: {error}") from None
 
 
-def _facts(state: ReplicatedState) -> dict[str, int | str]:
+def _describe_backup(state: ReplicatedState) -> dict[str, int | str]:
     """Describe a backup. Native hosts are counted apart: a restore does not bring them back, they join again."""
     native_hosts = sum(len(native.members) for native in state.native.values())
     return {
-        "made": moment(state.last_backup_ms),
+        "made": format_timestamp(state.last_backup_ms),
         "namespaces": len(state.namespaces) + len(state.native),
         "members": sum(len(namespace.members) for namespace in state.namespaces.values()) + native_hosts,
         "native members (hosts in Python)": native_hosts,
@@ -160,7 +170,7 @@ def _facts(state: ReplicatedState) -> dict[str, int | str]:
     }
 
 
-def _mark_text(mark: HostMark) -> str:
+def _format_mark(mark: HostMark) -> str:
     orders = {"cordoned": mark.cordoned, "draining": mark.draining, f"weight {mark.weight}": mark.weight is not None}
     return f"{mark.name} ({', '.join(order for order, is_given in orders.items() if is_given)})"
 
@@ -174,7 +184,7 @@ def inspect(file: Path, output: str) -> None:
     `-` stands for standard input. Exit code 1 if the file is damaged, or needs a newer callboard.
     """
     content, state = _read_backup(file)
-    facts = {"bytes": len(content), **_facts(state)}
+    facts = {"bytes": len(content), **_describe_backup(state)}
     namespaces = []
     for name, each in sorted((state.namespaces | state.native).items()):
         marks = state.native[name].marks if name in state.native else {}
@@ -182,15 +192,18 @@ def inspect(file: Path, output: str) -> None:
         if output == "json":
             row |= {"marked": list(marks), "marks": [asdict(mark) for mark in marks.values()]}
         else:
-            row |= {"marked": [_mark_text(mark) for mark in marks.values()]}
+            row |= {"marked": [_format_mark(mark) for mark in marks.values()]}
         namespaces.append(row | {"hosts": sorted(each.members)})
     if output == "json":
-        click.echo(json.dumps({**json_names(facts), "by_namespace": namespaces}))
+        click.echo(json.dumps({**to_json_keys(facts), "by_namespace": namespaces}))
         return
     print_facts(f"{file} is whole", facts, output)
     if namespaces:
-        rows = [{key: listed(it) if isinstance(it, list) else str(it) for key, it in row.items()} for row in namespaces]
-        console().print("", table_of(rows), sep="\n")
+        rows = [
+            {key: format_names(it) if isinstance(it, list) else str(it) for key, it in row.items()}
+            for row in namespaces
+        ]
+        make_console().print("", build_table(rows), sep="\n")
 
 
 @click.command()
@@ -210,13 +223,13 @@ def restore(file: Path, at_least_generation: int, output: str, **options: Any) -
     require_one_cluster(options)
     state, reply = restore_from(file, options, at_least_generation)
     title = "nothing changed" if reply.restored_before else f"restored {file}"
-    print_facts(title, {**_facts(state), "generation": reply.generation}, output)
+    print_facts(title, {**_describe_backup(state), "generation": reply.generation}, output)
     if reply.restored_before:
         warn(f"this cluster was restored from {file} before. {TO_AN_EMPTY_CLUSTER}.")
     elif hosts := [f"{name}/{host}" for name, native in state.native.items() for host in native.members]:
         warn(
             "the cluster does not miss a host that never joins again.\n"
-            f"The backup had {listed(hosts)}.\n"
+            f"The backup had {format_names(hosts)}.\n"
             "Compare `callboard members` with `callboard inspect FILE -o json`."
         )
 
@@ -225,7 +238,7 @@ def restore_from(
     file: Path, options: dict[str, Any], at_least_generation: int = 0, successor: str = ""
 ) -> tuple[ReplicatedState, admin_pb2.RestoreReply]:
     """Restore a backup. Return its state, and the reply of the leader. `successor`: the only group that may
-    take the backup. Raises what `ask` does."""
+    take the backup. Raises what `call_cluster` does."""
     content, state = _read_backup(file)
     if not state.namespaces and not state.native and not successor:
         raise RefusedError(f"{file} has no namespaces: there is nothing to restore")
@@ -235,7 +248,7 @@ def restore_from(
     ]
     chunks[0].at_least_generation, chunks[0].successor = at_least_generation, successor
     # A restore takes longer than other commands.
-    replies = ask(stream("Restore", chunks, max(options["timeout_ms"], 60_000)), options)
+    replies = call_cluster(make_stream_call("Restore", chunks, max(options["timeout_ms"], 60_000)), options)
     return state, admin_pb2.RestoreReply.FromString(replies[0])
 
 
@@ -257,7 +270,7 @@ def replica() -> None:
 
 
 @contextlib.contextmanager
-def _one_line() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except EngineError as error:
@@ -274,34 +287,34 @@ def _read_ticket(file: Path) -> replace.Ticket:
 
 
 @replica.command("ticket")
-@_data_dir()
+@_make_data_dir_option()
 @click.option("--id", "replica_id", type=ReplicaId(), required=True, help="The replica whose directory was lost.")
 def replica_ticket(data_dir: Path, replica_id: str) -> None:
     """Print the ticket that all replicas have to agree on. Changes nothing."""
-    with _one_line():
+    with _translate_errors():
         click.echo(replace.encode_ticket(replace.make_ticket(data_dir, replica_id)))
 
 
 @replica.command("accept")
-@_data_dir()
+@_make_data_dir_option()
 @click.argument("ticket", type=click.Path(path_type=Path))
 def replica_accept(data_dir: Path, ticket: Path) -> None:
     """Let a stopped replica refuse the lost directory from now on."""
-    with _one_line():
+    with _translate_errors():
         decided = _read_ticket(ticket)
         changed = replace.accept(data_dir, decided)
     click.echo(f"{data_dir}: {'accepted' if changed else 'had accepted before'} peer set {decided.peer_set}")
 
 
 @replica.command("create")
-@_data_dir("The new data directory: missing, empty, or one that the replica has made by itself.")
+@_make_data_dir_option("The new data directory: missing, empty, or one that the replica has made by itself.")
 @click.argument("ticket", type=click.Path(path_type=Path))
 def replica_create(data_dir: Path, ticket: Path) -> None:
     """Create the new directory of the replica that the ticket names.
 
     The other replicas admit only the first directory of a ticket that they meet. Another lost disk needs a new ticket.
     """
-    with _one_line():
+    with _translate_errors():
         decided = _read_ticket(ticket)
         replace.create_directory(data_dir, decided)
     click.echo(f"{data_dir}: ready for replica {decided.replica_id} in peer set {decided.peer_set}")

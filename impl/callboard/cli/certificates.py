@@ -61,9 +61,9 @@ class Authority:
         if isinstance(owner, ReplicaIdentity | HostIdentity):
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
         builder = (
-            _builder(str(owner), key, end, may_issue=False)
+            _make_builder(str(owner), key, end, may_issue=False)
             .issuer_name(self.certificate.subject)
-            .add_extension(x509.SubjectAlternativeName([_general_name(each) for each in names]), critical=False)
+            .add_extension(x509.SubjectAlternativeName([_parse_general_name(each) for each in names]), critical=False)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
         )
@@ -101,29 +101,29 @@ def certificates(  # noqa: PLR0917 - one parameter per option
     stay as they are. All options but --days can be repeated.
     """
     owners: dict[str, Owner] = {title: ReplicaIdentity(frozenset({title})) for title in replicas}
-    owners |= {title: HostIdentity(*_parts("--host", title)) for title in hosts}
-    wanted = {owner: set(owner.names) for owner in _checked(owners.values())}
+    owners |= {title: HostIdentity(*_split_name("--host", title)) for title in hosts}
+    wanted = {owner: set(owner.names) for owner in _validate_owners(owners.values())}
     for text in addresses:
         title, _, address = text.partition("=")
         if title not in owners or not address:
             raise click.UsageError(f"--address {text!r} is not of the form OWNER=ADDRESS with a --replica or --host")
-        _general_name(address)
+        _parse_general_name(address)
         if address.lower().removesuffix(".").rpartition(".")[2] == DOMAIN:
             raise click.UsageError(f"--address {text!r}: names that end in {DOMAIN} are identities: use another name")
         wanted[owners[title]].add(address)
-    others = [ClientIdentity(*_parts("--client", title)) for title in clients], map(OperatorIdentity, operators)
-    wanted |= {owner: set(owner.names) for kind in others for owner in _checked(kind)}
+    others = [ClientIdentity(*_split_name("--client", title)) for title in clients], map(OperatorIdentity, operators)
+    wanted |= {owner: set(owner.names) for kind in others for owner in _validate_owners(kind)}
     if not wanted:
         raise click.UsageError("name at least one --replica, --host, --client or --operator")
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        authority = _authority(directory / "ca")
+        authority = _ensure_authority(directory / "ca")
         for owner, names in wanted.items():
-            stem = _stem(directory, owner)
-            if _is_there(stem, names):
+            stem = _build_stem(directory, owner)
+            if _exists(stem, names):
                 continue
             authority.issue(stem, owner, sorted(names), days)
-        usages = [_usage(directory, owner) for owner in wanted]
+        usages = [_format_usage(directory, owner) for owner in wanted]
     except OSError as error:
         raise click.ClickException(f"cannot use {error.filename or directory}: {error.strerror}") from None
     click.echo(f"Who has {directory / 'ca.key'} can become an operator. No process needs it.")
@@ -133,14 +133,14 @@ def certificates(  # noqa: PLR0917 - one parameter per option
         click.echo("\nGive each `callboard serve` also --initial-cluster, with the addresses of all replicas.")
 
 
-def _parts(flag: str, title: str) -> tuple[str, str]:
+def _split_name(flag: str, title: str) -> tuple[str, str]:
     namespace, _, name = title.partition("/")
     if not namespace or not name:
         raise click.UsageError(f"{flag} {title!r} is not of the form NAMESPACE/NAME")
     return namespace, name
 
 
-def _checked(owners: Iterable[Owner]) -> list[Owner]:
+def _validate_owners(owners: Iterable[Owner]) -> list[Owner]:
     """Check that all names fit a certificate. Raises click.UsageError."""
     found = list(owners)
     try:
@@ -151,12 +151,12 @@ def _checked(owners: Iterable[Owner]) -> list[Owner]:
     return found
 
 
-def _stem(directory: Path, owner: Owner) -> Path:
+def _build_stem(directory: Path, owner: Owner) -> Path:
     """Return the path of the owner's files, without .key and .pem."""
     return directory / owner.names[-1].removesuffix(f".{DOMAIN}")
 
 
-def _is_there(stem: Path, names: set[str]) -> bool:
+def _exists(stem: Path, names: set[str]) -> bool:
     """Whether the certificate exists. Raises click.ClickException if it lacks a name, or one of its files."""
     file, key = Path(f"{stem}.pem"), Path(f"{stem}.key")
     for there, missing in ((file, key), (key, file)):
@@ -174,7 +174,7 @@ def _is_there(stem: Path, names: set[str]) -> bool:
     return True
 
 
-def _authority(stem: Path) -> Authority:
+def _ensure_authority(stem: Path) -> Authority:
     """Read the authority, or make it if there is none. Raises OSError and click.ClickException."""
     files = Path(f"{stem}.pem"), Path(f"{stem}.key")
     if any(file.exists() for file in files):
@@ -189,18 +189,20 @@ def _authority(stem: Path) -> Authority:
     key = ec.generate_private_key(ec.SECP256R1())
     end = dt.datetime.now(dt.UTC) + dt.timedelta(AUTHORITY_DAYS)
     name = f"callboard authority {secrets.token_hex(4)}"
-    certificate = _builder(name, key, end, may_issue=True).issuer_name(_common_name(name)).sign(key, hashes.SHA256())
+    certificate = (
+        _make_builder(name, key, end, may_issue=True).issuer_name(_make_common_name(name)).sign(key, hashes.SHA256())
+    )
     _write(stem, certificate, key)
     return Authority(certificate, key)
 
 
-def _builder(
+def _make_builder(
     name: str, key: ec.EllipticCurvePrivateKey, end: dt.datetime, *, may_issue: bool
 ) -> x509.CertificateBuilder:
     usages = {"key_cert_sign", "crl_sign"} if may_issue else {"digital_signature"}
     return (
         x509.CertificateBuilder()
-        .subject_name(_common_name(name))
+        .subject_name(_make_common_name(name))
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         # Some processes have slow clocks.
@@ -212,11 +214,11 @@ def _builder(
     )
 
 
-def _common_name(text: str) -> x509.Name:
+def _make_common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])
 
 
-def _general_name(name: str) -> x509.GeneralName:
+def _parse_general_name(name: str) -> x509.GeneralName:
     """Convert an IP address or a DNS name. Raises click.UsageError for anything else."""
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
@@ -234,9 +236,9 @@ def _write(stem: Path, certificate: x509.Certificate, key: ec.EllipticCurvePriva
             file.write(content)
 
 
-def _usage(directory: Path, owner: Owner) -> str:
+def _format_usage(directory: Path, owner: Owner) -> str:
     """Return the command or the Python code that uses the owner's files."""
-    stem = _stem(directory, owner)
+    stem = _build_stem(directory, owner)
     files = [f"{directory / 'ca'}.pem", f"{stem}.pem", f"{stem}.key"]
     end = x509.load_pem_x509_certificate(Path(files[1]).read_bytes()).not_valid_after_utc
     lines = [f"{owner}, until {end:%Y-%m-%d}:"]

@@ -43,7 +43,7 @@ def read_config(context: click.Context, _parameter: click.Parameter, file: Path 
         assert parameter.name is not None
         if parameter.name in values:
             raise click.UsageError(f"{file}: {key} is given twice, under two names")
-        text = _text(value)
+        text = _format_value(value)
         if isinstance(parameter.type, click.Path) and text.startswith("~"):
             raise click.UsageError(f"{file}: {key} = {text!r}: only a shell expands ~, so write the whole path")
         try:
@@ -57,14 +57,14 @@ def read_config(context: click.Context, _parameter: click.Parameter, file: Path 
     return file
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     """Convert a value of TOML to the text of a flag."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, list):
-        return ",".join(map(_text, value))
+        return ",".join(map(_format_value, value))
     if isinstance(value, dict):
-        return ",".join(f"{name}={_text(each)}" for name, each in value.items())
+        return ",".join(f"{name}={_format_value(each)}" for name, each in value.items())
     return str(value)
 
 
@@ -90,18 +90,18 @@ def check(file: Path) -> None:
     Flags from the environment count too. Ports, the data directory, and etcd's authority, key and password are not
     tried. Exit codes: 0 the settings are valid, 1 a certificate is unusable or expires soon, 2 the settings are wrong.
     """
-    from callboard.cli.main import command_named
-    from callboard.cli.serve import settings_from_flags  # it needs this module for its own flag
-    from callboard.server.health import certificate_problems
+    from callboard.cli.main import load_command
+    from callboard.cli.serve import build_settings  # it needs this module for its own flag
+    from callboard.server.health import list_certificate_problems
     from callboard.system import ComputerClock
 
     arguments = ["--config", str(file)]
     try:
-        with command_named("serve").make_context("callboard serve", arguments) as context:
-            settings = settings_from_flags(context, context.params)
+        with load_command("serve").make_context("callboard serve", arguments) as context:
+            settings = build_settings(context, context.params)
     except click.UsageError as error:  # with the usage of this command, not that of `serve`
         raise click.UsageError(error.format_message()) from None
-    problems = certificate_problems(settings, ComputerClock())
+    problems = list_certificate_problems(settings, ComputerClock())
     if problems:
         raise RefusedError("; ".join(problems))
     tls = "TLS" if settings.tls or settings.sentry else "without TLS"

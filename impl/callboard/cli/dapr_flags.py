@@ -8,9 +8,9 @@ from typing import Any
 import click
 import structlog
 
-from callboard.cli.types import Decorator, DurationMs, HostPort, stacked
+from callboard.cli.types import Decorator, DurationMs, HostPort, stack_decorators
 from callboard.core.durations import format_duration_ms
-from callboard.server.dapr.sentry import SentrySettings, token_file
+from callboard.server.dapr.sentry import SentrySettings, find_token_file
 from callboard.server.dapr.settings import SidecarSettings
 
 log = structlog.get_logger(__name__)
@@ -18,13 +18,13 @@ log = structlog.get_logger(__name__)
 DEFAULTS = SidecarSettings()
 
 
-def _duration(name: str, *, default_ms: int, text: str, minimum: str = "0", maximum: str) -> Decorator:
+def _make_duration_option(name: str, *, default_ms: int, text: str, minimum: str = "0", maximum: str) -> Decorator:
     """A flag whose value is a duration; the program sees milliseconds."""
     kind = DurationMs(minimum, maximum)
     return click.option(name, default=format_duration_ms(default_ms), type=kind, help=text, show_default=True)
 
 
-SIDECAR_FLAGS = stacked(
+SIDECAR_FLAGS = stack_decorators(
     click.option(
         "--replicationFactor",
         "--replication-factor",
@@ -34,20 +34,20 @@ SIDECAR_FLAGS = stacked(
         type=click.IntRange(1, 10_000),
         help="Virtual nodes per host on the sidecars' rings.",
     ),
-    _duration(
+    _make_duration_option(
         "--disseminate-timeout",
         default_ms=DEFAULTS.round_timeout_ms,
         text="How long a round waits before silent streams are cut.",
         minimum="100ms",
         maximum="10m",
     ),
-    _duration(
+    _make_duration_option(
         "--disseminate-coalesce-window",
         default_ms=DEFAULTS.coalesce_ms,
         text="How long changes are gathered after a round.",
         maximum="1m",
     ),
-    _duration(
+    _make_duration_option(
         "--member-grace-period",
         default_ms=DEFAULTS.member_grace_ms,
         text="How long members that have not come back are kept after a change of leader. It ends early when none has "
@@ -58,7 +58,7 @@ SIDECAR_FLAGS = stacked(
     click.option("--min-api-level", default=0, type=int, hidden=True),
 )
 
-SENTRY_FLAGS = stacked(
+SENTRY_FLAGS = stack_decorators(
     click.option(
         "--sentry-address",
         type=HostPort(),
@@ -81,7 +81,7 @@ SENTRY_FLAGS = stacked(
 )
 
 
-def sidecar_settings(flags: dict[str, Any]) -> SidecarSettings:
+def build_sidecar_settings(flags: dict[str, Any]) -> SidecarSettings:
     """Read the settings of the service for sidecars."""
     for name, default in (("max_api_level", 10), ("min_api_level", 0)):
         if flags[name] != default:  # Dapr's chart always gives them
@@ -95,7 +95,7 @@ def sidecar_settings(flags: dict[str, Any]) -> SidecarSettings:
     )
 
 
-def sentry_settings(flags: dict[str, Any]) -> SentrySettings:
+def build_sentry_settings(flags: dict[str, Any]) -> SentrySettings:
     """Read how to reach Sentry, and how to prove to it who this replica is."""
     kubernetes = flags["mode"] == "kubernetes"
     host, port = flags["sentry_address"]
@@ -105,6 +105,6 @@ def sentry_settings(flags: dict[str, Any]) -> SentrySettings:
         anchors=flags["tls_ca_file"],
         trust_domain=flags["trust_domain"],
         namespace=os.environ.get("NAMESPACE", "") or "default",
-        token=token_file(kubernetes),
+        token=find_token_file(kubernetes),
         kubernetes=kubernetes,
     )

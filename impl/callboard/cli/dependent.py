@@ -17,7 +17,7 @@ CANNOT_RUN = (126, 127)
 """Exit codes for a program that cannot run or does not exist, as shells have them."""
 
 
-def end_with(parent: int, number: int = signal.SIGKILL) -> None:
+def exit_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
     """Have the kernel send this process a signal when its parent is dead. Exits if that is so already."""
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(number)) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
@@ -25,7 +25,7 @@ def end_with(parent: int, number: int = signal.SIGKILL) -> None:
         sys.exit(f"callboard: the parent {parent} died before {sys.argv[0]} was started")
 
 
-def dependent(*command: str, number: int = signal.SIGKILL) -> list[str]:
+def wrap_command(*command: str, number: int = signal.SIGKILL) -> list[str]:
     """Return the command line of a process that runs `command`, and gets the signal when this process is dead."""
     return [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(int(number)), *command]
 
@@ -33,7 +33,7 @@ def dependent(*command: str, number: int = signal.SIGKILL) -> list[str]:
 def main() -> None:
     """Entry point; does not return."""
     parent, number, *command = sys.argv[1:]
-    end_with(int(parent), int(number))
+    exit_with_parent(int(parent), int(number))
     for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(ignored_by_python, signal.SIG_DFL)
     try:

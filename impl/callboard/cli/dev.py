@@ -54,8 +54,8 @@ def dev(
     except AddressError as error:
         hint = "If a callboard server runs there, start your program without callboard dev. Else choose another port."
         raise click.ClickException(f"{error}. {hint}") from None
-    console_port = _free_console_port() if console_port is None else console_port
-    data_dir = data_dir or _state_home() / "callboard" / "dev"
+    console_port = _find_free_console_port() if console_port is None else console_port
+    data_dir = data_dir or _find_state_home() / "callboard" / "dev"
     where = f"at {LOOPBACK}:{port}" if port else "at a free port"
     then = f", then {shlex.join(command)}" if command else ""
     click.echo(f"callboard {__version__} starts a server {where}{then}", err=bool(command))
@@ -64,13 +64,13 @@ def dev(
     context.exit(serve(port, console_port, data_dir, command))
 
 
-def _state_home() -> Path:
+def _find_state_home() -> Path:
     """Where programs keep a user's data that other computers do not need (XDG Base Directory Specification)."""
     named = Path(os.environ.get("XDG_STATE_HOME", ""))
     return named if named.is_absolute() else Path("~/.local/state").expanduser()
 
 
-def _free_console_port() -> int:
+def _find_free_console_port() -> int:
     try:
         check_can_bind("--console-port", LOOPBACK, CONSOLE_PORT)
     except AddressError:

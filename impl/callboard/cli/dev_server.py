@@ -18,7 +18,7 @@ import click
 
 from callboard.cli.logs import configure_logging
 from callboard.cli.run import Parent
-from callboard.cli.serve import forever, run
+from callboard.cli.serve import run, wait_forever
 from callboard.consensus.disk import DirectoryLock
 from callboard.consensus.interface import EngineStartError, Peer
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
@@ -72,7 +72,7 @@ Programs and commands find the server at this port with:
 def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]) -> int:
     """Serve until a signal, or until the command has ended, if there is one. Returns the exit code."""
     configure_logging("warn", as_json=False)
-    _require_first(data_dir)
+    _require_unlocked(data_dir)
     settings = ServerSettings(
         replica_id="dev",
         port=port,
@@ -89,11 +89,11 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
         address = f"{LOOPBACK}:{replica.grpc_port}"
         seen = dict[int, Hello]()
         await say_farewells(replica, address, seen)  # for hosts that were killed together with their server
-        _welcome(replica, address, data_dir, command)
-        looking = asyncio.ensure_future(_look_for_the_dead(replica, address, seen))
+        _print_banner(replica, address, data_dir, command)
+        looking = asyncio.ensure_future(_watch_dead_hosts(replica, address, seen))
         try:
             if program is None:
-                return await forever(replica)
+                return await wait_forever(replica)
             os.environ["CALLBOARD_ADDRESS"] = address
             return await program.run(command)
         finally:
@@ -102,7 +102,7 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
     return run(settings, beside)
 
 
-def _require_first(data_dir: Path) -> None:
+def _require_unlocked(data_dir: Path) -> None:
     """Raise click.ClickException if another server has the directory. The engine would refuse it without advice."""
     lock = DirectoryLock(data_dir)
     try:
@@ -116,7 +116,7 @@ def _require_first(data_dir: Path) -> None:
     lock.release()
 
 
-async def _look_for_the_dead(replica: Replica, address: str, seen: dict[int, Hello]) -> None:
+async def _watch_dead_hosts(replica: Replica, address: str, seen: dict[int, Hello]) -> None:
     waiting = set[str]()
     while True:
         waiting = announce_waits(replica.state, waiting)
@@ -159,12 +159,12 @@ async def say_farewells(replica: Replica, address: str, seen: dict[int, Hello]) 
         del seen[incarnation]
     in_use = {hello.host.address for incarnation, hello in seen.items() if incarnation in connected}
     silent = [hello for incarnation, hello in seen.items() if incarnation not in connected]
-    dead = [each for each in silent if each.host.address in in_use or not await listens(each.host.address)]
+    dead = [each for each in silent if each.host.address in in_use or not await is_listening(each.host.address)]
     farewells = (say_farewell(each, cluster=[address], certificates=None, timeout_ms=10_000) for each in dead)
     await asyncio.gather(*farewells)
 
 
-async def listens(address: str) -> bool:
+async def is_listening(address: str) -> bool:
     """Return whether a process has the address, though it may stand still."""
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(*parse_host_port(address)), 1)
@@ -176,7 +176,7 @@ async def listens(address: str) -> bool:
     return True
 
 
-def _welcome(replica: Replica, address: str, data_dir: Path, command: tuple[str, ...]) -> None:
+def _print_banner(replica: Replica, address: str, data_dir: Path, command: tuple[str, ...]) -> None:
     """Print where the server is; to standard error if standard output is the program's."""
     console = f"{LOOPBACK}:{replica.healthz_port}"
     end = f"{command[0]} ends" if command else "Ctrl-C"

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from callboard.cli.types import Decorator, DurationMs, NamedAddresses, stacked
+from callboard.cli.types import Decorator, DurationMs, NamedAddresses, stack_decorators
 from callboard.core.durations import format_duration_ms
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, HandoffSettings
 from callboard.server.settings import NativeSettings
@@ -22,7 +22,7 @@ TIMES = {
 """The times of a namespace, with their help. The flag --lease sets `HandoffSettings.lease_ms`, and so on."""
 
 
-def time_flags(defaults: HandoffSettings | None = None) -> Decorator:
+def make_time_flags(defaults: HandoffSettings | None = None) -> Decorator:
     """One flag for each of `TIMES`. Without `defaults` a flag that is not given is 0."""
     flags = []
     for name, text in TIMES.items():
@@ -33,11 +33,11 @@ def time_flags(defaults: HandoffSettings | None = None) -> Decorator:
         flags.append(
             click.option(f"--{name}", field, type=DurationMs("1ms"), default=default, show_default=shown, help=said)
         )
-    return stacked(*flags)
+    return stack_decorators(*flags)
 
 
-NATIVE_FLAGS = stacked(
-    time_flags(HandoffSettings()),
+NATIVE_FLAGS = stack_decorators(
+    make_time_flags(HandoffSettings()),
     click.option(
         "--clock-rate-error-ppm",
         "rate_error_ppm",
@@ -62,7 +62,7 @@ NATIVE_FLAGS = stacked(
 )
 
 
-def native_settings(flags: dict[str, Any]) -> NativeSettings:
+def build_native_settings(flags: dict[str, Any]) -> NativeSettings:
     """Check the flags against each other. Raises click.UsageError with the arithmetic."""
     times = {name: flags[name] for name in (f"{each.replace('-', '_')}_ms" for each in TIMES)}
     handoff = HandoffSettings(**times, rate_error_ppm=flags["rate_error_ppm"])

@@ -22,12 +22,12 @@ _NUMBERS = {
 }
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """`text` with line ends and other control characters written as Python writes them."""
     return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
-def _without_control_characters(
+def _escape_control_characters(
     _logger: object, _level: str, fields: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
     """Keep an entry in one line that cannot steer a terminal, whoever chose its texts.
@@ -37,13 +37,13 @@ def _without_control_characters(
     shown = {
         name: UserString(value) for name, value in fields.items() if isinstance(value, str) and not value.isprintable()
     }
-    return {**fields, **shown, "event": _escaped(str(fields["event"]))}
+    return {**fields, **shown, "event": _escape(str(fields["event"]))}
 
 
 def _write_traceback(output: TextIO, error: structlog.typing.ExcInfo) -> None:
     """Write a traceback with each line indented, so that no text of an exception looks like an entry of the log."""
     lines = "".join(traceback.format_exception(*error)).rstrip("\n").split("\n")
-    output.writelines(f"\n  {_escaped(line)}" for line in lines)
+    output.writelines(f"\n  {_escape(line)}" for line in lines)
 
 
 def configure_logging(level: str, *, as_json: bool) -> None:
@@ -61,7 +61,7 @@ def configure_logging(level: str, *, as_json: bool) -> None:
         console = structlog.dev.ConsoleRenderer(
             colors=sys.stderr.isatty(), pad_event_to=30, exception_formatter=_write_traceback
         )
-        rendering = [_without_control_characters, console]
+        rendering = [_escape_control_characters, console]
     structlog.configure(
         processors=[
             structlog.stdlib.filter_by_level,

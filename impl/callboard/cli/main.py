@@ -47,7 +47,7 @@ class Commands(click.Group):
         return list(MODULES)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
-        return command_named(cmd_name) if cmd_name in MODULES else None
+        return load_command(cmd_name) if cmd_name in MODULES else None
 
     def main(self, *args: Any, **options: Any) -> Any:
         try:
@@ -86,7 +86,7 @@ def main() -> None:
 
 
 @cache
-def command_named(name: str) -> click.Command:
+def load_command(name: str) -> click.Command:
     """Import a command of MODULES, and name the variables of its options."""
     command: click.Command = getattr(import_module(f"callboard.cli.{MODULES[name]}"), name)
     _name_variables(command, f"CALLBOARD_{name.upper()}")

@@ -12,20 +12,20 @@ from typing import Any
 import click
 from rich.console import Console
 
-from callboard.cli.doctor.replica_rules import fence_waits, waits_for_leader, without_receiver
-from callboard.cli.host_flags import time_flags
-from callboard.cli.printing import duration, listed, print_reply, printable, table_of, warn
+from callboard.cli.doctor.replica_rules import describe_fence_waits, find_types_without_receiver, waits_for_leader
+from callboard.cli.host_flags import make_time_flags
+from callboard.cli.printing import build_table, escape_unprintable, format_duration, format_names, print_reply, warn
 from callboard.cli.query import (
     RefusedError,
     UnknownError,
-    ask,
+    add_watch_option,
     ask_confirmed,
-    namespace_facts,
+    call_cluster,
+    describe_namespace,
+    make_unary_call,
     print_confirmed,
     query_options,
     require_one_cluster,
-    unary,
-    watchable,
 )
 from callboard.cli.types import DurationMs, Label, Name
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX
@@ -39,14 +39,16 @@ _REQUEST_ID = click.option(
 )
 
 
-def _id(given: str | None) -> str:
+def _ensure_request_id(given: str | None) -> str:
     return given or uuid.uuid4().hex
 
 
 def _change(method: str, request: Any, options: dict[str, Any]) -> admin_pb2.ChangeReply:
     require_one_cluster(options)
     try:
-        reply: admin_pb2.ChangeReply = ask(unary(method, request, admin_pb2.ChangeReply, options), options)
+        reply: admin_pb2.ChangeReply = call_cluster(
+            make_unary_call(method, request, admin_pb2.ChangeReply, options), options
+        )
     except UnknownError as error:
         if not error.may_be_done:
             raise
@@ -87,7 +89,7 @@ def namespace() -> None:
     default=0,
     help="Policy eventual: how long a host without contact serves.  [default: for ever]",
 )
-@time_flags()
+@make_time_flags()
 @_REQUEST_ID
 @query_options
 def create(name: str, policy: str, slot_bits: int | None, request_id: str | None, output: str, **options: Any) -> None:
@@ -103,7 +105,7 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
         policy=policy,
         slot_bits=slot_bits or 0,
         settings=host_pb2.Settings(**times),
-        request_id=_id(request_id),
+        request_id=_ensure_request_id(request_id),
     )
     reply = _change("CreateNamespace", request, options)
     done = f"namespace {name} has policy {policy}"
@@ -117,14 +119,14 @@ def list_namespaces(output: str, **options: Any) -> None:
     reply, unconfirmed = ask_confirmed("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options)
 
     def show(console: Console) -> None:
-        rows = [_row(each) for each in reply.namespaces]
-        console.print(table_of(rows) if rows else "there are no namespaces")
+        rows = [_format_row(each) for each in reply.namespaces]
+        console.print(build_table(rows) if rows else "there are no namespaces")
 
     print_confirmed(reply, unconfirmed, output, show)
 
 
-def _row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
-    return namespace_facts(item) | {
+def _format_row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
+    return describe_namespace(item) | {
         "slots/type": str(1 << item.slot_bits) if item.slot_bits else "",
         "waiting": str(item.waiting_slots) if item.slot_bits else "",
         "old leases": str(item.tombstones) if item.slot_bits else "",
@@ -140,7 +142,7 @@ def delete(name: str, request_id: str | None, output: str, **options: Any) -> No
 
     Its state store stays as it is. A new namespace of this name takes the store of its first host, whichever that is.
     """
-    request = admin_pb2.DeleteNamespaceRequest(name=name, request_id=_id(request_id))
+    request = admin_pb2.DeleteNamespaceRequest(name=name, request_id=_ensure_request_id(request_id))
     _print_change(_change("DeleteNamespace", request, options), f"namespace {name} is deleted", output)
     warn("a new namespace of this name takes the state store of its first host.")
 
@@ -156,7 +158,7 @@ def take_store(name: str, request_id: str | None, output: str, **options: Any) -
     hosts with the former one. If another cluster has taken the store, first stop the hosts of that cluster: the hosts
     of NAME join again, and serve when the other hosts' leases have run out.
     """
-    request = admin_pb2.TakeStoreRequest(namespace=name, request_id=_id(request_id))
+    request = admin_pb2.TakeStoreRequest(namespace=name, request_id=_ensure_request_id(request_id))
     _print_change(_change("TakeStore", request, options), f"namespace {name} takes its store as its hosts join", output)
 
 
@@ -173,7 +175,9 @@ _LABELS = click.option(
 _BEFORE_START = click.option("--before-start", is_flag=True, help="HOST is no member yet, and starts later.")
 
 
-def _mark_request(host: str | None, labels: Sequence[tuple[str, str]], **fields: Any) -> admin_pb2.MarkHostRequest:
+def _build_mark_request(
+    host: str | None, labels: Sequence[tuple[str, str]], **fields: Any
+) -> admin_pb2.MarkHostRequest:
     if bool(host) is bool(labels):
         raise click.UsageError("give either HOST or --label KEY=VALUE")
     wanted = dict(labels)
@@ -184,15 +188,15 @@ def _mark_request(host: str | None, labels: Sequence[tuple[str, str]], **fields:
     return admin_pb2.MarkHostRequest(host=host or "", labels=wanted, **fields)
 
 
-def _whom(host: str | None, labels: Sequence[tuple[str, str]]) -> str:
-    return host or f"every member with {_labels_text(labels)}"
+def _describe_target(host: str | None, labels: Sequence[tuple[str, str]]) -> str:
+    return host or f"every member with {_format_labels(labels)}"
 
 
-def _labels_text(labels: Sequence[tuple[str, str]]) -> str:
+def _format_labels(labels: Sequence[tuple[str, str]]) -> str:
     return ", ".join(f"{key}={value}" for key, value in labels)
 
 
-def _marking(name: str, help_text: str, done: str, **mark: bool) -> click.Command:
+def _make_mark_command(name: str, help_text: str, done: str, **mark: bool) -> click.Command:
     @click.command(name, help=help_text)
     @_HOST
     @_LABELS
@@ -210,24 +214,26 @@ def _marking(name: str, help_text: str, done: str, **mark: bool) -> click.Comman
         output: str,
         **options: Any,
     ) -> None:
-        request = _mark_request(host, labels, namespace=namespace, request_id=_id(request_id), **mark)
+        request = _build_mark_request(
+            host, labels, namespace=namespace, request_id=_ensure_request_id(request_id), **mark
+        )
         if host and not before_start:
             _require_known(namespace, host, options)
         reply = _change("MarkHost", request, options)
-        _print_change(reply, done.format(host=_whom(host, labels)), output)
+        _print_change(reply, done.format(host=_describe_target(host, labels)), output)
         if labels and not request.cordoned:
             _warn_of_absent_marks(namespace, options)
 
     return command
 
 
-cordon = _marking(
+cordon = _make_mark_command(
     "cordon",
     "Give HOST no further slots, until `uncordon`. This outlives restarts of the host.",
     "{host} is cordoned",
     cordoned=True,
 )
-uncordon = _marking(
+uncordon = _make_mark_command(
     "uncordon",
     "Let HOST get slots again after `cordon` or `drain`.",
     "{host} may get slots again",
@@ -266,17 +272,19 @@ def drain(
 
     HOST keeps its actors while no other host can take them. It gets no slots until `uncordon`, also after a restart.
     """
-    request = _mark_request(host, labels, namespace=namespace, draining=True, request_id=_id(request_id))
-    names = {each.name for each in _members(namespace, host, labels, options)}
+    request = _build_mark_request(
+        host, labels, namespace=namespace, draining=True, request_id=_ensure_request_id(request_id)
+    )
+    names = {each.name for each in _select_members(namespace, host, labels, options)}
     reply = _change("MarkHost", request, options)
     _warn_without_receiver(namespace, options)
     if not wait:
-        _print_change(reply, f"{_whom(host, labels)} is draining", output)
+        _print_change(reply, f"{_describe_target(host, labels)} is draining", output)
         return
     deadline = time.monotonic() + wait_timeout_ms / 1000
     while True:
         try:
-            still = _still_serving(namespace, names, options)
+            still = _list_still_serving(namespace, names, options)
             if not still:
                 break
             problem: click.ClickException = RefusedError("; ".join(still))
@@ -286,19 +294,19 @@ def drain(
             raise problem
         time.sleep(0.2)
     known = "serves nothing any more"
-    if _policy(namespace, options) == Policy.EVENTUAL:
+    if _fetch_policy(namespace, options) == Policy.EVENTUAL:
         known = "owns no slots any more; when its last turns there end is not known under policy eventual"
-    _print_change(reply, f"{_whom(host, labels)} {known}", output)
+    _print_change(reply, f"{_describe_target(host, labels)} {known}", output)
 
 
-def _policy(namespace: str, options: dict[str, Any]) -> str:
-    reply: admin_pb2.StatusReply = ask(
-        unary("Status", admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply, options), options
+def _fetch_policy(namespace: str, options: dict[str, Any]) -> str:
+    reply: admin_pb2.StatusReply = call_cluster(
+        make_unary_call("Status", admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply, options), options
     )
     return next((each.policy for each in reply.namespaces if each.name == namespace), "")
 
 
-def _members(
+def _select_members(
     namespace: str, host: str | None, labels: Sequence[tuple[str, str]], options: dict[str, Any]
 ) -> list[admin_pb2.Member]:
     """Return the member HOST, or all members with the labels. Raises RefusedError if there are none."""
@@ -306,22 +314,24 @@ def _members(
     wanted = set(labels)
     found = [each for each in members if (each.name == host if host else wanted <= set(each.host.labels.items()))]
     if not found:
-        who = f"no host {host} is" if host else f"no host with {_labels_text(labels)} is"
-        raise RefusedError(f"{who} a member of namespace {namespace}: {_names(members)}")
+        who = f"no host {host} is" if host else f"no host with {_format_labels(labels)} is"
+        raise RefusedError(f"{who} a member of namespace {namespace}: {_format_names(members)}")
     return found
 
 
 def _list_members(namespace: str, options: dict[str, Any]) -> admin_pb2.ListMembersReply:
     request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=True)
-    reply: admin_pb2.ListMembersReply = ask(unary("ListMembers", request, admin_pb2.ListMembersReply, options), options)
+    reply: admin_pb2.ListMembersReply = call_cluster(
+        make_unary_call("ListMembers", request, admin_pb2.ListMembersReply, options), options
+    )
     return reply
 
 
-def _names(members: Sequence[admin_pb2.Member]) -> str:
+def _format_names(members: Sequence[admin_pb2.Member]) -> str:
     """Name the members, for an error about a host that is none."""
     if not members:
         return "it has no members"
-    return f"its members are {listed([each.name for each in members])}"
+    return f"its members are {format_names([each.name for each in members])}"
 
 
 def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
@@ -331,10 +341,12 @@ def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
         return  # they are sidecars, and the leader refuses the change for that reason
     known = {each.name for each in (*reply.members, *reply.marked)} | {each.name for each in reply.departed}
     if host not in known:
-        text = f"nothing was changed: no host {host} is a member of namespace {namespace}: {_names(reply.members)}"
+        text = (
+            f"nothing was changed: no host {host} is a member of namespace {namespace}: {_format_names(reply.members)}"
+        )
         raise RefusedError(f"{text}. If it starts later, add --before-start")
     if host not in {each.name for each in reply.members}:
-        warn(f"no host {host} is a member of namespace {namespace} now: {_names(reply.members)}")
+        warn(f"no host {host} is a member of namespace {namespace} now: {_format_names(reply.members)}")
 
 
 def _warn_of_absent_marks(namespace: str, options: dict[str, Any]) -> None:
@@ -346,7 +358,7 @@ def _warn_of_absent_marks(namespace: str, options: dict[str, Any]) -> None:
         return
     marked = {each.name for each in reply.marked if each.cordoned or each.draining}
     if absent := sorted(marked - {each.name for each in reply.members}):
-        warn(f"--label finds only members. Absent hosts stay marked until `uncordon HOST`: {listed(absent)}")
+        warn(f"--label finds only members. Absent hosts stay marked until `uncordon HOST`: {format_names(absent)}")
 
 
 def _warn_without_receiver(namespace: str, options: dict[str, Any]) -> None:
@@ -356,23 +368,25 @@ def _warn_without_receiver(namespace: str, options: dict[str, Any]) -> None:
     except click.ClickException as error:
         warn(f"whether other hosts take over is not known: {error.message}")
         return
-    for each in without_receiver(members):
+    for each in find_types_without_receiver(members):
         warn(str(each))
 
 
-def _still_serving(namespace: str, names: set[str], options: dict[str, Any]) -> list[str]:
+def _list_still_serving(namespace: str, names: set[str], options: dict[str, Any]) -> list[str]:
     """Return one line for each of these hosts that owns slots, or has not released slots that it lost. A host that left
     may still serve until its lease ends."""
     owned = {each.name: each.slots for each in _list_members(namespace, options).members if each.name in names}
     request = admin_pb2.HandoffRequest(namespace=namespace)
-    reply: admin_pb2.HandoffReply = ask(unary("Handoff", request, admin_pb2.HandoffReply, options), options)
+    reply: admin_pb2.HandoffReply = call_cluster(
+        make_unary_call("Handoff", request, admin_pb2.HandoffReply, options), options
+    )
     awaited: Counter[str] = Counter()
     for item in reply.waiting:
         awaited.update({giver.host: item.count for giver in item.givers})
     return [
         f"{name} still owns {owned.get(name, 0)} slots"
         + (f" and has not let go of {awaited[name]} that it lost" if awaited[name] else "")
-        + (f": it finishes turns{turns}" if (turns := _turns(reply.waiting, name)) else "")
+        + (f": it finishes turns{turns}" if (turns := _describe_turns(reply.waiting, name)) else "")
         for name in sorted(names)
         if owned.get(name) or awaited[name]
     ]
@@ -389,7 +403,9 @@ def weight(
     host: str, weight: int, *, before_start: bool, namespace: str, request_id: str | None, output: str, **options: Any
 ) -> None:
     """Give HOST a share of slots in proportion to WEIGHT. 0: the weight from the host's own settings."""
-    request = admin_pb2.MarkHostRequest(namespace=namespace, host=host, weight=weight, request_id=_id(request_id))
+    request = admin_pb2.MarkHostRequest(
+        namespace=namespace, host=host, weight=weight, request_id=_ensure_request_id(request_id)
+    )
     if not before_start:
         _require_known(namespace, host, options)
     text = f"weight {weight}" if weight else "the weight from its own settings; `callboard drain` takes all its slots"
@@ -406,7 +422,7 @@ def remove(host: str, namespace: str, request_id: str | None, output: str, **opt
 
     For a host that has vanished: acknowledge its loss, so that `doctor` and the alerts report it no more.
     """
-    request = admin_pb2.RemoveHostRequest(namespace=namespace, host=host, request_id=_id(request_id))
+    request = admin_pb2.RemoveHostRequest(namespace=namespace, host=host, request_id=_ensure_request_id(request_id))
     reply = _change("RemoveHost", request, options)
     if reply.text:
         raise RefusedError(f"nothing was removed: {reply.text}")
@@ -427,15 +443,17 @@ def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **option
     """
     request = admin_pb2.CancelTurnRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
     require_one_cluster(options)
-    reply: admin_pb2.CancelTurnReply = ask(unary("CancelTurn", request, admin_pb2.CancelTurnReply, options), options)
-    text = f"{reply.host} is asked to cancel {actor_type}/{actor_id}{_method(reply.turn)}"
+    reply: admin_pb2.CancelTurnReply = call_cluster(
+        make_unary_call("CancelTurn", request, admin_pb2.CancelTurnReply, options), options
+    )
+    text = f"{reply.host} is asked to cancel {actor_type}/{actor_id}{_describe_method(reply.turn)}"
     text += "; it gets the request when it next renews its lease"
     print_reply(reply, output, lambda console: console.print(text))
 
 
 @click.command()
 @click.option("--namespace", default="", help="Only this namespace.")
-@watchable
+@add_watch_option
 @query_options
 def handoff(namespace: str, output: str, **options: Any) -> None:
     """Show which slots wait for their handoff, and for whom.
@@ -446,13 +464,15 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
     """
     request = admin_pb2.HandoffRequest(namespace=namespace)
     try:
-        reply: admin_pb2.HandoffReply = ask(unary("Handoff", request, admin_pb2.HandoffReply, options), options)
+        reply: admin_pb2.HandoffReply = call_cluster(
+            make_unary_call("Handoff", request, admin_pb2.HandoffReply, options), options
+        )
     except UnknownError as error:
         if NO_QUORUM not in error.message:
             raise
         text = "no majority of the replicas runs and is connected, so nobody can say. callboard doctor says why"
         raise UnknownError(text) from None
-    stuck = without_receiver(_list_members(namespace, options).members)
+    stuck = find_types_without_receiver(_list_members(namespace, options).members)
 
     def show(console: Console) -> None:
         for name in reply.empty_namespaces:
@@ -460,15 +480,15 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
         for types in stuck:
             console.print(str(types))
         if reply.silent:
-            console.print(table_of([_silent(each) for each in reply.silent]))
-        for fences in fence_waits(reply.waiting):
+            console.print(build_table([_format_silent(each) for each in reply.silent]))
+        for fences in describe_fence_waits(reply.waiting):
             console.print(f"{fences}: callboard doctor says what keeps the leader")
         former_owners = [item for item in reply.waiting if not waits_for_leader(item)]
         if former_owners:
-            console.print(table_of(_waiting(former_owners)))
-        turns = [row for item in former_owners for giver in item.givers for row in _last_turns(item, giver)]
+            console.print(build_table(_format_waiting(former_owners)))
+        turns = [row for item in former_owners for giver in item.givers for row in _format_last_turns(item, giver)]
         if turns:
-            console.print("", table_of(turns), sep="\n")
+            console.print("", build_table(turns), sep="\n")
         if reply.waiting:
             if reply.left_out:
                 console.print(f"and {reply.left_out} more, which do not fit into one answer")
@@ -480,22 +500,26 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
     print_reply(reply, output, show)
 
 
-def _silent(member: admin_pb2.Member) -> dict[str, str]:
+def _format_silent(member: admin_pb2.Member) -> dict[str, str]:
     return {
         "namespace": member.namespace,
         "silent host": member.name,
         "slots": str(member.slots),
-        "last renewal": f"{duration(member.heard_ago_ms)} ago",
-        "others get them": f"in {duration(member.removed_in_ms)}",
+        "last renewal": f"{format_duration(member.heard_ago_ms)} ago",
+        "others get them": f"in {format_duration(member.removed_in_ms)}",
     }
 
 
-def _waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[dict[str, str]]:
+def _format_waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[dict[str, str]]:
     """Return one row for all slots of a type that have the same owner and wait for the same hosts."""
     rows: dict[tuple[str, ...], list[admin_pb2.WaitingSlots]] = {}
     for item in items:
         givers = [
-            (f"{each.host}/{each.incarnation}", each.cause, duration(each.remaining_ms) if each.remaining_ms else "-")
+            (
+                f"{each.host}/{each.incarnation}",
+                each.cause,
+                format_duration(each.remaining_ms) if each.remaining_ms else "-",
+            )
             for each in item.givers
         ]
         columns = ("\n".join(column) for column in zip(*givers, strict=True))
@@ -506,7 +530,7 @@ def _waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[dict[str, str]]:
             "type": actor_type,
             "slots": str(sum(item.count for item in same)),
             "owner": owner,
-            "waited": duration(max(item.waited_ms for item in same)),
+            "waited": format_duration(max(item.waited_ms for item in same)),
             "for": hosts,
             "which": why,
             "at most": left,
@@ -515,32 +539,32 @@ def _waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[dict[str, str]]:
     ]
 
 
-def _last_turns(item: admin_pb2.WaitingSlots, giver: admin_pb2.SlotGiver) -> Iterable[dict[str, str]]:
+def _format_last_turns(item: admin_pb2.WaitingSlots, giver: admin_pb2.SlotGiver) -> Iterable[dict[str, str]]:
     """Return one row for each actor that still finishes a turn at a former host of its slot."""
     turns = {turn.actor_id: turn for turn in giver.turns}
     for actor_id in giver.retained:
         turn = turns.get(actor_id)
         yield {
-            "actor": f"{item.actor_type}/{printable(actor_id)}",
+            "actor": f"{item.actor_type}/{escape_unprintable(actor_id)}",
             "method": turn.method if turn else "",
-            "runs for": duration(turn.runs_ms) if turn else "",
+            "runs for": format_duration(turn.runs_ms) if turn else "",
             "at": giver.host,
         }
 
 
-def _turns(items: Iterable[admin_pb2.WaitingSlots], host: str) -> str:
+def _describe_turns(items: Iterable[admin_pb2.WaitingSlots], host: str) -> str:
     """Name the actors that still finish a turn at a former host of their slots; empty if there are none."""
     actors = sorted(
-        f"{item.actor_type}/{printable(actor_id)}{turns.get(actor_id, '')}"
+        f"{item.actor_type}/{escape_unprintable(actor_id)}{turns.get(actor_id, '')}"
         for item in items
         for giver in item.givers
         if giver.host == host
-        for turns in [{turn.actor_id: _method(turn) for turn in giver.turns}]
+        for turns in [{turn.actor_id: _describe_method(turn) for turn in giver.turns}]
         for actor_id in giver.retained
     )
-    return f" of {listed(actors)}" if actors else ""
+    return f" of {format_names(actors)}" if actors else ""
 
 
-def _method(turn: host_pb2.MovedTurn) -> str:
+def _describe_method(turn: host_pb2.MovedTurn) -> str:
     """Name the method of a turn, and how long the turn has run."""
-    return f".{turn.method} (for {duration(turn.runs_ms)})"
+    return f".{turn.method} (for {format_duration(turn.runs_ms)})"

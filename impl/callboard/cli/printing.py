@@ -20,18 +20,18 @@ from callboard.core.durations import format_duration_ms
 NAMES_SHOWN_MAX = 10
 
 
-def table_of(rows: Sequence[Mapping[str, str]]) -> Table:
+def build_table(rows: Sequence[Mapping[str, str]]) -> Table:
     """Make a table of rows, which have their values by column. It leaves out columns without any value."""
     columns = [name for name in rows[0] if any(row[name] for row in rows)]
-    return _table(columns, ([row[name] or "-" for name in columns] for row in rows), box.SIMPLE_HEAD)
+    return _make_table(columns, ([row[name] or "-" for name in columns] for row in rows), box.SIMPLE_HEAD)
 
 
-def facts_of(title: str, value: str, facts: Mapping[str, str]) -> Table:
+def build_facts_table(title: str, value: str, facts: Mapping[str, str]) -> Table:
     """Make a table of names and values, below a title and its value."""
-    return _table((title, value), facts.items(), None)
+    return _make_table((title, value), facts.items(), None)
 
 
-def _table(heading: Iterable[str], rows: Iterable[Iterable[str]], lines: box.Box | None) -> Table:
+def _make_table(heading: Iterable[str], rows: Iterable[Iterable[str]], lines: box.Box | None) -> Table:
     table = Table(box=lines, padding=(0, 1, 0, 0), pad_edge=False, show_edge=False)
     for column in heading:
         table.add_column(column, overflow="fold")  # long cells are folded, not cut
@@ -40,40 +40,40 @@ def _table(heading: Iterable[str], rows: Iterable[Iterable[str]], lines: box.Box
     return table
 
 
-def duration(milliseconds: int) -> str:
+def format_duration(milliseconds: int) -> str:
     """Return a measured time as people read it: 3.2s, 1m30s."""
     step = 100 if milliseconds < 10_000 else 1000
     return format_duration_ms(milliseconds // step * step)
 
 
-def moment(wall_ms: int) -> str:
+def format_timestamp(wall_ms: int) -> str:
     """Return milliseconds since 1970 as people and programs read them: 2026-12-25T18:30:08Z."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_ms // 1000))
 
 
-def ago(seconds: int) -> str:
+def format_age(seconds: int) -> str:
     """Return a past time as people read it: 45s ago, 3h20m ago."""
-    return f"{duration(1000 * (max(1, seconds) if seconds < 600 else seconds // 60 * 60))} ago"
+    return f"{format_duration(1000 * (max(1, seconds) if seconds < 600 else seconds // 60 * 60))} ago"
 
 
-def times_text(count: int) -> str:
+def format_times(count: int) -> str:
     """Return "once", or "3 times"."""
     return "once" if count == 1 else f"{count:,} times"
 
 
-def console() -> Console:
+def make_console() -> Console:
     """Return standard output without markup: names of hosts may look like it."""
     # In a pipe or file nothing is cut or folded.
     width = None if sys.stdout.isatty() else 100_000
     return Console(width=width, markup=False, emoji=False, highlight=False)
 
 
-def printable(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape control characters, which may stand in ids of actors, and which a terminal would obey."""
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
-def listed(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Join the first `NAMES_SHOWN_MAX` names, and count the others."""
     more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
     return ", ".join(names[:NAMES_SHOWN_MAX]) + more
@@ -83,24 +83,24 @@ def print_reply(reply: Message, output: str, show: Callable[[Console], None]) ->
     """Print a reply as JSON, or with `show` as a table."""
     if output == "json":
         fields = MessageToDict(reply, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
-        click.echo(json.dumps(_with_numbers(fields, reply), indent=2))
+        click.echo(json.dumps(_unquote_numbers(fields, reply), indent=2))
     else:
-        show(console())
+        show(make_console())
 
 
-def _with_numbers(printed: Any, value: Any) -> Any:
+def _unquote_numbers(printed: Any, value: Any) -> Any:
     """Return `printed`, protobuf's JSON for `value`, with numbers where protobuf quotes integers of 64 bits.
 
     Protobuf's own option still quotes those above 2**53, and the versions of tables are that large after a restore.
     """
     if isinstance(value, Message):
-        return {name: _with_numbers(each, getattr(value, name)) for name, each in printed.items()}
+        return {name: _unquote_numbers(each, getattr(value, name)) for name, each in printed.items()}
     if isinstance(printed, list):
-        return list(map(_with_numbers, printed, value))
+        return list(map(_unquote_numbers, printed, value))
     return value if printed == str(value) else printed  # an enum keeps its name
 
 
-def json_names(facts: Mapping[str, int | str]) -> dict[str, int | str]:
+def to_json_keys(facts: Mapping[str, int | str]) -> dict[str, int | str]:
     """Return the facts under names without spaces, and without explanations in parentheses."""
     return {name.partition(" (")[0].replace(" ", "_"): value for name, value in facts.items()}
 
@@ -108,9 +108,9 @@ def json_names(facts: Mapping[str, int | str]) -> dict[str, int | str]:
 def print_facts(title: str, facts: Mapping[str, int | str], output: str) -> None:
     """Print names and values, one pair a line."""
     if output == "json":
-        click.echo(json.dumps(json_names(facts)))
+        click.echo(json.dumps(to_json_keys(facts)))
         return
-    console().print(facts_of(title, "", {name: str(value) for name, value in facts.items()}))
+    make_console().print(build_facts_table(title, "", {name: str(value) for name, value in facts.items()}))
 
 
 def warn(text: str) -> None:

@@ -16,15 +16,23 @@ import click
 from google.protobuf.message import Message
 from rich.console import Console
 
-from callboard.cli.printing import ago, facts_of, moment, print_reply, table_of, times_text, warn
-from callboard.cli.types import Addresses, DurationMs, Name, stacked
+from callboard.cli.printing import (
+    build_facts_table,
+    build_table,
+    format_age,
+    format_times,
+    format_timestamp,
+    print_reply,
+    warn,
+)
+from callboard.cli.types import Addresses, DurationMs, Name, stack_decorators
 from callboard.core.state.host_history import DEPARTURES_MAX, FLAPS
 from callboard.core.state.versions import Version
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.admin.service import SERVICE
-from callboard.server.hosts.history import recent_losses
+from callboard.server.hosts.history import list_recent_losses
 from callboard.transport import NO_ANSWER, Channel, Code, ConnectFailure, StatusError
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
 from callboard.transport.over_grpc import NO_CONNECTION, GrpcWire
@@ -62,7 +70,7 @@ class UnknownError(click.ClickException):
         self.may_be_done = may_be_done
 
 
-connection_options = stacked(
+connection_options = stack_decorators(
     click.option(
         "--address",
         "addresses",
@@ -87,11 +95,11 @@ connection_options = stacked(
 )
 """Options of all commands that ask replicas."""
 output_option = click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True)
-query_options = stacked(connection_options, output_option)
+query_options = stack_decorators(connection_options, output_option)
 """Options of commands that print tables or JSON."""
 
 
-def watchable(function: Callable[..., None]) -> Callable[..., None]:
+def add_watch_option(function: Callable[..., None]) -> Callable[..., None]:
     """Add --watch, which repeats the command until Ctrl-C, also after errors."""
 
     @click.option("--watch", "watch_ms", type=_WAIT, help="Ask again after this time, until Ctrl-C.")
@@ -130,7 +138,7 @@ def open_channel(address: str, options: dict[str, Any], expects: ServingIdentity
     return GrpcWire().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates, expects=expects)
 
 
-def unary(
+def make_unary_call(
     method: str, request: Message, reply_class: type[ReplyMessage], options: dict[str, Any]
 ) -> Call[ReplyMessage]:
     """Return the call of a method with one request and one reply. A list of members may take several calls."""
@@ -149,7 +157,7 @@ def unary(
     return call
 
 
-def stream(method: str, requests: Sequence[Message], timeout_ms: int) -> Call[list[bytes]]:
+def make_stream_call(method: str, requests: Sequence[Message], timeout_ms: int) -> Call[list[bytes]]:
     """Return the call of a method with a stream of requests and replies. The replies come as bytes."""
 
     async def call(channel: Channel) -> list[bytes]:
@@ -170,14 +178,14 @@ def stream(method: str, requests: Sequence[Message], timeout_ms: int) -> Call[li
     return call
 
 
-def patiently(call: Call[Reply], options: dict[str, Any]) -> Call[Reply]:
+def retry_connect(call: Call[Reply], options: dict[str, Any]) -> Call[Reply]:
     """Return a call that waits for its connection as long as --timeout says, and not only one second.
 
     The call has one attempt for each second. Attempts are counted and not timed, since this process may stand still
     too. An attempt without a connection has sent nothing, so that changes may be repeated too.
     """
 
-    async def repeated(channel: Channel) -> Reply:
+    async def retry(channel: Channel) -> Reply:
         for _ in range(math.ceil(options["timeout_ms"] / 1000) - 1):
             try:
                 return await call(channel)
@@ -186,14 +194,14 @@ def patiently(call: Call[Reply], options: dict[str, Any]) -> Call[Reply]:
                     raise
         return await call(channel)
 
-    return repeated
+    return retry
 
 
-def ask(call: Call[Reply], options: dict[str, Any], *, waits: bool = True) -> Reply:
+def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = True) -> Reply:
     """Send a request to one replica after the other, until one can answer it; last to the leader that they name.
 
     A replica that accepts no connection within a second may be frozen, so the others are asked first. It may also be
-    busy: if they cannot answer, and if `waits`, it is asked again `patiently`.
+    busy: if they cannot answer, and if `waits`, it is asked again `retry_connect`.
 
     Raises:
         RefusedError: a replica refused the request.
@@ -204,10 +212,12 @@ def ask(call: Call[Reply], options: dict[str, Any], *, waits: bool = True) -> Re
     may_be_done = False
     followers: list[str] = []
     slow: list[str] = []
-    for number, address in enumerate(chain(options["addresses"], slow, _their_leader(followers, options))):
+    for number, address in enumerate(chain(options["addresses"], slow, _find_leader(followers, options))):
         is_first_try = number < len(options["addresses"])
         try:
-            return _runner().run(_ask_at(address, call if is_first_try else patiently(call, options), options))
+            return _get_runner().run(
+                _call_replica(address, call if is_first_try else retry_connect(call, options), options)
+            )
         except StatusError as error:
             code, text = error.code, " ".join(error.text.split())
             if text == NO_CONNECTION and is_first_try and waits:
@@ -233,16 +243,18 @@ def ask(call: Call[Reply], options: dict[str, Any], *, waits: bool = True) -> Re
     raise UnknownError(f"no replica could answer: {causes}", may_be_done=may_be_done)
 
 
-def _their_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator[str]:
+def _find_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator[str]:
     """Yield the address of the leader that the last of the followers names, if it was not asked yet. The replica there
     has to lead the same group: from this computer, the address may lead to another cluster."""
     if not followers:
         return
-    status = patiently(unary("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options), options)
+    status = retry_connect(
+        make_unary_call("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options), options
+    )
     with contextlib.suppress(StatusError):
-        named = _runner().run(_ask_at(followers[-1], status, options))
+        named = _get_runner().run(_call_replica(followers[-1], status, options))
         if named.leader_address and named.leader_address not in options["addresses"]:
-            found = _runner().run(_ask_at(named.leader_address, status, options))
+            found = _get_runner().run(_call_replica(named.leader_address, status, options))
             same_group = found.engine_details.get("cluster_id") == named.engine_details.get("cluster_id")
             if same_group and found.replica_id == named.leader:
                 yield named.leader_address
@@ -254,10 +266,12 @@ def require_one_cluster(options: dict[str, Any], outcome: str = "nothing was cha
     Asks nobody if there is only one address. Raises click.UsageError if files of TLS cannot be read.
     """
     clusters: dict[str, list[str]] = {}
-    status = unary("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options | {"timeout_ms": 1_000})
+    status = make_unary_call(
+        "Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options | {"timeout_ms": 1_000}
+    )
     for address in options["addresses"] if len(options["addresses"]) > 1 else ():
         with contextlib.suppress(StatusError):
-            reply = _runner().run(_ask_at(address, status, options))
+            reply = _get_runner().run(_call_replica(address, status, options))
             if reply.leader:
                 clusters.setdefault(reply.engine_details.get("cluster_id", ""), []).append(address)
     if len(clusters) > 1:
@@ -265,7 +279,7 @@ def require_one_cluster(options: dict[str, Any], outcome: str = "nothing was cha
         raise RefusedError(f"{outcome}: the replicas belong to different clusters: {found}")
 
 
-def _runner() -> asyncio.Runner:
+def _get_runner() -> asyncio.Runner:
     """The event loop of the whole command: gRPC tells a loop also of channels that are closed already."""
     context = click.get_current_context().find_root()
     if __name__ not in context.meta:
@@ -274,7 +288,7 @@ def _runner() -> asyncio.Runner:
     return runner
 
 
-async def _ask_at(address: str, call: Call[Reply], options: dict[str, Any]) -> Reply:
+async def _call_replica(address: str, call: Call[Reply], options: dict[str, Any]) -> Reply:
     channel = open_channel(address, options)
     try:
         return await call(channel)
@@ -285,18 +299,18 @@ async def _ask_at(address: str, call: Call[Reply], options: dict[str, Any]) -> R
 def ask_confirmed(
     method: str, request: Any, reply_class: type[ReplyMessage], options: dict[str, Any]
 ) -> tuple[ReplyMessage, str]:
-    """Ask as `ask` does, and have a quorum confirm the reply. Raises the same errors.
+    """Ask as `call_cluster` does, and have a quorum confirm the reply. Raises the same errors.
 
     Without a quorum, return what one replica knows, which may be old, and one line that says so; else an empty line.
     """
     request.linearizable = True
     try:
-        return ask(unary(method, request, reply_class, options), options), ""
+        return call_cluster(make_unary_call(method, request, reply_class, options), options), ""
     except UnknownError as error:
         unconfirmed = error.message
     request.linearizable = False
     try:
-        reply = ask(unary(method, request, reply_class, options), options)
+        reply = call_cluster(make_unary_call(method, request, reply_class, options), options)
     except RefusedError as error:
         raise UnknownError(f"{unconfirmed}. What one replica knows may be old: {error.message}") from None
     return reply, f"no quorum confirms this, it may be old: {unconfirmed}"
@@ -312,7 +326,7 @@ def print_confirmed(reply: Message, unconfirmed: str, output: str, show: Callabl
 
 
 @click.command()
-@watchable
+@add_watch_option
 @query_options
 def status(output: str, **options: Any) -> None:
     """Show role, leader, engine and namespaces of a replica."""
@@ -333,21 +347,23 @@ def status(output: str, **options: Any) -> None:
             "peers connected": ", ".join(reply.peers_connected) or "none",
             "state digest": reply.state_digest,
             "version": f"callboard {reply.callboard_version}, feature level {reply.feature_level}",
-            "last backup": moment(reply.last_backup_ms) if reply.last_backup_ms else "none",
+            "last backup": format_timestamp(reply.last_backup_ms) if reply.last_backup_ms else "none",
         }
         for peer in reply.health.peers:
             if peer.trouble and not peer.connected:
                 facts[f"no link to {peer.replica_id}"] = peer.trouble
         if reply.restore_awaited:
             facts["admits nobody"] = reply.restore_awaited
-        console.print(facts_of("replica", reply.replica_id, facts))
+        console.print(build_facts_table("replica", reply.replica_id, facts))
         if reply.namespaces:
-            console.print("", table_of([_namespace(item, leads=reply.leading) for item in reply.namespaces]), sep="\n")
+            console.print(
+                "", build_table([_format_namespace(item, leads=reply.leading) for item in reply.namespaces]), sep="\n"
+            )
 
     print_confirmed(reply, unconfirmed, output, show)
 
 
-def namespace_facts(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
+def describe_namespace(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
     """Return the columns that each table of namespaces begins with."""
     return {
         "namespace": item.name,
@@ -358,8 +374,8 @@ def namespace_facts(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
     }
 
 
-def _namespace(item: admin_pb2.NamespaceStatus, *, leads: bool) -> dict[str, str]:
-    return namespace_facts(item) | {
+def _format_namespace(item: admin_pb2.NamespaceStatus, *, leads: bool) -> dict[str, str]:
+    return describe_namespace(item) | {
         "streams": str(item.streams) if leads else "",
         "round": item.round,
         "waiting for": ", ".join(item.waiting_for),
@@ -368,7 +384,7 @@ def _namespace(item: admin_pb2.NamespaceStatus, *, leads: bool) -> dict[str, str
 
 @click.command()
 @click.option("--namespace", default="", help="Only this namespace.")
-@watchable
+@add_watch_option
 @query_options
 def members(output: str, namespace: str, **options: Any) -> None:
     """Show the hosts, and those that were lost in the last day."""
@@ -377,14 +393,16 @@ def members(output: str, namespace: str, **options: Any) -> None:
     for address in options["addresses"][1:]:
         if not reply.leading and not unconfirmed:
             with contextlib.suppress(RefusedError, UnknownError):
-                call = unary("ListMembers", request, admin_pb2.ListMembersReply, options)
-                reply = ask(call, options | {"addresses": [address]}, waits=False)
+                call = make_unary_call("ListMembers", request, admin_pb2.ListMembersReply, options)
+                reply = call_cluster(call, options | {"addresses": [address]}, waits=False)
 
     def show(console: Console) -> None:
-        console.print(table_of([_row(each) for each in reply.members]) if reply.members else "no host is a member")
+        console.print(
+            build_table([_format_row(each) for each in reply.members]) if reply.members else "no host is a member"
+        )
         if reply.members and not reply.leading:
             console.print(f"{reply.replica_id} answered, a follower: only the leader knows which hosts are silent.")
-        for line in filter(None, map(_losses, reply.departed)):
+        for line in filter(None, map(_format_losses, reply.departed)):
             console.print(line)
         for each in reply.marked:
             marks = [name for name in ("cordoned", "draining", "weight") if getattr(each, name)]
@@ -393,18 +411,20 @@ def members(output: str, namespace: str, **options: Any) -> None:
     print_confirmed(reply, unconfirmed, output, show)
 
 
-def _losses(host: admin_pb2.HostDepartures) -> str:
+def _format_losses(host: admin_pb2.HostDepartures) -> str:
     """One line about a host that was lost in the last day; empty for one that only left in order."""
     lost = [each for each in host.departures if each.is_loss]
     if not lost:
         return ""
     now = "has vanished" if host.has_vanished else "is back" if host.is_member else "is gone"
-    now = "comes and goes" if len(recent_losses(host)) >= FLAPS else now
-    count = ("at least " if len(host.departures) == DEPARTURES_MAX else "") + times_text(len(lost))
-    return f"{host.namespace}/{host.name} {now}: lost {count}, last {ago(lost[-1].ago_s)}, when {lost[-1].reason}"
+    now = "comes and goes" if len(list_recent_losses(host)) >= FLAPS else now
+    count = ("at least " if len(host.departures) == DEPARTURES_MAX else "") + format_times(len(lost))
+    return (
+        f"{host.namespace}/{host.name} {now}: lost {count}, last {format_age(lost[-1].ago_s)}, when {lost[-1].reason}"
+    )
 
 
-def _row(member: admin_pb2.Member) -> dict[str, str]:
+def _format_row(member: admin_pb2.Member) -> dict[str, str]:
     """A member's line in the table: each column with its value."""
     marks = [name for name in ("cordoned", "draining") if getattr(member, name)]
     if member.weight != member.host.weight:
@@ -414,7 +434,7 @@ def _row(member: admin_pb2.Member) -> dict[str, str]:
         "host": member.name,
         "incarnation": str(member.incarnation),
         "pid": str(member.host.process_id or ""),
-        "joined": ago(member.joined_ago_s) if member.HasField("joined_ago_s") else "",
+        "joined": format_age(member.joined_ago_s) if member.HasField("joined_ago_s") else "",
         "app id": member.app_id,
         "actor types": ", ".join(member.host.actor_types),
         "stream": member.state,
@@ -443,6 +463,6 @@ def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **option
             "table version": str(Version.from_wire(reply.version)),
             "slot granted": granted,
         }
-        console.print(table_of([row]))
+        console.print(build_table([row]))
 
     print_confirmed(reply, unconfirmed, output, show)

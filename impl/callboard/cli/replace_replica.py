@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from callboard.cli.files import require_unused, write_durably
-from callboard.cli.query import RefusedError, UnknownError, ask, connection_options, unary
+from callboard.cli.query import RefusedError, UnknownError, call_cluster, connection_options, make_unary_call
 from callboard.cli.types import ReplicaId
 from callboard.consensus.interface import EngineError
 from callboard.consensus.pysyncobj_engine.replace import decode_ticket
@@ -36,15 +36,15 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
     """
     if not _is_ticket(ticket):
         require_unused(ticket)
-    survivors = _survivors(replica_id, options)
-    decided = _decide(replica_id, survivors, options)
+    survivors = _find_survivors(replica_id, options)
+    decided = _choose_ticket(replica_id, survivors, options)
     write_durably(ticket, decided + b"\n")
     begun = time.monotonic()
     for name, address in survivors.items():
         request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id, ticket=decided)
         try:
-            ask(
-                unary("ReplaceReplica", request, admin_pb2.ReplaceReplicaReply, options),
+            call_cluster(
+                make_unary_call("ReplaceReplica", request, admin_pb2.ReplaceReplicaReply, options),
                 {**options, "addresses": (address,)},
             )
         except (RefusedError, UnknownError) as error:
@@ -66,7 +66,7 @@ def _is_ticket(file: Path) -> bool:
         return False
 
 
-def _survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
+def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     """Return the addresses of all other replicas by id. Raises RefusedError if one does not answer, or has a link to
     the lost replica."""
     found: dict[str, admin_pb2.StatusReply] = {}
@@ -74,7 +74,9 @@ def _survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     for address in options["addresses"]:
         request = admin_pb2.StatusRequest(health=True)
         try:
-            reply = ask(unary("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": (address,)})
+            reply = call_cluster(
+                make_unary_call("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": (address,)}
+            )
         except UnknownError:
             continue  # probably the lost one; the others that are missing are named below
         if reply.replica_id != replica_id:
@@ -101,11 +103,11 @@ def _survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     return dict(sorted(addresses.items()))
 
 
-def _decide(replica_id: str, survivors: Mapping[str, str], options: dict[str, Any]) -> bytes:
+def _choose_ticket(replica_id: str, survivors: Mapping[str, str], options: dict[str, Any]) -> bytes:
     """Return a new ticket, or the ticket of an interrupted replacement that some survivors have accepted."""
     request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id)
-    call = unary("ReplaceReplica", request, admin_pb2.ReplaceReplicaReply, options)
-    replies = [ask(call, {**options, "addresses": (address,)}) for address in survivors.values()]
+    call = make_unary_call("ReplaceReplica", request, admin_pb2.ReplaceReplicaReply, options)
+    replies = [call_cluster(call, {**options, "addresses": (address,)}) for address in survivors.values()]
     newest = max(replies, key=lambda reply: (reply.peer_set, reply.commit_index))
     return newest.ticket if all(reply.peer_set == newest.peer_set for reply in replies) else newest.present
 
@@ -114,7 +116,9 @@ def _await_quorum(addresses: tuple[str, ...], options: dict[str, Any], begun: fl
     request = admin_pb2.StatusRequest(linearizable=True)
     while True:
         try:
-            ask(unary("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": addresses})
+            call_cluster(
+                make_unary_call("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": addresses}
+            )
         except UnknownError as error:
             if time.monotonic() - begun > 30:
                 raise UnknownError(f"all accepted, but they find no quorum: {error.message}") from None

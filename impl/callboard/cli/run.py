@@ -23,7 +23,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from callboard.cli.dependent import CANNOT_RUN, dependent
+from callboard.cli.dependent import CANNOT_RUN, wrap_command
 from callboard.cli.types import DurationMs
 from callboard.host.runtime.driver import say_farewell
 from callboard.host.supervisor import MESSAGE_BYTES_MAX, VARIABLE, HostRegistration
@@ -104,7 +104,7 @@ class Parent:
         if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
             raise click.ClickException(f"prctl(PR_SET_CHILD_SUBREAPER): {os.strerror(ctypes.get_errno())}")
         environment = {**os.environ, VARIABLE: f"{os.getpid()}:{address[1:].decode()}"}
-        arguments = dependent(*command, number=signal.SIGTERM)
+        arguments = wrap_command(*command, number=signal.SIGTERM)
         self._child = os.posix_spawn(sys.executable, arguments, environment, setsigmask=self._former_mask)
         status = _wait_for(self._child)
         left = _end_children()
@@ -116,12 +116,12 @@ class Parent:
         while True:
             connection, _ = await asyncio.get_running_loop().sock_accept(server)
             process, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            if _descends(process):
-                self._hosts.append(asyncio.ensure_future(self._speak_for(process, connection)))
+            if _is_descendant(process):
+                self._hosts.append(asyncio.ensure_future(self._supervise(process, connection)))
             else:
                 connection.close()
 
-    async def _speak_for(self, process: int, connection: socket.socket) -> None:
+    async def _supervise(self, process: int, connection: socket.socket) -> None:
         """Hear of the hosts in a process, and say their farewells when nothing is left of it."""
         hosts: dict[tuple[str, str], HostRegistration] = {}
         with connection:
@@ -130,7 +130,7 @@ class Parent:
                     membership = msgspec.msgpack.decode(message, type=HostRegistration)
                     hosts[membership.namespace, membership.name] = membership
         pause_s = 0.01
-        while _runs(process) or set(_children()) - {self._child}:
+        while _is_running(process) or set(_list_children()) - {self._child}:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, 1)
         died = time.monotonic()
@@ -183,7 +183,7 @@ def _end_children() -> int:
             if not os.waitpid(-1, os.WNOHANG)[0]:
                 signal.sigtimedwait({signal.SIGCHLD}, left_s)
     while True:
-        for process in _children():
+        for process in _list_children():
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(process, signal.SIGKILL)
                 killed.add(process)
@@ -193,27 +193,27 @@ def _end_children() -> int:
             return len(killed)
 
 
-def _children() -> Iterable[int]:
+def _list_children() -> Iterable[int]:
     """Return the children of this process."""
     running = [entry for entry in Path("/proc").iterdir() if entry.name.isdigit()]
-    return [int(each.name) for each in running if _state(each)[1] == os.getpid()]
+    return [int(each.name) for each in running if _read_state(each)[1] == os.getpid()]
 
 
-def _descends(process: int) -> bool:
+def _is_descendant(process: int) -> bool:
     """Return whether a process is a descendant of this one."""
     while process not in (0, os.getpid()):
-        process = _state(Path(f"/proc/{process}"))[1]
+        process = _read_state(Path(f"/proc/{process}"))[1]
     return process != 0
 
 
-def _runs(process: int) -> bool:
+def _is_running(process: int) -> bool:
     """Return whether a thread of a process is left: the first one may end before others."""
     with suppress(OSError):
-        return any(_state(thread)[0] not in "XZ" for thread in Path(f"/proc/{process}/task").iterdir())
+        return any(_read_state(thread)[0] not in "XZ" for thread in Path(f"/proc/{process}/task").iterdir())
     return False
 
 
-def _state(running: Path) -> tuple[str, int]:
+def _read_state(running: Path) -> tuple[str, int]:
     """Return the kernel's letter for the state of a process or thread, and its parent; X and 0 if it is gone."""
     try:
         state, parent = (running / "stat").read_text(errors="replace").rpartition(")")[2].split()[:2]

@@ -21,8 +21,8 @@ import structlog
 from attrs import Attribute
 
 from callboard.cli.config import CONFIG_FLAG
-from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, sentry_settings, sidecar_settings
-from callboard.cli.host_flags import NATIVE_FLAGS, native_settings
+from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, build_sentry_settings, build_sidecar_settings
+from callboard.cli.host_flags import NATIVE_FLAGS, build_native_settings
 from callboard.cli.logs import LEVELS, configure_logging
 from callboard.cli.types import (
     Decorator,
@@ -32,7 +32,7 @@ from callboard.cli.types import (
     ListenHost,
     NamedAddresses,
     ReplicaId,
-    stacked,
+    stack_decorators,
 )
 from callboard.consensus.interface import EngineError, EngineSettings, Peer, own_flags
 from callboard.consensus.memory import MemorySettings
@@ -64,7 +64,7 @@ class GoStyleCommand(click.Command):
         return super().parse_args(ctx, rewritten)
 
 
-def boolean(name: str, *, default: bool, text: str, **attributes: Any) -> Decorator:
+def make_boolean_flag(name: str, *, default: bool, text: str, **attributes: Any) -> Decorator:
     """Make a flag that also takes =true or =false."""
     shown = "true" if default else "false"
     return click.option(
@@ -82,7 +82,7 @@ def boolean(name: str, *, default: bool, text: str, **attributes: Any) -> Decora
 _PORT = click.IntRange(0, 65535)
 _FILE = click.Path(path_type=Path)
 
-IDENTITY_FLAGS = stacked(
+IDENTITY_FLAGS = stack_decorators(
     click.option(
         "--id",
         "replica_id",
@@ -112,7 +112,7 @@ IDENTITY_FLAGS = stacked(
         type=_FILE,
         help="Directory of the replicated log.  [default: /var/lib/callboard/ID]",
     ),
-    boolean(
+    make_boolean_flag(
         "--inmem-store-enabled",
         default=False,
         text="If given as true: --engine memory. (Dapr's placement has no durable store any more.)",
@@ -131,15 +131,17 @@ IDENTITY_FLAGS = stacked(
     click.option("--raft-tls-ca-file", type=_FILE, help="Authorities of the replicas.  [default: --tls-ca-file]"),
     click.option("--raft-tls-cert-file", type=_FILE, help="Certificate of this replica.  [default: --tls-cert-file]"),
     click.option("--raft-tls-key-file", type=_FILE, help="Its key.  [default: --tls-key-file]"),
-    boolean("--raft-allow-plaintext", default=False, text="Let consensus traffic leave this computer without TLS."),
+    make_boolean_flag(
+        "--raft-allow-plaintext", default=False, text="Let consensus traffic leave this computer without TLS."
+    ),
 )
 
 
-def _engine_flag(engine: type[EngineSettings], setting: Attribute[Any]) -> Decorator:
+def _make_engine_flag(engine: type[EngineSettings], setting: Attribute[Any]) -> Decorator:
     """Make the flag for a setting of an engine."""
     flag, text = setting.metadata["flag"], setting.metadata["text"]
     if isinstance(setting.default, bool):
-        return boolean(flag, default=setting.default, text=text)
+        return make_boolean_flag(flag, default=setting.default, text=text)
     name = f"{engine.name}_{setting.name}"
     if name.endswith("_ms"):
         default = format_duration_ms(cast("int", setting.default))
@@ -149,9 +151,11 @@ def _engine_flag(engine: type[EngineSettings], setting: Attribute[Any]) -> Decor
     return click.option(flag, name, type=kind, default=setting.default, show_default=shown, help=text)
 
 
-ENGINE_FLAGS = stacked(*(_engine_flag(engine, each) for engine in ENGINES.values() for each in own_flags(engine)))
+ENGINE_FLAGS = stack_decorators(
+    *(_make_engine_flag(engine, each) for engine in ENGINES.values() for each in own_flags(engine))
+)
 
-LISTEN_FLAGS = stacked(
+LISTEN_FLAGS = stack_decorators(
     click.option("--port", default=50005, show_default=True, type=_PORT, help="Port of the placement service."),
     click.option(
         "--listen-address",
@@ -183,10 +187,12 @@ LISTEN_FLAGS = stacked(
         type=DurationMs("1s", "10s"),
         help="Silence after a probe that ends a connection.",
     ),
-    boolean("--enable-metrics", default=True, text="Listen on --metrics-port. --healthz-port serves /metrics anyway."),
+    make_boolean_flag(
+        "--enable-metrics", default=True, text="Listen on --metrics-port. --healthz-port serves /metrics anyway."
+    ),
     click.option("--metrics-port", default=9090, show_default=True, type=_PORT, help="Port of the metrics."),
     click.option("--metrics-listen-address", default="", type=ListenHost(), help="[default: like --listen-address]"),
-    boolean(
+    make_boolean_flag(
         "--metadata-enabled",
         default=False,
         text="Serve /placement/state on --healthz-port.",
@@ -198,7 +204,7 @@ LISTEN_FLAGS = stacked(
         help="Raise the group to this feature level when leading, once every replica runs a version that knows it. "
         "[default: the newest in a new group, else unchanged]",
     ),
-    boolean(
+    make_boolean_flag(
         "--await-restore",
         default=False,
         text="If the group has no data, refuse hosts and changes until `callboard restore` is done. "
@@ -206,8 +212,8 @@ LISTEN_FLAGS = stacked(
     ),
 )
 
-SECURITY_FLAGS = stacked(
-    boolean(
+SECURITY_FLAGS = stack_decorators(
+    make_boolean_flag(
         "--tls-enabled",
         default=False,
         text="TLS with client certificates; on the HTTP ports only with --tls-cert-file.",
@@ -217,7 +223,7 @@ SECURITY_FLAGS = stacked(
     click.option("--tls-key-file", type=_FILE, help="PEM file of its key."),
 )
 
-LOG_FLAGS = stacked(
+LOG_FLAGS = stack_decorators(
     click.option(
         "--log-level",
         default="info",
@@ -225,18 +231,20 @@ LOG_FLAGS = stacked(
         type=click.Choice(LEVELS, case_sensitive=False),
         help="Lowest level to log.",
     ),
-    boolean("--log-as-json", default=False, text="Log one JSON object per line; a fatal error is plain text."),
+    make_boolean_flag(
+        "--log-as-json", default=False, text="Log one JSON object per line; a fatal error is plain text."
+    ),
 )
 
 
 @click.command(cls=GoStyleCommand, context_settings={"max_content_width": 110})
-@stacked(CONFIG_FLAG, IDENTITY_FLAGS, LISTEN_FLAGS, SECURITY_FLAGS, SENTRY_FLAGS, SIDECAR_FLAGS)
-@stacked(NATIVE_FLAGS, ENGINE_FLAGS, LOG_FLAGS)
+@stack_decorators(CONFIG_FLAG, IDENTITY_FLAGS, LISTEN_FLAGS, SECURITY_FLAGS, SENTRY_FLAGS, SIDECAR_FLAGS)
+@stack_decorators(NATIVE_FLAGS, ENGINE_FLAGS, LOG_FLAGS)
 @click.pass_context
 def serve(context: click.Context, /, **flags: Any) -> None:
     """Run one replica of the placement server. It ends at SIGINT or SIGTERM."""
     configure_logging(flags["log_level"], as_json=flags["log_as_json"])
-    settings = settings_from_flags(context, flags)
+    settings = build_settings(context, flags)
     context.exit(run(settings))
 
 
@@ -250,21 +258,21 @@ def _warn_of_unknown_variables(context: click.Context) -> None:
             log.warning("no flag belongs to this variable: it has no effect", variable=name, **hint)
 
 
-def _given(context: click.Context, name: str) -> bool:
+def _is_given(context: click.Context, name: str) -> bool:
     source = context.get_parameter_source(name)
     return source not in {None, click.core.ParameterSource.DEFAULT}
 
 
-def settings_from_flags(context: click.Context, flags: dict[str, Any]) -> ServerSettings:
+def build_settings(context: click.Context, flags: dict[str, Any]) -> ServerSettings:
     """Check flags against each other. Raises click.UsageError naming flag and value."""
     _warn_of_unknown_variables(context)
-    source = _certificate_source(context, flags)
+    source = _select_certificate_source(context, flags)
     tls = source if isinstance(source, TlsFiles) else None
     address = flags["listen_address"] or ("" if source else "127.0.0.1")
     if not source and not is_loopback(address):
         log.warning("without TLS anyone who reaches the port can change the cluster", listen_address=address)
-    engine = _engine_settings(context, flags, tls)
-    advertise_host, advertise_port = flags["advertise_address"] or (_own_host(engine, address, flags), 0)
+    engine = _build_engine_settings(context, flags, tls)
+    advertise_host, advertise_port = flags["advertise_address"] or (_find_own_host(engine, address, flags), 0)
     if not source:
         _refuse_open_plaintext(engine, flags["replica_id"])
     settings = ServerSettings(
@@ -285,8 +293,8 @@ def settings_from_flags(context: click.Context, flags: dict[str, Any]) -> Server
         await_restore=flags["await_restore"],
         keepalive_time_ms=flags["keepalive_time"],
         keepalive_timeout_ms=flags["keepalive_timeout"],
-        sidecars=sidecar_settings(flags),
-        native=native_settings(flags),
+        sidecars=build_sidecar_settings(flags),
+        native=build_native_settings(flags),
         engine=engine,
     )
     _refuse_shared_port(settings)
@@ -320,7 +328,7 @@ def _refuse_open_plaintext(engine: EngineSettings, replica_id: str) -> None:
         raise click.UsageError(f"replicas would talk over {exposed} without TLS: --raft-allow-plaintext allows that")
 
 
-def _own_host(engine: EngineSettings, listen_address: str, flags: dict[str, Any]) -> str:
+def _find_own_host(engine: EngineSettings, listen_address: str, flags: dict[str, Any]) -> str:
     """Return this replica's host in --initial-cluster, or an empty string if the replica is to announce the one address
     that it listens at: if its engine has no links, or if --listen-address differs from its IP address for consensus."""
     own = next((host for name, host, _ in flags["initial_cluster"] if name == flags["replica_id"]), "")
@@ -328,27 +336,27 @@ def _own_host(engine: EngineSettings, listen_address: str, flags: dict[str, Any]
     return "" if is_apart and listen_address and not is_unspecified(listen_address) else own
 
 
-def _certificate_source(context: click.Context, flags: dict[str, Any]) -> TlsFiles | SentrySettings | None:
+def _select_certificate_source(context: click.Context, flags: dict[str, Any]) -> TlsFiles | SentrySettings | None:
     """Read from the flags where this replica gets its certificate; None without TLS."""
     names = {"tls_ca_file": "--tls-ca-file", "tls_cert_file": "--tls-cert-file", "tls_key_file": "--tls-key-file"}
     if flags["tls_enabled"]:
         missing = [flag for name, flag in names.items() if flags[name] is None]
         if not missing:
-            if _given(context, "trust_domain"):
+            if _is_given(context, "trust_domain"):
                 log.warning("flag has no effect", flag="--trust-domain", because="it is for --sentry-address")
             return TlsFiles(flags["tls_ca_file"], flags["tls_cert_file"], flags["tls_key_file"])
         if missing == ["--tls-cert-file", "--tls-key-file"] and flags["sentry_address"]:
             if flags["await_restore"]:
                 raise click.UsageError("drop --await-restore: a replica with --sentry-address accepts no restore")
-            return sentry_settings(flags)
+            return build_sentry_settings(flags)
         raise click.UsageError(
             f"--tls-enabled needs {', '.join(missing)}, or --trust-anchors-file and --sentry-address"
         )
     for name, flag in (("tls_cert_file", "--tls-cert-file"), ("tls_key_file", "--tls-key-file")):
-        if _given(context, name):
+        if _is_given(context, name):
             raise click.UsageError(f"{flag} has no effect without --tls-enabled: refusing to start without TLS")
     for name, flag in (("tls_ca_file", "--trust-anchors-file"), ("sentry_address", "--sentry-address")):
-        if _given(context, name):  # deployments of Dapr give these with TLS switched off as well
+        if _is_given(context, name):  # deployments of Dapr give these with TLS switched off as well
             log.warning("flag has no effect", flag=flag, because="TLS is off")
     return None
 
@@ -360,12 +368,12 @@ def _refuse_flags_of_others(context: click.Context, engine: type[EngineSettings]
         if other is not engine:
             others |= {f"{other.name}_{each.name}" for each in own_flags(other)}
     for each in context.command.params:
-        if each.name in others and _given(context, each.name):
+        if each.name in others and _is_given(context, each.name):
             text = f"{each.opts[0]} has no effect with --engine {engine.name}: refusing to start without it"
             raise click.UsageError(text)
 
 
-def _raft_tls(flags: dict[str, Any], tls: TlsFiles | None) -> TlsFiles | None:
+def _select_raft_tls(flags: dict[str, Any], tls: TlsFiles | None) -> TlsFiles | None:
     names = ("raft_tls_ca_file", "raft_tls_cert_file", "raft_tls_key_file")
     own = [flags[name] for name in names]
     if not any(own):
@@ -379,10 +387,10 @@ def _raft_tls(flags: dict[str, Any], tls: TlsFiles | None) -> TlsFiles | None:
     return TlsFiles(ca, certificate, key)
 
 
-def _engine_settings(context: click.Context, flags: dict[str, Any], tls: TlsFiles | None) -> EngineSettings:
+def _build_engine_settings(context: click.Context, flags: dict[str, Any], tls: TlsFiles | None) -> EngineSettings:
     engine = ENGINES[flags["engine"]]
-    if flags["inmem_store_enabled"] and _given(context, "inmem_store_enabled"):
-        if _given(context, "engine") and engine is not MemorySettings:
+    if flags["inmem_store_enabled"] and _is_given(context, "inmem_store_enabled"):
+        if _is_given(context, "engine") and engine is not MemorySettings:
             raise click.UsageError(f"--inmem-store-enabled=true contradicts --engine {engine.name}")
         log.warning("--inmem-store-enabled=true selects the memory engine: nothing survives this process")
         engine = MemorySettings
@@ -392,7 +400,7 @@ def _engine_settings(context: click.Context, flags: dict[str, Any], tls: TlsFile
     by_id = {name: (host, port) for name, host, port in cluster}
     if replica_id not in by_id:
         text = f"--id {replica_id} is not in --initial-cluster, which lists {', '.join(by_id)}"
-        if not _given(context, "initial_cluster"):
+        if not _is_given(context, "initial_cluster"):
             text += f" by default: name all replicas there, for a single one {replica_id}=127.0.0.1:8201"
         raise click.UsageError(text)
     if engine.links and len(cluster) not in {1, 3, 5}:
@@ -408,7 +416,7 @@ def _engine_settings(context: click.Context, flags: dict[str, Any], tls: TlsFile
             data_dir=flags["data_dir"] or Path("/var/lib/callboard") / replica_id if engine.durable else None,
             listen_host=listen_host,
             listen_port=listen_port,
-            tls=_raft_tls(flags, tls) if engine.links else None,
+            tls=_select_raft_tls(flags, tls) if engine.links else None,
             allow_plaintext=flags["raft_allow_plaintext"],
             **{each.name: flags[f"{engine.name}_{each.name}"] for each in own_flags(engine)},
         )
@@ -416,12 +424,12 @@ def _engine_settings(context: click.Context, flags: dict[str, Any], tls: TlsFile
         raise click.UsageError(str(error)) from None
 
 
-async def forever(_replica: Replica) -> int:
+async def wait_forever(_replica: Replica) -> int:
     """Runs beside a replica that serves until a signal or a failure."""
     return await asyncio.Future[int]()
 
 
-def run(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]] = forever) -> int:
+def run(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]] = wait_forever) -> int:
     """Serve until a signal, a failure, or the end of `beside`, which runs beside the started replica. Returns the exit
     code, which may be that of `beside`."""
     allowed = raise_descriptor_limit()
@@ -440,7 +448,7 @@ def run(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]] = 
 
 
 async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]]) -> int:
-    serving = asyncio.ensure_future(_serve_beside(settings, beside))
+    serving = asyncio.ensure_future(_serve_until_done(settings, beside))
 
     def stop(number: signal.Signals) -> None:
         if serving.cancelling():
@@ -460,7 +468,7 @@ async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable
         return 0
 
 
-async def _serve_beside(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]]) -> int:
+async def _serve_until_done(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]]) -> int:
     """Serve until `beside` ends or the replica cannot go on, and return the exit code."""
     async with AsyncExitStack() as closing:
         sentry = SentryIdentity(settings.sentry, System().wire) if settings.sentry is not None else None

@@ -130,7 +130,7 @@ class ReplicaId(click.ParamType[str]):
     name = "id"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        problem = replica_id_problem(str(value))
+        problem = find_replica_id_problem(str(value))
         if problem is not None:
             self.fail(problem, param, ctx)
         return str(value)
@@ -155,7 +155,7 @@ class NamedAddresses(click.ParamType[tuple[tuple[str, str, int], ...]]):
                 host, port = parse_host_port(address)
             except ValueError as error:
                 self.fail(f"{item!r}: {error}", param, ctx)
-            problem = replica_id_problem(name)
+            problem = find_replica_id_problem(name)
             if problem is not None:
                 self.fail(problem, param, ctx)
             if name in {known for known, _, _ in entries}:
@@ -167,14 +167,14 @@ class NamedAddresses(click.ParamType[tuple[tuple[str, str, int], ...]]):
         return tuple(entries)
 
 
-def replica_id_problem(text: str) -> str | None:
+def find_replica_id_problem(text: str) -> str | None:
     """Return why `text` cannot be the id of a replica, or None if it can."""
     if len(text) <= REPLICA_ID_LENGTH_MAX and re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?", text):
         return None
     return f"replica id {text!r} is not 1 to {REPLICA_ID_LENGTH_MAX} letters, digits, dots, dashes and underscores"
 
 
-def stacked(*decorators: Decorator) -> Decorator:
+def stack_decorators(*decorators: Decorator) -> Decorator:
     """Apply `decorators` so that help lists them in the order given."""
 
     def apply(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter, deque
 
 from callboard.host.client.pool import ConnectionPool
+from callboard.host.common.errors import StoreTakenError
 from callboard.host.common.limits import Figures
 from callboard.host.membership import Membership
 from callboard.host.runtime.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.host.settings import Endpoint
-from callboard.host.stores.base import StoreTakenError
 from callboard.protos.generated import actors_pb2
 from callboard.system import Clock
 from callboard.transport.identity import HostIdentity

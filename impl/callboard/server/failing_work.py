@@ -7,10 +7,10 @@ import re
 
 from attrs import define, field
 
-from callboard.server.logs import server_logger
+from callboard.server.logs import get_logger
 from callboard.util.log_throttle import REFUSALS_KEPT, LastingTrouble
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 SECOND_TIME_S = 0.001
 """Shorter than the time between two failures, so that the second one counts as lasting."""
@@ -26,7 +26,7 @@ class FailingWork:
     _troubles: dict[tuple[str, str], tuple[LastingTrouble, str]] = field(init=False, factory=dict)
     """By work and reason without its numbers; with the newest reason."""
 
-    def failed(self, work: str, reason: str, *, passing: bool) -> None:
+    def record_failure(self, work: str, reason: str, *, passing: bool) -> None:
         """Note that `work` failed, and will be repeated. The log gets a line at the first failure, and an error when
         the work fails again for the same reason; if that may pass by itself (`passing`), only after OUTAGE_S."""
         key = work, re.sub(r"\d+", "0", reason)
@@ -41,13 +41,13 @@ class FailingWork:
         if trouble.failed(asyncio.get_running_loop().time()):
             log.error("work fails again and again", work=work, reason=reason)
 
-    def succeeded(self, work: str) -> None:
+    def record_success(self, work: str) -> None:
         """Note that `work` is done."""
         for key in [each for each in self._troubles if each[0] == work]:
             if self._troubles.pop(key)[0].succeeded():
                 log.info("work succeeded after all", work=work)
 
-    def lasting(self) -> list[str]:
+    def list_persistent(self) -> list[str]:
         """The work that fails again and again now, each with the reason."""
         now_s = asyncio.get_running_loop().time()
         return [f"{work}: {why}" for (work, _), (trouble, why) in self._troubles.items() if trouble.lasts(now_s)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from callboard.consensus.interface import Engine
 from callboard.core.state.records import ReplicatedState
 from callboard.server.leader.epoch import restore_awaited
-from callboard.server.leader_address import address_of
+from callboard.server.leader_address import resolve_leader_address
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 
@@ -34,7 +34,7 @@ class GroupView:
     def leader_address(self, leader: str) -> str | None:
         """Where this replica dials the gRPC services of `leader`; None if the leader has not announced it yet. Raises
         UnknownLeaderAddressError if the settings give no usable address."""
-        return address_of(leader, self.state, self._settings, self.port)
+        return resolve_leader_address(leader, self.state, self._settings, self.port)
 
     def leader_id(self) -> str | None:
         """Id of the leader, as far as this replica knows; None if it knows none."""

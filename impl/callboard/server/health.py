@@ -31,7 +31,7 @@ from callboard.version import VERSION
 OPEN_FILES = Path("/proc/self/fd")
 
 
-def certificate_states(settings: ServerSettings, clock: Clock) -> list[admin_pb2.Certificate]:
+def inspect_certificates(settings: ServerSettings, clock: Clock) -> list[admin_pb2.Certificate]:
     """The certificates that a replica shows to its peers, as their files are now: one entry for each file."""
     services, links = settings.tls, settings.engine.tls
     own = ReplicaIdentity(frozenset({settings.replica_id}))
@@ -54,9 +54,9 @@ def certificate_states(settings: ServerSettings, clock: Clock) -> list[admin_pb2
     return states
 
 
-def certificate_problems(settings: ServerSettings, clock: Clock) -> list[str]:
+def list_certificate_problems(settings: ServerSettings, clock: Clock) -> list[str]:
     """Return each problem of these certificates as a sentence that names the file."""
-    states = certificate_states(settings, clock)
+    states = inspect_certificates(settings, clock)
     return [f"the certificate {each.file} for {each.use} {problem}" for each in states for problem in each.problems]
 
 
@@ -91,14 +91,14 @@ class HealthReporter:
         with suppress(OSError):  # the engine reports a directory that cannot be used
             self.files = [path for path in self._settings.engine.paths() if path in self.files or path.is_file()]
 
-    def lost_files(self) -> list[str]:
+    def list_lost_files(self) -> list[str]:
         """Name the replica's files that somebody has deleted. The replica still writes to them without an error."""
         return [str(path) for path in self.files if not path.exists()]
 
-    def file_problems(self) -> list[str]:
+    def list_file_problems(self) -> list[str]:
         """Return the sentences that the replica logs about its certificates, its files and its socket."""
-        lost = [f"{path} is gone: run `callboard backup` before any restart" for path in self.lost_files()]
-        return [*certificate_problems(self._settings, self._clock), *lost, *filter(None, [self.failure()])]
+        lost = [f"{path} is gone: run `callboard backup` before any restart" for path in self.list_lost_files()]
+        return [*list_certificate_problems(self._settings, self._clock), *lost, *filter(None, [self.failure()])]
 
     def report(self) -> admin_pb2.Health:
         """Report the state of a replica's process, files, links and certificates to `callboard doctor`."""
@@ -118,17 +118,17 @@ class HealthReporter:
                 for peer in settings.engine.peers
                 if peer.replica_id != settings.replica_id
             ],
-            certificates=certificate_states(settings, clock),
+            certificates=inspect_certificates(settings, clock),
             feature_level_known=self._upgrade.known,
             never_met=status.never_met,
-            failing_work=[*self._failing.lasting(), *self._contact.lasting()],
+            failing_work=[*self._failing.list_persistent(), *self._contact.list_persistent()],
             epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
             sync_ms=int(1000 * status.last_syncs_s),
-            refusals=self._refused.of_last_day(),
-            lost_files=self.lost_files(),
+            refusals=self._refused.list_recent(),
+            lost_files=self.list_lost_files(),
             open_files_max=descriptor_limit(),
         )
-        report.feature_level_wanted, report.feature_level_awaits[:] = self._upgrade.awaited()
+        report.feature_level_wanted, report.feature_level_awaits[:] = self._upgrade.find_pending()
         if OPEN_FILES.is_dir():  # Linux
             report.open_files = sum(1 for _ in OPEN_FILES.iterdir())
         directory = settings.engine.data_dir
@@ -138,7 +138,7 @@ class HealthReporter:
         return report
 
 
-def awaited(settings: ServerSettings, status: EngineStatus) -> str:
+def explain_missing_leader(settings: ServerSettings, status: EngineStatus) -> str:
     """Say which peers a replica without a leader waits for, and why they are missing if it knows."""
     if status.needs:  # the engine's quorum is not one of replicas
         return f"an election: {status.needs}"
@@ -165,19 +165,19 @@ class HealthCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """See prometheus_client: called at each scrape."""
         now, status = self._health.report(), self._engine.status()
-        yield _gauge("build_info", "Always 1; the labels tell the version", {VERSION: 1}, "version")
+        yield _make_gauge("build_info", "Always 1; the labels tell the version", {VERSION: 1}, "version")
         what = "Commands and other work that this replica repeats in vain; see callboard doctor"
         failing = len(now.failing_work) + len(now.lost_files) + (self._health.failure() is not None)
         yield GaugeMetricFamily("callboard_failing_work", what, failing)
         what, made_s = "When the last backup was made; 0 if none was", self._group.state.last_backup_ms / 1000
         yield GaugeMetricFamily("callboard_last_backup_timestamp_seconds", what, made_s)
         expiry = {each.use: each.not_after_s for each in now.certificates}
-        yield _gauge("certificate_expiry_timestamp_seconds", "When a certificate expires", expiry, "use")
+        yield _make_gauge("certificate_expiry_timestamp_seconds", "When a certificate expires", expiry, "use")
         problems = {each.use: len(each.problems) for each in now.certificates}
         what = "Reasons for which peers refuse a certificate, or soon will"
-        yield _gauge("certificate_problems", what, problems, "use")
+        yield _make_gauge("certificate_problems", what, problems, "use")
         peers = {each.replica_id: int(each.connected) for each in now.peers}
-        yield _gauge("peer_connected", "1 with a link to this replica, else 0", peers, "peer")
+        yield _make_gauge("peer_connected", "1 with a link to this replica, else 0", peers, "peer")
         size, free = (now.disk_bytes, now.disk_free_bytes) if now.data_dir else (None, None)
         yield GaugeMetricFamily("callboard_disk_bytes", "Size of the file system that holds the data directory", size)
         yield GaugeMetricFamily("callboard_disk_free_bytes", "Free bytes on that file system", free)
@@ -185,7 +185,7 @@ class HealthCollector(Collector):
         yield CounterMetricFamily("callboard_log_sync_seconds", "Seconds that this took in all", status.sync_s)
 
 
-def _gauge(name: str, what: str, values: Mapping[str, float], label: str) -> Metric:
+def _make_gauge(name: str, what: str, values: Mapping[str, float], label: str) -> Metric:
     """One gauge with a value for each value of its label."""
     gauge = GaugeMetricFamily(f"callboard_{name}", what, labels=[label])
     for labelled, value in values.items():

@@ -23,7 +23,7 @@ class Health(Protocol):
     def failure(self) -> str | None:
         """Why the replica cannot go on, or None while it can."""
 
-    def unready(self) -> str | None:
+    def explain_not_ready(self) -> str | None:
         """Why the replica is not ready to serve or redirect, or None if it is."""
 
     def placement_state(self) -> dict[str, object]:
@@ -57,17 +57,17 @@ class AdminHttp:
     async def start_health(self, host: str, port: int) -> int:
         """Listen for /healthz and the others; returns the port. Raises AddressError."""
         router = self._health_port.router
-        router.add_get("/healthz", self._healthz)
-        router.add_get("/readyz", self._readyz)
-        router.add_get("/placement/state", self._placement_state)
-        router.add_get("/metrics", self._metrics_text)
+        router.add_get("/healthz", self._serve_healthz)
+        router.add_get("/readyz", self._serve_readyz)
+        router.add_get("/placement/state", self._serve_placement_state)
+        router.add_get("/metrics", self._serve_metrics)
         if self.console is not None:
             self.console.add_routes(router)
         return await self._health_port.start("--healthz-port", host, port)
 
     async def start_metrics(self, host: str, port: int) -> int:
         """Listen for metrics on any path; returns the port. Raises AddressError."""
-        self._metrics_port.router.add_get("/{path:.*}", self._metrics_text)
+        self._metrics_port.router.add_get("/{path:.*}", self._serve_metrics)
         return await self._metrics_port.start("--metrics-port", host, port)
 
     async def stop(self) -> None:
@@ -75,18 +75,18 @@ class AdminHttp:
         await self._health_port.stop()
         await self._metrics_port.stop()
 
-    async def _healthz(self, _request: web.Request) -> web.Response:
+    async def _serve_healthz(self, _request: web.Request) -> web.Response:
         failure = self._health.failure()
         return web.Response(status=503 if failure else 200, text=f"{failure or 'ok'}\n")
 
-    async def _readyz(self, _request: web.Request) -> web.Response:
-        reason = self._health.failure() or self._health.unready()
+    async def _serve_readyz(self, _request: web.Request) -> web.Response:
+        reason = self._health.failure() or self._health.explain_not_ready()
         return web.Response(status=503 if reason else 200, text=f"{reason or 'ok'}\n")
 
-    async def _metrics_text(self, _request: web.Request) -> web.Response:
+    async def _serve_metrics(self, _request: web.Request) -> web.Response:
         return web.Response(body=self._metrics.exposition(), headers={"Content-Type": "text/plain; version=0.0.4"})
 
-    async def _placement_state(self, _request: web.Request) -> web.Response:
+    async def _serve_placement_state(self, _request: web.Request) -> web.Response:
         if not self._metadata_enabled:
             raise web.HTTPNotFound(text="only `callboard serve --metadata-enabled` serves /placement/state\n")
         try:

@@ -22,12 +22,12 @@ class _FieldsLogger(structlog.stdlib.BoundLogger):
         return (f"{event}: {fields}" if fields else event,), {"exc_info": event_kw.get("exc_info")}
 
 
-def server_logger(name: str) -> Any:
+def get_logger(name: str) -> Any:
     """A logger with fields, on top of the standard logger of that name: nothing below WARNING unless configured."""
     return structlog.wrap_logger(logging.getLogger(name), wrapper_class=_FieldsLogger)
 
 
-class GatheredLog:
+class BatchedLog:
     """Writes one line a second for an event that many hosts have at once, with the fields of the last one."""
 
     def __init__(self, logger: Any) -> None:

@@ -13,7 +13,7 @@ class Metrics:
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
-        gauge = self._gauge
+        gauge = self._make_gauge
         self.runtimes = gauge("dapr_placement_runtimes_total", "Streams of sidecars", ("host_namespace",))
         self.actor_runtimes = gauge(
             "dapr_placement_actor_runtimes_total", "Streams of sidecars that host actors", ("host_namespace",)
@@ -22,12 +22,16 @@ class Metrics:
         what = "1 while this replica leads a group that has not ended, and awaits no restore"
         self.leading = gauge("callboard_leading", what)
         self.group_ended = gauge("callboard_group_ended", "1 once `callboard resize` has moved the cluster elsewhere")
-        self.leadership_lost = self._counter("callboard_leadership_lost", "Times this replica was deposed while it ran")
-        self.joins = self._counter("callboard_native_joins", "Hosts that joined under this leader", ("namespace",))
-        self.removals = self._counter(
+        self.leadership_lost = self._make_counter(
+            "callboard_leadership_lost", "Times this replica was deposed while it ran"
+        )
+        self.joins = self._make_counter("callboard_native_joins", "Hosts that joined under this leader", ("namespace",))
+        self.removals = self._make_counter(
             "callboard_native_removals", "Hosts that this leader removed", ("namespace", "cause")
         )
-        self.refused_callers = self._counter("callboard_refused_callers", "Connections and calls that were refused")
+        self.refused_callers = self._make_counter(
+            "callboard_refused_callers", "Connections and calls that were refused"
+        )
         self.raft_leader_status = gauge("dapr_placement_raft_leader_status", "1 while this replica is elected")
         self.hosts_not_acking = gauge(
             "callboard_sidecar_round_waiting_streams",
@@ -36,7 +40,7 @@ class Metrics:
         )
         self.epoch = gauge("callboard_leader_epoch", "Leader epoch in the replicated state")
         self.window_bytes = gauge("callboard_sidecar_window_bytes", "Bytes of orders in flight over all streams")
-        self.cut_streams = self._counter(
+        self.cut_streams = self._make_counter(
             "callboard_sidecar_cut_streams", "Streams cut by the round timeout", ("namespace",)
         )
         self.round_seconds = Histogram(
@@ -53,10 +57,10 @@ class Metrics:
             registry=self.registry,
         )
 
-    def _gauge(self, name: str, what: str, labels: tuple[str, ...] = ()) -> Gauge:
+    def _make_gauge(self, name: str, what: str, labels: tuple[str, ...] = ()) -> Gauge:
         return Gauge(name, what, labels, registry=self.registry)
 
-    def _counter(self, name: str, what: str, labels: tuple[str, ...] = ()) -> Counter:
+    def _make_counter(self, name: str, what: str, labels: tuple[str, ...] = ()) -> Counter:
         return Counter(name, what, labels, registry=self.registry)
 
     def exposition(self) -> bytes:

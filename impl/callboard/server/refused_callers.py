@@ -39,7 +39,7 @@ class RefusedCallers:
                 stored = admin_pb2.Health.FromString(self._path.read_bytes()).refusals
                 self._kept = {(each.caller, each.reason): each for each in stored[-REFUSALS_KEPT:]}
 
-    def note(self, caller: str, reason: str, claim: Claim = ANONYMOUS) -> None:
+    def record(self, caller: str, reason: str, claim: Claim = ANONYMOUS) -> None:
         """Count and remember a refusal. `caller`: whom its certificate speaks for, or else its computer."""
         self._counter.inc()
         key = caller[:TEXT_LENGTH_MAX], reason[:TEXT_LENGTH_MAX]
@@ -52,7 +52,7 @@ class RefusedCallers:
         if self._writing is None and self._path is not None:
             self._writing = asyncio.get_running_loop().call_later(WRITE_AFTER_S, self.write)
 
-    def of_last_day(self) -> list[admin_pb2.Refusal]:
+    def list_recent(self) -> list[admin_pb2.Refusal]:
         """The refusals, the oldest first."""
         now_s = self._clock.wall_ms() // 1000
         return [each for each in self._kept.values() if now_s - each.last_at_s < KEPT_S]
@@ -63,4 +63,4 @@ class RefusedCallers:
             self._writing.cancel()
             self._writing = None
             with suppress(OSError):
-                self._path.write_bytes(admin_pb2.Health(refusals=self.of_last_day()).SerializeToString())
+                self._path.write_bytes(admin_pb2.Health(refusals=self.list_recent()).SerializeToString())

@@ -16,7 +16,7 @@ NOT_REPEATED = frozenset({"actor_id", "after"})
 Request = TypeVar("Request", bound=Message)
 
 
-def decoded(request_class: type[Request], payload: bytes) -> Request:
+def decode_message(request_class: type[Request], payload: bytes) -> Request:
     """The request in `payload`. Raises StatusError with one line that says what is wrong with it."""
     request = request_class()
     try:
@@ -30,18 +30,20 @@ def decoded(request_class: type[Request], payload: bytes) -> Request:
     return request
 
 
-async def only_request(request_class: type[Request], call: ServerCall) -> Request:
+async def read_request(request_class: type[Request], call: ServerCall) -> Request:
     """The request of a call whose client sends one message. Raises StatusError."""
     payload = await first_message(call)
     if payload is None:
         raise StatusError(Code.INVALID_ARGUMENT, f"the call ended before its {request_class.DESCRIPTOR.name}")
-    return decoded(request_class, payload)
+    return decode_message(request_class, payload)
 
 
-def unary(request_class: type[Request], method: Callable[[Request, ServerCall], Awaitable[Message]]) -> UnaryMethod:
+def make_unary_handler(
+    request_class: type[Request], method: Callable[[Request, ServerCall], Awaitable[Message]]
+) -> UnaryMethod:
     """`method`, which takes and returns messages, as the wire calls it."""
 
     async def answer(payload: bytes, call: ServerCall) -> bytes:
-        return (await method(decoded(request_class, payload), call)).SerializeToString()
+        return (await method(decode_message(request_class, payload), call)).SerializeToString()
 
     return answer

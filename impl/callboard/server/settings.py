@@ -86,7 +86,7 @@ class ServerSettings:
     engine: EngineSettings = Factory(PysyncobjSettings)
     stop_grace_ms: int = field(default=5000, validator=ge(0))
 
-    def certified(self, files: TlsFiles) -> ServerSettings:
+    def with_certificates(self, files: TlsFiles) -> ServerSettings:
         """The same settings with the certificate that Sentry gave, also for the links between replicas."""
         engine = self.engine
         if engine.links and engine.tls is None:

@@ -28,19 +28,19 @@ async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity |
 
     The server of `callboard dev` does not wait for a port, since its signals are blocked until its program runs. If
     another process has the console's port, it takes a free one."""
-    waiting = _Waiting(settings)
+    waiting = _StartupProbes(settings)
     try:
         while True:
             try:
                 if sentry is not None and settings.tls is None:
-                    settings = settings.certified(await sentry.open())
+                    settings = settings.with_certificates(await sentry.open())
                 replica = Replica(settings)
-                replica.starting = waiting.unready()
+                replica.starting = waiting.explain_not_ready()
                 await waiting.stop()
                 await replica.start()
             except NotYetError as error:
                 if not settings.native.for_development:
-                    await waiting.go_on(str(error))
+                    await waiting.report_delay(str(error))
                 elif settings.healthz_port:
                     settings = evolve(settings, healthz_port=0)
                 else:
@@ -53,7 +53,7 @@ async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity |
 
 
 @define(eq=False)
-class _Waiting:
+class _StartupProbes:
     """Answers health checks while there is no replica yet, so that no orchestrator ends the process. With TLS it needs
     the certificate for that."""
 
@@ -61,7 +61,7 @@ class _Waiting:
     _reason: str = field(init=False, default="")
     _http: AdminHttp | None = field(init=False, default=None)
 
-    async def go_on(self, reason: str) -> None:
+    async def report_delay(self, reason: str) -> None:
         """Log why the replica cannot start yet, and report it to health checks."""
         if reason != self._reason:
             log.warning("the replica cannot start yet, and tries again", reason=reason, every_s=RETRY_S)
@@ -86,7 +86,7 @@ class _Waiting:
     def failure(self) -> str | None:
         return None
 
-    def unready(self) -> str:
+    def explain_not_ready(self) -> str:
         return f"cannot start yet: {self._reason}" if self._reason else "starting"
 
     def placement_state(self) -> dict[str, object]:

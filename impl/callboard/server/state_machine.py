@@ -10,11 +10,11 @@ from callboard.core.state.membership import apply
 from callboard.core.state.records import Answer, AnswerCode, ReplicatedState
 from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.core.state.tracing import TraceSink, trace_applied
-from callboard.server.logs import server_logger
+from callboard.server.logs import get_logger
 
 StateObserver = Callable[[ReplicatedState, ReplicatedState], None]
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 
 class ReplicatedStateMachine:

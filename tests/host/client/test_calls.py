@@ -10,7 +10,7 @@ from typing import ClassVar
 import pytest
 from attrs import evolve
 
-from callboard.cli.dev_server import listens
+from callboard.cli.dev_server import is_listening
 from callboard.core.state.slot_records import slot_of
 from callboard.host import Actor, CallSettings, Client, MemoryStore, NotServedError, Router, method
 from callboard.host.client import stream as call_stream
@@ -39,10 +39,10 @@ async def test_a_host_listens_no_longer_than_its_program_runs(replica: Replica) 
     await host.start()
     leaving = asyncio.ensure_future(host.__aexit__(None))
     await until(lambda: host.runner.farewell_confirmed, "it only answers former callers")
-    assert await listens(host.address)
+    assert await is_listening(host.address)
     leaving.cancel()
     await asyncio.wait([leaving])
-    assert not await listens(host.address)
+    assert not await is_listening(host.address)
 
 
 async def test_a_router_calls_without_hosting(replica: Replica) -> None:

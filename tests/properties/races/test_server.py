@@ -58,7 +58,7 @@ class Proposals(Machine):
         await self.engine.start()
         held = cast("Engine", HeldEngine(self.gate, self.engine))
         self.proposer = Proposer(held, observe_latency_s=lambda _: None, limits=ProposalLimits(attempts_max=2))
-        epoch = (await self.proposer.unprotected(StartEpoch("r1", "first"))).number
+        epoch = (await self.proposer.propose_unprotected(StartEpoch("r1", "first"))).number
         await self.proposer.open()
         self.checks = LeadershipChecks(self.proposer, epoch, lambda _: None)
         self.proposals: list[asyncio.Task[None]] = []

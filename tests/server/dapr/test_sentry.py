@@ -18,7 +18,7 @@ from callboard.protos.generated.console_pb2 import Question
 from callboard.server.dapr import sentry
 from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
 from callboard.server.dapr.sentry import SentryError, SentryIdentity, SentrySettings
-from callboard.server.health import certificate_states
+from callboard.server.health import inspect_certificates
 from callboard.transport import Code, ServerCall, Service, StatusError
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.over_grpc import GrpcWire
@@ -223,8 +223,8 @@ async def test_a_certificate_from_sentry_is_no_problem_and_makes_no_operator(tmp
     """Also with an engine that has no links between replicas."""
     files = Authority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
-    async with support.serving(settings.certified(files)) as replica:
-        assert [list(each.problems) for each in certificate_states(replica.settings, replica.system.clock)] == [[]]
+    async with support.serving(settings.with_certificates(files)) as replica:
+        assert [list(each.problems) for each in inspect_certificates(replica.settings, replica.system.clock)] == [[]]
         await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
     async with support.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
         await replica.wait_for_leader_epoch()

@@ -84,7 +84,7 @@ async def test_a_bad_first_message_is_refused_and_harms_nobody(
                 assert await hand.ending() == (code, text)
         named = [line["reason"] for line in logs if line["event"] == "refused a sidecar"]
         assert named == ([] if isinstance(message, bytes) else [text])
-        assert [each.reason for each in replica.refused.of_last_day()] == named
+        assert [each.reason for each in replica.refused.list_recent()] == named
         assert members(replica) == ["10.0.0.7:50002"]
         assert replica.state.namespaces["default"].version.wire == before.version
 

@@ -18,9 +18,9 @@ from attrs import asdict, evolve
 from google.protobuf.message import DecodeError
 
 from callboard.cli.doctor.host_rules import RENEW
-from callboard.cli.doctor.replica_rules import diagnose, earlier, is_serving, not_examined, verdict
+from callboard.cli.doctor.replica_rules import diagnose, is_serving, list_recent_events, list_skipped_checks, summarize
 from callboard.cli.doctor.reports import Examination, Finding, HostReport, ReplicaReport, Unanswered
-from callboard.cli.query import Call, UnknownError, open_channel, patiently, query_options, unary
+from callboard.cli.query import Call, UnknownError, make_unary_call, open_channel, query_options, retry_connect
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.transport import NO_ANSWER, Channel, Code, ConnectFailure, StatusError
 from callboard.transport.identity import (
@@ -72,14 +72,18 @@ def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **o
     findings = diagnose(found)
     serves = is_serving(found)
     if output == "json":
-        said = {"serves": serves, "verdict": verdict(found), "findings": [asdict(each) for each in findings]}
-        click.echo(json.dumps(said | {"not_examined": not_examined(found), "earlier": earlier(found)}, indent=2))
+        said = {"serves": serves, "verdict": summarize(found), "findings": [asdict(each) for each in findings]}
+        click.echo(
+            json.dumps(
+                said | {"not_examined": list_skipped_checks(found), "earlier": list_recent_events(found)}, indent=2
+            )
+        )
     else:
         _print(found, findings)
     context.exit(UnknownError.exit_code if not serves else 1 if findings else 0)
 
 
-def _paragraph(text: str, first: str = "", further: str = "") -> None:
+def _print_paragraph(text: str, first: str = "", further: str = "") -> None:
     """Print wrapped text after the indents of its first and further lines. Paths, options and commands in backticks
     stay in one line, so that operators can copy them."""
     width = min(shutil.get_terminal_size((WIDTH, 0)).columns, WIDTH)
@@ -89,49 +93,54 @@ def _paragraph(text: str, first: str = "", further: str = "") -> None:
 
 
 def _print(found: Examination, findings: Sequence[Finding]) -> None:
-    _paragraph(verdict(found))
+    _print_paragraph(summarize(found))
     for number, finding in enumerate(findings, 1):
         indent = " " * len(f"{number}. ")
         click.echo()
-        _paragraph(finding.what, f"{number}. ", indent)
-        _paragraph(finding.remedy, f"{indent}-> ", f"{indent}   ")
+        _print_paragraph(finding.what, f"{number}. ", indent)
+        _print_paragraph(finding.remedy, f"{indent}-> ", f"{indent}   ")
         if finding.command:
             click.echo(f"{indent}   {finding.command}")
     if not findings:
-        click.echo("Nothing is wrong with what was examined." if not_examined(found) else "Nothing is wrong.")
-    for title, lines in (("Not examined:", not_examined(found)), ("In the last day:", earlier(found))):
+        click.echo("Nothing is wrong with what was examined." if list_skipped_checks(found) else "Nothing is wrong.")
+    for title, lines in (
+        ("Not examined:", list_skipped_checks(found)),
+        ("In the last day:", list_recent_events(found)),
+    ):
         if lines:
             click.echo(f"\n{title}")
         for line in lines:
-            _paragraph(line, "- ", "  ")
+            _print_paragraph(line, "- ", "  ")
 
 
 async def examine(options: dict[str, Any]) -> Examination:
     """Ask all replicas at once, then the leader for slots, then the hosts. Raises click.UsageError."""
-    reports = list(await asyncio.gather(*(_status(address, options) for address in options["addresses"])))
+    reports = list(await asyncio.gather(*(_fetch_status(address, options) for address in options["addresses"])))
     asked = {report.address for report in reports}
-    others = [address for address in _other_addresses(reports) if address not in asked]
+    others = [address for address in _guess_other_addresses(reports) if address not in asked]
     known = {report.reply.replica_id for report in reports if report.reply is not None}
-    more = await asyncio.gather(*(_status(address, options) for address in others))
+    more = await asyncio.gather(*(_fetch_status(address, options) for address in others))
     reports += [each for each in more if each.reply is not None and each.reply.replica_id not in known]
     found = Examination(reports)
     if not found.replies:
         return found
     leaders_first = sorted(reports, key=lambda each: each.reply is None or not each.reply.leading)
     running = [report.address for report in leaders_first if report.reply is not None]
-    reasons = await asyncio.gather(*(_confirmed(address, options) for address in running))
+    reasons = await asyncio.gather(*(_probe_quorum(address, options) for address in running))
     handoff = None
     if all(reasons):
         found = evolve(found, unconfirmed="; ".join(sorted(set(reasons))))
     else:
         running = [address for address, reason in zip(running, reasons, strict=True) if not reason]
-        handoff = await _first(running, "Handoff", admin_pb2.HandoffRequest(), admin_pb2.HandoffReply, options)
-    listed = await _first(running, "ListMembers", admin_pb2.ListMembersRequest(), admin_pb2.ListMembersReply, options)
+        handoff = await _call_any(running, "Handoff", admin_pb2.HandoffRequest(), admin_pb2.HandoffReply, options)
+    listed = await _call_any(
+        running, "ListMembers", admin_pb2.ListMembersRequest(), admin_pb2.ListMembersReply, options
+    )
     if listed is None:
         return evolve(found, handoff=handoff, lacks_members=True)
     _correct_ages(listed, reports)
     members = [member for member in listed.members if member.host.address]
-    return evolve(found, handoff=handoff, members=members, hosts=await _host_reports(listed, handoff, options))
+    return evolve(found, handoff=handoff, members=members, hosts=await _fetch_host_reports(listed, handoff, options))
 
 
 def _correct_ages(listed: admin_pb2.ListMembersReply, reports: Sequence[ReplicaReport]) -> None:
@@ -145,7 +154,7 @@ def _correct_ages(listed: admin_pb2.ListMembersReply, reports: Sequence[ReplicaR
             each.ago_s -= ahead_s if 0 < ahead_s <= each.ago_s else 0
 
 
-def _other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
+def _guess_other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
     """Guess the addresses of replicas that --address does not name: all replicas probably use the same port."""
     found: dict[str, None] = {}
     for report in reports:
@@ -156,7 +165,7 @@ def _other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
     return list(found)
 
 
-async def _ask(
+async def _call(
     address: str, call: Call[Answer], options: dict[str, Any], expects: ServingIdentity = ANY_REPLICA
 ) -> tuple[Answer, int]:
     """Make one call. Returns the answer, and this computer's time in milliseconds before the attempt that got it.
@@ -164,40 +173,40 @@ async def _ask(
     Raises StatusError.
     """
 
-    async def timed(channel: Channel) -> tuple[Answer, int]:
+    async def call_timed(channel: Channel) -> tuple[Answer, int]:
         before_ms = time.time_ns() // 1_000_000
         return await call(channel), before_ms
 
     channel = open_channel(address, options, expects)
     try:
-        return await patiently(timed, options)(channel)
+        return await retry_connect(call_timed, options)(channel)
     finally:
         await channel.close()
 
 
-def _ahead_ms(wall_ms: int, before_ms: int) -> tuple[int, int]:
+def _measure_offset_ms(wall_ms: int, before_ms: int) -> tuple[int, int]:
     """How much a clock that was read since `before_ms` is ahead of this computer's: at least, at most."""
     return wall_ms - time.time_ns() // 1_000_000, wall_ms - before_ms
 
 
-async def _status(address: str, options: dict[str, Any]) -> ReplicaReport:
+async def _fetch_status(address: str, options: dict[str, Any]) -> ReplicaReport:
     """Ask one replica for its status, which no quorum confirms."""
-    call = unary("Status", admin_pb2.StatusRequest(health=True), admin_pb2.StatusReply, options)
+    call = make_unary_call("Status", admin_pb2.StatusRequest(health=True), admin_pb2.StatusReply, options)
     try:
-        reply, before_ms = await _ask(address, call, options)
+        reply, before_ms = await _call(address, call, options)
     except StatusError as error:
-        return await _unanswered(address, error, options)
-    return ReplicaReport(address, reply, clock_ms=_ahead_ms(reply.health.wall_ms, before_ms))
+        return await _diagnose_unreachable(address, error, options)
+    return ReplicaReport(address, reply, clock_ms=_measure_offset_ms(reply.health.wall_ms, before_ms))
 
 
-async def _unanswered(address: str, error: StatusError, options: dict[str, Any]) -> ReplicaReport:
+async def _diagnose_unreachable(address: str, error: StatusError, options: dict[str, Any]) -> ReplicaReport:
     """Find out why a replica did not answer."""
     text = " ".join(error.text.split())
     if error.code is Code.UNIMPLEMENTED:
         return ReplicaReport(address, problem="is another service than a replica", remedy="Correct the address.")
     if error.code not in NO_ANSWER:
         return ReplicaReport(address, problem=f"refuses to answer: {text}", remedy="Use a certificate that may read.")
-    failure = await _connection_failure(address)
+    failure = await _probe_connection(address)
     if isinstance(failure, ConnectionRefusedError):
         command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
         problem = "does not run, or waits to start: nothing listens there"
@@ -207,17 +216,17 @@ async def _unanswered(address: str, error: StatusError, options: dict[str, Any])
         reason = "no connection came about" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
         remedy = "See whether its computer runs, and whether the network lets this one through."
         return ReplicaReport(address, problem=f"cannot be reached: {reason}", remedy=remedy)
-    return await _listens_without_answer(address, text, error.failure, options)
+    return await _diagnose_unresponsive(address, text, error.failure, options)
 
 
-async def _listens_without_answer(
+async def _diagnose_unresponsive(
     address: str, text: str, failure: ConnectFailure | None, options: dict[str, Any]
 ) -> ReplicaReport:
     """Find out why a replica accepts connections, but does not answer: TLS, or the process is frozen."""
     host, port = parse_host_port(address)
     with_tls = options["tls_ca_file"] is not None
     try:
-        certificate = await _certificate_of(host, port, options)
+        certificate = await _fetch_certificate(host, port, options)
     except TimeoutError:
         problem = "accepts connections, but says nothing: it is frozen or overloaded, or waits to start"
         remedy = (
@@ -263,7 +272,7 @@ async def _listens_without_answer(
     return ReplicaReport(address, problem=f"does not answer: {text}", remedy=remedy)
 
 
-async def _certificate_of(host: str, port: int, options: dict[str, Any]) -> bytes:
+async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> bytes:
     """Return the certificate of a server. Raises TimeoutError if the server sends nothing, OSError without TLS."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -280,27 +289,27 @@ async def _certificate_of(host: str, port: int, options: dict[str, Any]) -> byte
         writer.transport.abort()
 
 
-async def _confirmed(address: str, options: dict[str, Any]) -> str:
+async def _probe_quorum(address: str, options: dict[str, Any]) -> str:
     """Return why a replica finds no quorum; empty if it finds one."""
-    call = unary("Status", admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply, options)
+    call = make_unary_call("Status", admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply, options)
     try:
-        await _ask(address, call, options)
+        await _call(address, call, options)
     except StatusError as error:
         return " ".join(error.text.split()) or str(error.code)
     return ""
 
 
-async def _first(
+async def _call_any(
     addresses: Sequence[str], method: str, request: Any, reply_class: type[Reply], options: dict[str, Any]
 ) -> Reply | None:
     """Ask one replica after the other until one answers."""
     for address in addresses:
         with suppress(StatusError):
-            return (await _ask(address, unary(method, request, reply_class, options), options))[0]
+            return (await _call(address, make_unary_call(method, request, reply_class, options), options))[0]
     return None
 
 
-async def _host_reports(
+async def _fetch_host_reports(
     listed: admin_pb2.ListMembersReply, handoff: admin_pb2.HandoffReply | None, options: dict[str, Any]
 ) -> list[HostReport]:
     """Call the native members and the hosts that have vanished; first those that the replicas have lost or miss."""
@@ -318,7 +327,7 @@ async def _host_reports(
     leaving = {(each.namespace, each.name) for each in listed.members if each.host.leaving}
     free = asyncio.Semaphore(HOSTS_AT_ONCE)
 
-    async def asked(number: int, host: HostReport) -> HostReport:
+    async def probe(number: int, host: HostReport) -> HostReport:
         if number >= HOSTS_MAX:
             return evolve(host, text=f"doctor calls {HOSTS_MAX:,} hosts at most")
         if (host.namespace, host.name) in leaving and host.silent is None:
@@ -326,36 +335,36 @@ async def _host_reports(
         if not host.is_member and host.departed is not None and not host.departed.has_vanished:
             return host
         async with free:
-            return await _health(host, options)
+            return await _fetch_health(host, options)
 
     ordered = sorted(hosts.values(), key=lambda each: each.departed is None and each.silent is None)
-    return list(await asyncio.gather(*(asked(number, host) for number, host in enumerate(ordered))))
+    return list(await asyncio.gather(*(probe(number, host) for number, host in enumerate(ordered))))
 
 
-async def _health(host: HostReport, options: dict[str, Any]) -> HostReport:
+async def _fetch_health(host: HostReport, options: dict[str, Any]) -> HostReport:
     """Ask one host for its report, or find out why it gives none."""
 
     async def call(channel: Channel) -> bytes:
         return await channel.unary(HEALTH, b"", timeout_ms=options["timeout_ms"])
 
     try:
-        answer, before_ms = await _ask(host.address, call, options, HostIdentity(host.namespace, host.name))
+        answer, before_ms = await _call(host.address, call, options, HostIdentity(host.namespace, host.name))
         health = actors_pb2.HostHealth.FromString(answer)
     except StatusError as error:
-        return evolve(host, unanswered=await _why_unanswered(host.address, error), text=error.text)
+        return evolve(host, unanswered=await _classify_failure(host.address, error), text=error.text)
     except (ValueError, DecodeError) as error:  # no certificate can have its name, or its answer is no report
         return evolve(host, text=str(error))
     if (health.namespace, health.name) != (host.namespace, host.name):
         return evolve(host, unanswered=Unanswered.OTHER, text=f"it is host {health.namespace}/{health.name}")
-    return evolve(host, health=health, unanswered=None, clock_ms=_ahead_ms(health.wall_ms, before_ms))
+    return evolve(host, health=health, unanswered=None, clock_ms=_measure_offset_ms(health.wall_ms, before_ms))
 
 
-async def _why_unanswered(address: str, error: StatusError) -> Unanswered:
+async def _classify_failure(address: str, error: StatusError) -> Unanswered:
     if error.failure is ConnectFailure.WRONG_IDENTITY:
         return Unanswered.OTHER
     if error.failure is ConnectFailure.SERVER_CERTIFICATE:
         return Unanswered.CERTIFICATE
-    failure = await _connection_failure(address)
+    failure = await _probe_connection(address)
     if failure is not None:
         return Unanswered.CLOSED if isinstance(failure, ConnectionRefusedError) else Unanswered.NO_ROUTE
     timed_out = error.failure in {ConnectFailure.TIMEOUT, ConnectFailure.HANDSHAKE_TIMEOUT}
@@ -364,7 +373,7 @@ async def _why_unanswered(address: str, error: StatusError) -> Unanswered:
     return Unanswered.HANGS_UP if error.code is Code.UNAVAILABLE else Unanswered.NOT_ASKED
 
 
-async def _connection_failure(address: str) -> OSError | None:
+async def _probe_connection(address: str) -> OSError | None:
     """Connect, and say nothing; servers do not log that. Returns the error if no connection comes about."""
     try:
         async with TimeLimit(CONNECTING_S):

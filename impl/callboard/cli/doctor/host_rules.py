@@ -11,12 +11,12 @@ from collections.abc import Iterator, Sequence
 
 from attrs import evolve
 
-from callboard.cli.doctor.reports import Examination, Finding, HostReport, Unanswered, removal
-from callboard.cli.printing import ago, duration, listed, printable, times_text
+from callboard.cli.doctor.reports import Examination, Finding, HostReport, Unanswered, format_remove_command
+from callboard.cli.printing import escape_unprintable, format_age, format_duration, format_names, format_times
 from callboard.core.state.host_history import FLAPS
 from callboard.core.state.slot_records import Cause
 from callboard.protos.generated import actors_pb2
-from callboard.server.hosts.history import recent_losses
+from callboard.server.hosts.history import list_recent_losses
 from callboard.transport.identity import ANONYMOUS, Claim, OperatorIdentity, ReplicaIdentity
 
 FINDINGS_MAX = 10
@@ -44,11 +44,11 @@ FAILURES = {
 """For each reason by which hosts count failed calls: what it means, and the remedy."""
 
 
-def host_findings(found: Examination) -> Iterator[Finding]:
+def check_hosts(found: Examination) -> Iterator[Finding]:
     """The findings about hosts."""
     hosts, members = found.hosts, [each for each in found.hosts if each.is_member]
     no_connection = all(each.unanswered in {Unanswered.CLOSED, Unanswered.NO_ROUTE} for each in members)
-    if len(members) > 1 and no_connection and not all(_symptom(each, found) for each in members):
+    if len(members) > 1 and no_connection and not all(_describe_symptom(each, found) for each in members):
         hosts = [
             evolve(each, unanswered=Unanswered.NOT_ASKED) for each in hosts
         ]  # the calls have shown nothing of them
@@ -56,45 +56,47 @@ def host_findings(found: Examination) -> Iterator[Finding]:
             f"This computer cannot connect to any of the {len(members)} hosts, so it could not examine them.",
             "Run callboard doctor where hosts can be reached. If callers cannot reach them either: a firewall?",
         )
-    ill = [(each, findings) for each in hosts if (findings := list(_of_host(each, found)))]
+    ill = [(each, findings) for each in hosts if (findings := list(_check_host(each, found)))]
     for _, findings in ill[:FINDINGS_MAX]:
         yield from findings
     if ill[FINDINGS_MAX:]:
-        names = listed([each.name for each, _ in ill[FINDINGS_MAX:]])
+        names = format_names([each.name for each, _ in ill[FINDINGS_MAX:]])
         yield Finding(f"These hosts have troubles too: {names}.", "See who is silent or was lost:", "callboard members")
-    yield from _stores(found.hosts)
-    yield from _unreached(found)
+    yield from _check_stores(found.hosts)
+    yield from _check_reachability(found)
 
 
-def _of_host(host: HostReport, found: Examination) -> Iterator[Finding]:
-    symptom, cause = _symptom(host, found), _cause(host, found)
+def _check_host(host: HostReport, found: Examination) -> Iterator[Finding]:
+    symptom, cause = _describe_symptom(host, found), _find_cause(host, found)
     if symptom or cause:
-        what, remedy = cause or ("", _remedy_without_cause(host))
+        what, remedy = cause or ("", _suggest_remedy(host))
         command = ""
         if host.departed is not None and host.departed.has_vanished:
-            remedy, command = f"{remedy} If it is not to come back:", removal(host.namespace, host.name)
+            remedy, command = f"{remedy} If it is not to come back:", format_remove_command(host.namespace, host.name)
         elif host.silent is not None:
-            left = duration(host.silent.removed_in_ms)
+            left = format_duration(host.silent.removed_in_ms)
             remedy = f"{remedy} Others get its slots in {left}, unless it comes back; if it is dead, sooner after:"
-            command = removal(host.namespace, host.name)
-        yield Finding(f"{_title(host)} {f'{symptom}. It ' if symptom and what else symptom}{what}.", remedy, command)
+            command = format_remove_command(host.namespace, host.name)
+        yield Finding(
+            f"{_format_title(host)} {f'{symptom}. It ' if symptom and what else symptom}{what}.", remedy, command
+        )
     if host.health is None:
         return
     for problem in host.health.certificate_problems:
-        yield Finding(f"T{printable(problem)[1:]}.", RENEW)
+        yield Finding(f"T{escape_unprintable(problem)[1:]}.", RENEW)
     explained = {"cancelled"} if symptom or cause or found.unconfirmed else set()
     if host.health.store_trouble:
         explained = {"store", "activation", "cancelled", "busy"}
-    yield from _failed_calls(host, host.health, explained)
+    yield from _check_failed_calls(host, host.health, explained)
 
 
-def _title(host: HostReport) -> str:
+def _format_title(host: HostReport) -> str:
     return f"Host {host.full_name}"
 
 
-def _remedy_without_cause(host: HostReport) -> str:
+def _suggest_remedy(host: HostReport) -> str:
     """Say where to look if the call to the host has shown nothing."""
-    losses = [] if host.departed is None else recent_losses(host.departed)
+    losses = [] if host.departed is None else list_recent_losses(host.departed)
     if losses and losses[-1].cause == Cause.REPLACED:
         return (
             "See in the log of its service manager whether its process crashes or is killed, as for lack of memory. "
@@ -103,36 +105,36 @@ def _remedy_without_cause(host: HostReport) -> str:
     return "Its log, or that of its service manager, may say why."
 
 
-def _symptom(host: HostReport, found: Examination) -> str:
+def _describe_symptom(host: HostReport, found: Examination) -> str:
     """What the cluster has seen of the host, as the rest of a sentence; empty if nothing unusual."""
-    losses = [] if host.departed is None else recent_losses(host.departed)
+    losses = [] if host.departed is None else list_recent_losses(host.departed)
     if len(losses) >= FLAPS:
         times = f"the cluster lost it {len(losses)} times in ten minutes"
-        return f"comes and goes: {times}, last {ago(losses[-1].ago_s)}, when {losses[-1].reason}"
+        return f"comes and goes: {times}, last {format_age(losses[-1].ago_s)}, when {losses[-1].reason}"
     if host.departed is not None and host.departed.has_vanished:
         last = host.departed.departures[-1]
-        return f"vanished {ago(last.ago_s)}: {last.reason}"
+        return f"vanished {format_age(last.ago_s)}: {last.reason}"
     if host.silent is not None:
         return f"has not renewed its lease lately, and owns {host.silent.slots:,} slots"
     if losses and host.is_member:
-        return f"was lost {ago(losses[-1].ago_s)}, when {losses[-1].reason}, and has joined again"
+        return f"was lost {format_age(losses[-1].ago_s)}, when {losses[-1].reason}, and has joined again"
     if host.health is not None and not host.health.has_lease and not found.unconfirmed:
         return "has no lease, and serves nothing"
     return ""
 
 
-def _cause(host: HostReport, found: Examination) -> tuple[str, str] | None:
+def _find_cause(host: HostReport, found: Examination) -> tuple[str, str] | None:
     """What the call to the host has shown, as a sentence without its subject, and the remedy."""
     if host.health is None:
-        return _unanswered(host, renews=not _symptom(host, found) and found.handoff is not None)
+        return _explain_no_response(host, renews=not _describe_symptom(host, found) and found.handoff is not None)
     health = host.health
     if health.no_contact and not health.has_lease and not found.unconfirmed:
-        what = f"runs, but no replica takes it (last attempt: {printable(health.no_contact)})"
+        what = f"runs, but no replica takes it (last attempt: {escape_unprintable(health.no_contact)})"
         return what, "See whether the network lets it through to the replicas, and what their logs say of it."
-    return _stalled(health.stalls) if sum(each.ms for each in health.stalls) >= STALLED_MS else None
+    return _explain_stalls(health.stalls) if sum(each.ms for each in health.stalls) >= STALLED_MS else None
 
 
-def _unanswered(host: HostReport, *, renews: bool) -> tuple[str, str] | None:
+def _explain_no_response(host: HostReport, *, renews: bool) -> tuple[str, str] | None:
     match host.unanswered:
         case Unanswered.CLOSED | Unanswered.NO_ROUTE if renews:
             what = f"has renewed its lease lately, but this computer cannot connect to its address {host.address}"
@@ -153,33 +155,34 @@ def _unanswered(host: HostReport, *, renews: bool) -> tuple[str, str] | None:
                 "lets it go on; in any other state, look for code that blocks."
             )
         case Unanswered.HANGS_UP if host.is_member:
-            what = f"ends the connections of this computer at {host.address} without an answer: {printable(host.text)}"
+            what = f"ends the connections of this computer at {host.address} without an answer: "
+            what += escape_unprintable(host.text)
             return what, "Its /healthz and its log say why. If it has only just ended, ask again."
         case Unanswered.CERTIFICATE if renews:
-            what = f"has renewed its lease lately, but for this computer {printable(host.text)}"
+            what = f"has renewed its lease lately, but for this computer {escape_unprintable(host.text)}"
             return what, f"See that --tls-ca-file has its authority. If so: w{RENEW[1:]}"
         case Unanswered.CERTIFICATE:
-            return f"runs, but {printable(host.text)}", RENEW
+            return f"runs, but {escape_unprintable(host.text)}", RENEW
         case Unanswered.OTHER if host.is_member:
-            what = f"is not the process that answers at {host.address}: {printable(host.text)}"
+            what = f"is not the process that answers at {host.address}: {escape_unprintable(host.text)}"
             return what, "Correct the address that it advertises (`advertise=` of Host), or its certificate."
         case _:
             return None
 
 
-def _stalled(stalls: Sequence[actors_pb2.Stall]) -> tuple[str, str]:
+def _explain_stalls(stalls: Sequence[actors_pb2.Stall]) -> tuple[str, str]:
     """Name the cause that took the most time."""
     times = Counter[tuple[str, str]]()
     for each in stalls:
         times[each.cause, each.method] += each.ms
     (cause, method), total_ms = times.most_common(1)[0]
     same = [each for each in stalls if (each.cause, each.method) == (cause, method)]
-    used = f"used {duration(sum(each.processor_ms for each in same))} of processor time meanwhile"
-    what = f"stood still {times_text(len(same))} in ten minutes, for {duration(total_ms)} in all"
-    what += f", last {ago(same[-1].ago_ms // 1000)}"
+    used = f"used {format_duration(sum(each.processor_ms for each in same))} of processor time meanwhile"
+    what = f"stood still {format_times(len(same))} in ten minutes, for {format_duration(total_ms)} in all"
+    what += f", last {format_age(same[-1].ago_ms // 1000)}"
     if cause == "turn":
         remedy = "Move the blocking work of that method into asyncio.to_thread."
-        return f"{what}: turns of {printable(method)} blocked its event loop", remedy
+        return f"{what}: turns of {escape_unprintable(method)} blocked its event loop", remedy
     if cause == "computing":
         remedy = "Move that work to a thread or another process; PYTHONASYNCIODEBUG=1 has asyncio log slow callbacks."
         return f"{what}, and {used}: code outside of turns computes in its event loop", remedy
@@ -188,23 +191,23 @@ def _stalled(stalls: Sequence[actors_pb2.Stall]) -> tuple[str, str]:
     return f"{what}, and {used}: the process was frozen, or got no processor", remedy
 
 
-def _failed_calls(host: HostReport, health: actors_pb2.HostHealth, explained: set[str]) -> Iterator[Finding]:
+def _check_failed_calls(host: HostReport, health: actors_pb2.HostHealth, explained: set[str]) -> Iterator[Finding]:
     """`explained`: the reasons of failed calls for which another finding names the cause."""
     for failed in health.failed:
         share = RAISED_SHARE if failed.reason == "exception" else FAILED_SHARE
         if failed.count >= max(FAILED_MIN, share * health.turns) and failed.reason not in explained:
-            unknown = f"of '{printable(failed.reason)}'", "Look at its log."  # of a newer host
+            unknown = f"of '{escape_unprintable(failed.reason)}'", "Look at its log."  # of a newer host
             meaning, remedy = FAILURES.get(failed.reason, unknown)
             if failed.store_taken and not health.store_trouble:
                 remedy = "If you have just run `callboard namespace take-store`, ask again in a minute."
             yield Finding(
-                f"{_title(host)} ran {health.turns:,} turns in the last minute, and {failed.count:,} calls failed "
-                f"because {meaning}. The last was {printable(failed.last)}.",
+                f"{_format_title(host)} ran {health.turns:,} turns in the last minute, and {failed.count:,} calls "
+                f"failed because {meaning}. The last was {escape_unprintable(failed.last)}.",
                 remedy,
             )
 
 
-def _stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
+def _check_stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
     """One finding for each namespace, since its hosts share one state store."""
     troubled: dict[str, dict[str, actors_pb2.HostHealth]] = defaultdict(dict)
     for host in hosts:
@@ -214,35 +217,35 @@ def _stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
         store, first = f"The state store of namespace {namespace}", next(iter(reasons.values()))
         if first.store_taken:
             yield Finding(
-                f"{store} belongs to another cluster, and refuses {listed(list(reasons))}.",
+                f"{store} belongs to another cluster, and refuses {format_names(list(reasons))}.",
                 "If this cluster is to have the store, stop the hosts of the other cluster, and then:",
                 f"callboard namespace take-store {namespace}",
             )
         else:
             yield Finding(
-                f"{store} has failed within the last minute, at {listed(list(reasons))}: "
-                f"{printable(first.store_trouble)}.",
+                f"{store} has failed within the last minute, at {format_names(list(reasons))}: "
+                f"{escape_unprintable(first.store_trouble)}.",
                 "Look at the database, and at the network to it. Calls that load or save state fail meanwhile.",
             )
 
 
-def _unreached(found: Examination) -> Iterator[Finding]:
+def _check_reachability(found: Examination) -> Iterator[Finding]:
     """Report hosts that answer this computer, but not other hosts."""
     callers: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)
     for host in found.hosts:
         for name, reason in host.health.unreached.items() if host.health is not None else ():
-            callers[host.namespace, name][host.name] = printable(reason)
+            callers[host.namespace, name][host.name] = escape_unprintable(reason)
     for host in found.hosts:
         reasons = callers.get((host.namespace, host.name))
-        if reasons and host.health is not None and _cause(host, found) is None:
+        if reasons and host.health is not None and _find_cause(host, found) is None:
             yield Finding(
-                f"{_title(host)} answers this computer, but calls from {listed(list(reasons))} do not reach it: "
-                f"{next(iter(reasons.values()))}.",
+                f"{_format_title(host)} answers this computer, but calls from {format_names(list(reasons))} "
+                f"do not reach it: {next(iter(reasons.values()))}.",
                 f"See that the network lets these hosts through to {host.address}.",
             )
 
 
-def refusals(found: Examination) -> Iterator[tuple[str, bool]]:
+def describe_refusals(found: Examination) -> Iterator[tuple[str, bool]]:
     """Yield a sentence for each caller that replicas refused in the last day, the newest first, and whether this is a
     finding: it goes on, the caller has a name, and no other finding is about the caller. An operator's refusals are
     no finding: one command is refused many times, and then ends with an error of its own."""
@@ -259,5 +262,5 @@ def refusals(found: Examination) -> Iterator[tuple[str, bool]]:
         repeats = max(count for _, count, _ in cases) >= REFUSED_MIN  # one attempt may ask each replica once
         lasts = ago_s <= REFUSED_WITHIN_S and repeats and claim.role != OperatorIdentity.role
         replicas = ", ".join(name for _, _, name in cases)
-        text = f"{replicas} refused {caller} {times_text(times)}, last {ago(ago_s)}: {reason}"
-        yield printable(text), claim != ANONYMOUS and lasts and not explained
+        text = f"{replicas} refused {caller} {format_times(times)}, last {format_age(ago_s)}: {reason}"
+        yield escape_unprintable(text), claim != ANONYMOUS and lasts and not explained

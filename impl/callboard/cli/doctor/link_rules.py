@@ -12,7 +12,7 @@ from callboard.cli.doctor.reports import (
     find_missing_replicas,
     find_non_voters,
 )
-from callboard.cli.printing import listed
+from callboard.cli.printing import format_names
 from callboard.consensus.interface import LinkCode
 from callboard.protos.generated import admin_pb2
 
@@ -54,7 +54,7 @@ def _check_directories(found: Examination) -> Iterator[Finding]:
     """Report replicas that came back with a different data directory."""
     lost = _find_lost(found)
     for name in sorted(lost):
-        yield _lost_directory(found, name, lost=len(lost), replaced=_lacks_ticket(found.replies[name]))
+        yield _report_lost_directory(found, name, lost=len(lost), replaced=_lacks_ticket(found.replies[name]))
 
 
 def _check_isolation(found: Examination) -> Iterator[Finding]:
@@ -62,7 +62,7 @@ def _check_isolation(found: Examination) -> Iterator[Finding]:
     explained = _find_lost(found) | _find_bad_certificates(found)
     for name, reply in sorted(found.replies.items()):
         if name not in explained and _is_cut_off(reply, found):
-            yield _without_links(reply)
+            yield _report_isolation(reply)
 
 
 def _check_pairs(found: Examination) -> Iterator[Finding]:
@@ -118,7 +118,7 @@ def _has_other_peer_set(reply: admin_pb2.StatusReply) -> bool:
     return any(peer.code == LinkCode.PEER_SET_MISMATCH for peer in reply.health.peers)
 
 
-def _without_links(reply: admin_pb2.StatusReply) -> Finding:
+def _report_isolation(reply: admin_pb2.StatusReply) -> Finding:
     name, data_dir = reply.replica_id, reply.health.data_dir
     reasons = "; ".join(sorted({peer.trouble for peer in reply.health.peers if peer.trouble}))
     if _has_other_peer_set(reply):
@@ -144,7 +144,7 @@ def _is_cut_off(reply: admin_pb2.StatusReply, found: Examination) -> bool:
     )
 
 
-def _lost_directory(found: Examination, name: str, *, lost: int, replaced: bool) -> Finding:
+def _report_lost_directory(found: Examination, name: str, *, lost: int, replaced: bool) -> Finding:
     """Report one of `lost` replicas that run on new directories. `replaced`: the group has accepted a ticket before."""
     what = (
         f"Replica {name} came back with another data directory than the one that the others remember, so they "
@@ -158,7 +158,7 @@ def _lost_directory(found: Examination, name: str, *, lost: int, replaced: bool)
     if lost > 1:  # `replica replace` needs all other replicas
         return Finding(what, f"{wrong_flag} If several disks are lost, move the cluster:", "callboard resize --help")
     replace = f"callboard replica replace {name} ticket"
-    down = listed([each for each in find_missing_replicas(found) if explain_isolation(found, each) is not None])
+    down = format_names([each for each in find_missing_replicas(found) if explain_isolation(found, each) is not None])
     if down:
         remedy = f"{wrong_flag} If its disk was lost, start {down} first: `{replace}` needs all other replicas."
         if found.unconfirmed:  # `resize` needs a quorum

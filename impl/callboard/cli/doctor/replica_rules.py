@@ -12,7 +12,7 @@ from itertools import chain
 
 from attrs import frozen
 
-from callboard.cli.doctor.host_rules import RENEW, host_findings, refusals
+from callboard.cli.doctor.host_rules import RENEW, check_hosts, describe_refusals
 from callboard.cli.doctor.link_rules import check_links
 from callboard.cli.doctor.reports import (
     Examination,
@@ -23,14 +23,14 @@ from callboard.cli.doctor.reports import (
     explain_isolation,
     find_missing_replicas,
     find_non_voters,
-    in_namespace,
-    removal,
+    format_namespace_flag,
+    format_remove_command,
 )
-from callboard.cli.printing import ago, duration, listed, moment, times_text
+from callboard.cli.printing import format_age, format_duration, format_names, format_times, format_timestamp
 from callboard.core.state.slot_records import FORMER_LIFE
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
-from callboard.server.hosts.history import recent_losses
+from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
 
 SERVES = "The cluster serves:"
@@ -58,42 +58,42 @@ class NoReceiver:
     def __str__(self) -> str:
         types = f"{', '.join(self.types)} in namespace {self.namespace}"
         effect = "they keep their actors, but nobody serves those of stopped hosts" if self.has_slots else "none serves"
-        return f"All hosts of {types} are cordoned or draining ({listed(self.hosts)}): {effect}"
+        return f"All hosts of {types} are cordoned or draining ({format_names(self.hosts)}): {effect}"
 
 
 def diagnose(found: Examination) -> list[Finding]:
     """All problems, the worst first."""
-    if separate := list(_separate_clusters(found)):  # the other rules would mix what several clusters say
-        return [*separate, *_silent_replicas(found)]
-    may_cost_the_quorum = (_silent_replicas, check_links, _etcd, _restore, _certificates)
+    if separate := list(_check_separate_clusters(found)):  # the other rules would mix what several clusters say
+        return [*separate, *_check_silent_replicas(found)]
+    may_cost_the_quorum = (_check_silent_replicas, check_links, _check_etcd, _check_restore, _check_certificates)
     others = (
-        _disks,
-        _files,
-        host_findings,
-        _refused,
-        _troubles,
-        _without_hosts,
-        _no_receiver,
-        _slots,
-        _failing_work,
-        _clocks,
-        _versions,
-        _backups,
+        _check_disks,
+        _check_open_files,
+        check_hosts,
+        _check_rejected_callers,
+        _check_reported_problems,
+        _check_missing_hosts,
+        _check_receivers,
+        _check_slots,
+        _check_failing_work,
+        _check_clocks,
+        _check_versions,
+        _check_backups,
     )
     findings = [finding for rule in may_cost_the_quorum for finding in rule(found)]
     if found.unconfirmed and not findings:
-        findings.append(_unexplained(found))
+        findings.append(_report_missing_quorum(found))
     return findings + [finding for rule in others for finding in rule(found)]
 
 
-def not_examined(found: Examination) -> list[str]:
+def list_skipped_checks(found: Examination) -> list[str]:
     """Say what the findings leave open, because nobody could be asked."""
     open_ends = []
     if found.replies and not found.unconfirmed and found.handoff is None and not _is_closed(found):
         open_ends.append("slots that wait and hosts that are silent: the leader did not answer, or was not asked")
     if found.lacks_members and not _is_closed(found):
         open_ends.append("all hosts: no replica listed them")
-    if 0 < _asked(found) < count_replicas(found):
+    if 0 < _count_queried(found) < count_replicas(found):
         unnamed = {
             *find_missing_replicas(found),
             *(name for reply in found.replies.values() for name in reply.peers_connected),
@@ -101,41 +101,42 @@ def not_examined(found: Examination) -> list[str]:
         open_ends.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: --address does not name them")
     unasked = [each for each in found.hosts if each.unanswered is Unanswered.NOT_ASKED and each.is_member]
     if unasked:
-        open_ends.append(f"hosts {listed([each.name for each in unasked])}: {unasked[0].text}")
+        open_ends.append(f"hosts {format_names([each.name for each in unasked])}: {unasked[0].text}")
     if any(
         each.policy == Policy.BARRIER and each.members for reply in found.replies.values() for each in reply.namespaces
     ):
         open_ends.append("Dapr sidecars: they answer no questions of callboard")
     return open_ends + [
         f"further actor types without hosts in namespace {each.name}: a replica names at most {UNSERVED_TYPES_MAX}"
-        for each in _newest(found).namespaces
+        for each in _find_newest(found).namespaces
         if each.members and len(each.unserved_types) >= UNSERVED_TYPES_MAX
     ]
 
 
-def _newest(found: Examination) -> admin_pb2.StatusReply:
+def _find_newest(found: Examination) -> admin_pb2.StatusReply:
     replies = found.replies.values()
     return max(replies, key=lambda reply: (reply.applied_index, reply.leading), default=admin_pb2.StatusReply())
 
 
 def _is_closed(found: Examination) -> bool:
     """Whether the group admits nobody. A replica that lags or has no data cannot tell."""
-    newest = _newest(found)
+    newest = _find_newest(found)
     return bool(newest.epoch) and newest.admission != admin_pb2.ADMISSION_OPEN
 
 
-def earlier(found: Examination) -> list[str]:
+def list_recent_events(found: Examination) -> list[str]:
     """Say what has happened in the last day, and is no finding now: hosts that were lost, and refused callers."""
     losses = [
-        f"host {each.full_name} was lost {times_text(len(lost))}, last {ago(lost[-1].ago_s)}: {lost[-1].reason}"
+        f"host {each.full_name} was lost {format_times(len(lost))}, last {format_age(lost[-1].ago_s)}: "
+        f"{lost[-1].reason}"
         for each in found.hosts
-        if each.departed is not None and not each.departed.has_vanished and not recent_losses(each.departed)
+        if each.departed is not None and not each.departed.has_vanished and not list_recent_losses(each.departed)
         if (lost := [departure for departure in each.departed.departures if departure.is_loss])
     ]
-    return [*losses[:NOTES_MAX], *[text for text, is_finding in refusals(found) if not is_finding][:NOTES_MAX]]
+    return [*losses[:NOTES_MAX], *[text for text, is_finding in describe_refusals(found) if not is_finding][:NOTES_MAX]]
 
 
-def _unexplained(found: Examination) -> Finding:
+def _report_missing_quorum(found: Examination) -> Finding:
     """Report a missing quorum that no finding about the replicas or etcd explains."""
     needs = next((reply.engine_needs for reply in found.replies.values()), "")
     if needs:
@@ -152,7 +153,7 @@ def _writes_fail(found: Examination) -> bool:
     return any(reply.health.epoch_writes_fail for reply in not_following)
 
 
-def _nobody_leads(found: Examination) -> bool:
+def _is_leaderless(found: Examination) -> bool:
     """Whether all replicas on etcd answered, and none of them led, then or when asked for its slots. etcd confirms
     reads also without a leader of the replicas."""
     replies = found.replies.values()
@@ -161,9 +162,9 @@ def _nobody_leads(found: Examination) -> bool:
     return not _is_closed(found) and all(reply.engine_needs and not reply.leading for reply in replies)
 
 
-def _leader_is_unreached(found: Examination) -> bool:
+def _is_leader_unreachable(found: Examination) -> bool:
     """Whether neither the leader nor a member answered `doctor`, although `doctor` asked all replicas."""
-    if found.handoff is not None or not len(found.replies) < count_replicas(found) <= _asked(found):
+    if found.handoff is not None or not len(found.replies) < count_replicas(found) <= _count_queried(found):
         return False
     has_members = any(each.is_member and each.health is not None for each in found.hosts)
     return not has_members and not any(reply.leader in found.replies for reply in found.replies.values())
@@ -185,7 +186,7 @@ def _explain_outage(found: Examination) -> str | None:
     replies, size = found.replies, count_replicas(found)
     if not replies:
         return "No replica answered: whether the cluster serves is not known. --address names its replicas."
-    if any(_separate_clusters(found)):
+    if any(_check_separate_clusters(found)):
         return "Whether the cluster serves is not known: replicas of several clusters answered."
     if found.unconfirmed:
         needed = f"{size // 2 + 1} of its {size} replicas have to run and to be connected"
@@ -199,17 +200,18 @@ def _explain_outage(found: Examination) -> str | None:
         if _others_may_serve(found):
             return (
                 f"No quorum answered: {needed}. Whether the cluster serves is not known: other replicas may serve "
-                f"without {', '.join(sorted(replies))}. Run `callboard doctor` on their computers.{_salvage(found)}"
+                f"without {', '.join(sorted(replies))}. Run `callboard doctor` on their computers."
+                f"{_suggest_salvage(found)}"
             )
         effect = "Without it hosts lose their leases, and calls to actors fail."
-        return f"The cluster does not serve: {needed}. {effect}{_salvage(found)}"
+        return f"The cluster does not serve: {needed}. {effect}{_suggest_salvage(found)}"
     if _is_closed(found):
         return "This group of replicas runs, but serves nobody."
     if _writes_fail(found):
         return "The cluster does not serve: its leader cannot write. Hosts lose their leases, and calls to actors fail."
-    if _nobody_leads(found):
+    if _is_leaderless(found):
         return "The cluster does not serve: no replica leads. Hosts lose their leases, and calls to actors fail."
-    if _leader_is_unreached(found):
+    if _is_leader_unreachable(found):
         leader = _name_leader(found)
         return (
             f"Whether the cluster serves is not known: no leader answered. If {leader} leads, and hosts cannot reach "
@@ -218,7 +220,7 @@ def _explain_outage(found: Examination) -> str | None:
     return None
 
 
-def verdict(found: Examination) -> str:
+def summarize(found: Examination) -> str:
     """Say in one sentence whether the cluster serves, and which replica leads."""
     if outage := _explain_outage(found):
         return outage
@@ -228,8 +230,8 @@ def verdict(found: Examination) -> str:
     hosts = f" and {answered} of {len(members)} hosts" if members else ""
     vanished = sum(each.departed is not None and each.departed.has_vanished for each in found.hosts)
     lost = f" Besides, {'one host has' if vanished == 1 else f'{vanished:,} hosts have'} vanished." if vanished else ""
-    if _asked(found) < size:
-        asked = f"{_asked(found)} of {size} replicas{hosts}"
+    if _count_queried(found) < size:
+        asked = f"{_count_queried(found)} of {size} replicas{hosts}"
         return f"{SERVES} {leader} leads. Asked: {asked}; name the others in --address.{lost}"
     return f"{SERVES} {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
 
@@ -242,7 +244,7 @@ def _others_may_serve(found: Examination) -> bool:
     return unheard > (0 if one_is_enough else size // 2)
 
 
-def _salvage(found: Examination) -> str:
+def _suggest_salvage(found: Examination) -> str:
     """Name the remedy for a quorum that is lost for good, if a replica with its own data answered; else nothing."""
     left = [
         (reply.applied_index, name, reply.health.data_dir)
@@ -259,17 +261,17 @@ def _salvage(found: Examination) -> str:
     )
 
 
-def _asked(found: Examination) -> int:
+def _count_queried(found: Examination) -> int:
     """Count the replicas that were asked. One replica may have answered at several addresses."""
     return len(found.replies) + sum(report.reply is None for report in found.reports)
 
 
-def _silent_replicas(found: Examination) -> Iterator[Finding]:
+def _check_silent_replicas(found: Examination) -> Iterator[Finding]:
     """Report replicas that did not answer. If all did, report others that no replica has a link to."""
     missing = find_missing_replicas(found)
     silent = [report for report in found.reports if report.reply is None]
     for report in silent:
-        name = _id_of(report, silent, missing)
+        name = _guess_id(report, silent, missing)
         yield Finding(
             f"{f'Replica {name}' if name else 'The replica'} at {report.address} {report.problem}.", report.remedy
         )
@@ -285,7 +287,7 @@ def _silent_replicas(found: Examination) -> Iterator[Finding]:
             )
 
 
-def _id_of(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: Mapping[str, str]) -> str | None:
+def _guess_id(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: Mapping[str, str]) -> str | None:
     """Guess the id of the replica that did not answer; None if several are possible."""
     if len(silent) == len(missing) == 1:
         return next(iter(missing))
@@ -293,7 +295,7 @@ def _id_of(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: Mapp
     return here[0] if len(here) == 1 else None
 
 
-def _etcd(found: Examination) -> Iterator[Finding]:
+def _check_etcd(found: Examination) -> Iterator[Finding]:
     """Report the alarms of etcd, which then takes no writes. Without an alarm, report if no replica leads.
 
     Only NOSPACE gets a command: clearing CORRUPT would let a damaged member of etcd serve the log again.
@@ -305,14 +307,14 @@ def _etcd(found: Examination) -> Iterator[Finding]:
         yield Finding(what, remedy, "etcdctl alarm disarm")
     elif alarms:
         yield Finding(what, "Repair or replace the member that `etcdctl alarm list` names before you clear the alarm.")
-    elif found.replies and _nobody_leads(found):
+    elif found.replies and _is_leaderless(found):
         yield Finding(
             "No replica leads, perhaps because a leader is being elected.",
             "Ask again in ten seconds. If this lasts, look at the logs of the replicas.",
         )
 
 
-def _separate_clusters(found: Examination) -> Iterator[Finding]:
+def _check_separate_clusters(found: Examination) -> Iterator[Finding]:
     """Report replicas of different clusters, unless all have the same peers and a link rule applies."""
     replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
     ids = {name: reply.cluster_id for name, reply in sorted(replies.items()) if reply.cluster_id}
@@ -332,10 +334,10 @@ def _separate_clusters(found: Examination) -> Iterator[Finding]:
     )
 
 
-def _restore(found: Examination) -> Iterator[Finding]:
+def _check_restore(found: Examination) -> Iterator[Finding]:
     if not _is_closed(found):
         return
-    newest = _newest(found)
+    newest = _find_newest(found)
     if newest.admission == admin_pb2.ADMISSION_MOVED:
         addresses = ",".join(newest.successor_addresses)
         yield Finding(
@@ -360,18 +362,18 @@ def _restore(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _backups(found: Examination) -> Iterator[Finding]:
+def _check_backups(found: Examination) -> Iterator[Finding]:
     """Report backups that have stopped. A cluster that never had one may be a trial; only the alert reports that."""
-    newest = _newest(found)
+    newest = _find_newest(found)
     if 0 < newest.last_backup_ms < newest.health.wall_ms - BACKUP_IS_OLD_MS and not _is_closed(found):
         yield Finding(
-            f"The last backup was made at {moment(newest.last_backup_ms)}, more than a day ago.",
+            f"The last backup was made at {format_timestamp(newest.last_backup_ms)}, more than a day ago.",
             "See in the log of your backup job why it fails. Meanwhile:",
             "callboard backup FILE",
         )
 
 
-def _certificates(found: Examination) -> Iterator[Finding]:
+def _check_certificates(found: Examination) -> Iterator[Finding]:
     for name, reply in sorted(found.replies.items()):
         for certificate in reply.health.certificates:
             for problem in certificate.problems:
@@ -380,13 +382,13 @@ def _certificates(found: Examination) -> Iterator[Finding]:
                 )
 
 
-def _disks(found: Examination) -> Iterator[Finding]:
+def _check_disks(found: Examination) -> Iterator[Finding]:
     for name, reply in sorted(found.replies.items()):
         health = reply.health
         if health.lost_files:
             yield Finding(
                 f"Replica {name} runs, but loses its data when it ends: somebody has deleted "
-                f"{listed(list(health.lost_files))}.",
+                f"{format_names(list(health.lost_files))}.",
                 "Make a backup before any restart. Then replace the replica, or restore the backup if most replicas "
                 "have lost their data:",
                 "callboard backup FILE",
@@ -406,7 +408,7 @@ def _disks(found: Examination) -> Iterator[Finding]:
             )
 
 
-def _files(found: Examination) -> Iterator[Finding]:
+def _check_open_files(found: Examination) -> Iterator[Finding]:
     for name, reply in sorted(found.replies.items()):
         health = reply.health
         if health.open_files_max and health.open_files > 0.8 * health.open_files_max:
@@ -417,12 +419,12 @@ def _files(found: Examination) -> Iterator[Finding]:
             )
 
 
-def _refused(found: Examination) -> Iterator[Finding]:
-    for text in [text for text, is_finding in refusals(found) if is_finding][:NOTES_MAX]:
+def _check_rejected_callers(found: Examination) -> Iterator[Finding]:
+    for text in [text for text, is_finding in describe_refusals(found) if is_finding][:NOTES_MAX]:
         yield Finding(f"A caller keeps trying in vain: {text}.", "Remove that cause, or stop the caller.")
 
 
-def _troubles(found: Examination) -> Iterator[Finding]:
+def _check_reported_problems(found: Examination) -> Iterator[Finding]:
     """Pass on the problems that hosts report."""
     for trouble in found.handoff.troubles if found.handoff is not None else ():
         yield Finding(
@@ -430,13 +432,13 @@ def _troubles(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _without_hosts(found: Examination) -> Iterator[Finding]:
+def _check_missing_hosts(found: Examination) -> Iterator[Finding]:
     """Report namespaces and actor types without hosts, but not those of sidecars: only their members call actors."""
     if found.unconfirmed or _is_closed(found):
         return
-    newest = _newest(found)
+    newest = _find_newest(found)
     joined = {each.namespace for each in found.hosts if each.is_member}  # these were read after the replicas' replies
-    # Skip types that a member offers: that member has just joined, or is cordoned, which `_no_receiver` reports.
+    # Skip types that a member offers: that member has just joined, or is cordoned, which `_check_receivers` reports.
     hosted = {f"{each.namespace}/{name}" for each in found.members for name in each.host.actor_types}
     explained = hosted.union(found.retired)
     for namespace in newest.namespaces:
@@ -444,7 +446,7 @@ def _without_hosts(found: Examination) -> Iterator[Finding]:
         if namespace.members and types:
             options = " ".join(f"`--retired {namespace.name}/{name}`" for name in types)
             yield Finding(
-                f"No host serves {listed(types)} in namespace {namespace.name}: calls to such actors fail.",
+                f"No host serves {format_names(types)} in namespace {namespace.name}: calls to such actors fail.",
                 f"Start a host for them. If nobody calls them any more, run `doctor` with {options} from now on.",
             )
         if namespace.policy != Policy.BARRIER and not namespace.members and namespace.name not in joined:
@@ -456,7 +458,7 @@ def _without_hosts(found: Examination) -> Iterator[Finding]:
             )
 
 
-def without_receiver(members: Iterable[admin_pb2.Member]) -> list[NoReceiver]:
+def find_types_without_receiver(members: Iterable[admin_pb2.Member]) -> list[NoReceiver]:
     """Return the actor types all of whose hosts an operator has cordoned or drained."""
     hosts: dict[tuple[str, str], list[admin_pb2.Member]] = defaultdict(list)
     for member in members:
@@ -470,16 +472,16 @@ def without_receiver(members: Iterable[admin_pb2.Member]) -> list[NoReceiver]:
     return [NoReceiver(namespace, found, names, has_slots) for (namespace, names, has_slots), found in types.items()]
 
 
-def _no_receiver(found: Examination) -> Iterator[Finding]:
-    for each in without_receiver(found.members):
-        uncordon = f"callboard uncordon {each.hosts[0]}{in_namespace(each.namespace)}"
-        unserved = [space.unserved_types for space in _newest(found).namespaces if space.name == each.namespace]
+def _check_receivers(found: Examination) -> Iterator[Finding]:
+    for each in find_types_without_receiver(found.members):
+        uncordon = f"callboard uncordon {each.hosts[0]}{format_namespace_flag(each.namespace)}"
+        unserved = [space.unserved_types for space in _find_newest(found).namespaces if space.name == each.namespace]
         fails = each.has_slots and not set(each.types).isdisjoint(chain(*unserved))
         text = f"{each}. Some slots have no owner now, and calls fail." if fails else f"{each}."
         yield Finding(text, "Start another host, or:", uncordon)
 
 
-def fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]:
+def describe_fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]:
     """Say how many slots of each namespace wait for the leader, and for how long."""
     slots: dict[str, int] = defaultdict(int)
     waited_ms: dict[str, int] = defaultdict(int)
@@ -488,7 +490,7 @@ def fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]:
             slots[item.namespace] += item.count
             waited_ms[item.namespace] = max(waited_ms[item.namespace], item.waited_ms)
     return [
-        f"In namespace {name}, {count:,} slots have waited {duration(waited_ms[name])} "
+        f"In namespace {name}, {count:,} slots have waited {format_duration(waited_ms[name])} "
         "for new fences from the leader, after their hosts had lost their leases"
         for name, count in sorted(slots.items())
     ]
@@ -499,7 +501,7 @@ def waits_for_leader(item: admin_pb2.WaitingSlots) -> bool:
     return any(giver.is_leader for giver in item.givers)
 
 
-def _slots(found: Examination) -> Iterator[Finding]:
+def _check_slots(found: Examination) -> Iterator[Finding]:
     """Report slots that wait until an earlier owner releases them, by this owner."""
     slots: dict[tuple[str, str, str], int] = defaultdict(int)
     givers: dict[tuple[str, str, str], admin_pb2.SlotGiver] = {}
@@ -520,20 +522,23 @@ def _slots(found: Examination) -> Iterator[Finding]:
             continue  # the leader gives them to their new owners now
         remedy: tuple[str, ...]
         if left_ms is not None:
-            remedy = (f"Wait: they are served in {duration(left_ms)} at the latest.",)
+            remedy = (f"Wait: they are served in {format_duration(left_ms)} at the latest.",)
         elif giver.retained:
             remedy = ("`callboard cancel` cancels such a turn. This names them:", "callboard handoff")
         else:
-            remedy = (f"Look at the log of {host}. If it does not run any more:", removal(namespace, host))
+            remedy = (
+                f"Look at the log of {host}. If it does not run any more:",
+                format_remove_command(namespace, host),
+            )
         who = "hosts that served it, or its state store, before" if host == FORMER_LIFE else f"{host}: {why}"
         whose = "the actors of these turns" if giver.retained else "their actors"
         yield Finding(f"In namespace {namespace}, {count:,} slots wait for {who}. Calls to {whose} wait too.", *remedy)
 
 
-def _failing_work(found: Examination) -> Iterator[Finding]:
+def _check_failing_work(found: Examination) -> Iterator[Finding]:
     """Report work that replicas repeat without success, and slots that wait for the leader."""
     waiting = found.handoff.waiting if found.handoff is not None else ()
-    late = fence_waits(item for item in waiting if item.waited_ms >= WAIT_IS_LONG_MS)
+    late = describe_fence_waits(item for item in waiting if item.waited_ms >= WAIT_IS_LONG_MS)
     effect = "".join(f" {each}. Calls to their actors fail." for each in late)
     failing = [(name, work) for name, reply in sorted(found.replies.items()) for work in reply.health.failing_work]
     for name, work in failing:
@@ -545,7 +550,7 @@ def _failing_work(found: Examination) -> Iterator[Finding]:
         yield Finding(effect.strip(), "Look whether the disks of the replicas are slow, and at the log of the leader.")
 
 
-def _clocks(found: Examination) -> Iterator[Finding]:
+def _check_clocks(found: Examination) -> Iterator[Finding]:
     """Report clocks that differ from most others. Placement needs no equal clocks; certificates and reminders do."""
     clocks = {"this computer": (0, 0)}
     clocks |= {f"replica {each.reply.replica_id}": each.clock_ms for each in found.reports if each.reply is not None}
@@ -567,7 +572,7 @@ def _clocks(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _versions(found: Examination) -> Iterator[Finding]:
+def _check_versions(found: Examination) -> Iterator[Finding]:
     replies = found.replies
     versions: dict[str, list[str]] = defaultdict(list)
     for name, reply in sorted(replies.items()):

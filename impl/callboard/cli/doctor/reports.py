@@ -76,7 +76,7 @@ class HostReport:
     @property
     def full_name(self) -> str:
         """The host's name in a sentence: hosts of different namespaces may have the same name."""
-        return self.name + (f" of namespace {self.namespace}" if in_namespace(self.namespace) else "")
+        return self.name + (f" of namespace {self.namespace}" if format_namespace_flag(self.namespace) else "")
 
     @property
     def was_examined(self) -> bool:
@@ -106,12 +106,12 @@ class Examination:
         return {report.reply.replica_id: report.reply for report in self.reports if report.reply is not None}
 
 
-def removal(namespace: str, host: str) -> str:
+def format_remove_command(namespace: str, host: str) -> str:
     """The command that removes a host."""
-    return f"callboard remove {host}{in_namespace(namespace)}"
+    return f"callboard remove {host}{format_namespace_flag(namespace)}"
 
 
-def in_namespace(name: str) -> str:
+def format_namespace_flag(name: str) -> str:
     """The end of a command for a namespace."""
     return "" if name == "default" else f" --namespace {name}"
 

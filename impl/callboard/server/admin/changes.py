@@ -43,17 +43,17 @@ from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HostMark, Nativ
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.group import GroupView
-from callboard.server.hosts.views import no_native_namespace
+from callboard.server.hosts.views import explain_no_native_namespace
 from callboard.server.leader.epoch import LeaderEpoch
 from callboard.server.leader.manager import EpochManager
-from callboard.server.logs import server_logger
+from callboard.server.logs import get_logger
 from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS, ServerSettings
 from callboard.system import Clock
 from callboard.transport import Code, StatusError
 from callboard.transport.identity import Identity, OperatorIdentity
 from callboard.util.addresses import parse_host_port
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 
 ANSWERS_KEPT = 1024
@@ -69,13 +69,13 @@ NOTHING_CHANGED = "nothing was changed"
 """The leader begins a refusal with these words if it changed nothing and may do so later."""
 
 
-def leader_needed(leader: str | None, what: str) -> StatusError:
+def make_not_leader_error(leader: str | None, what: str) -> StatusError:
     """Return the refusal of a replica that does not lead to do `what`."""
     text = f"{ONLY_THE_LEADER} {what}; {f'it is {leader}' if leader else LEADER_NOT_KNOWN}"
     return StatusError(Code.FAILED_PRECONDITION, text)
 
 
-def operator_of(peer: Identity | None) -> str:
+def identify_operator(peer: Identity | None) -> str:
     """Name the operator with this certificate for the log."""
     return peer.name if isinstance(peer, OperatorIdentity) else "(no certificate)"
 
@@ -88,7 +88,7 @@ def log_change(operator: str, request: Message, answer: str = "") -> None:
     log.info("operator's change", operator=operator, request=name, fields=fields, answer=answer or "done")
 
 
-async def logged(operator: str, change: Callable[[Any], Awaitable[Message]], request: Message) -> Message:
+async def run_logged(operator: str, change: Callable[[Any], Awaitable[Message]], request: Message) -> Message:
     """Carry out an operator's request by `change`, and log it unless it is refused. Raises what `change` does."""
     try:
         reply = await change(request)
@@ -185,9 +185,9 @@ class AdminChanges:
         change of the tables, so that nothing moves from one of them to another."""
 
         def command(leader_epoch: LeaderEpoch) -> Command:
-            namespace = self._namespace(request.namespace)
-            names = _labelled(namespace, request) if request.labels else (request.host,)
-            marks = tuple(_marked(namespace.marks.get(name, HostMark(name)), request) for name in names)
+            namespace = self._get_namespace(request.namespace)
+            names = _select_by_labels(namespace, request) if request.labels else (request.host,)
+            marks = tuple(_update_mark(namespace.marks.get(name, HostMark(name)), request) for name in names)
             return CommitNativeBatch(leader_epoch.number, request.namespace, marks=marks)
 
         return await self._change(request, command)
@@ -196,7 +196,7 @@ class AdminChanges:
         """Remove the present incarnation of a host, or acknowledge that a host has vanished."""
 
         def command(leader_epoch: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
-            namespace, now_s = self._namespace(request.namespace), leader_epoch.clock.wall_ms() // 1000
+            namespace, now_s = self._get_namespace(request.namespace), leader_epoch.clock.wall_ms() // 1000
             member = namespace.members.get(request.host) or vanished(namespace, request.host, now_s)
             if member is None:
                 return admin_pb2.ChangeReply(text=f"host {request.host} is no member")
@@ -211,7 +211,7 @@ class AdminChanges:
         """End this group of replicas for good, so that `successor` can go on with its state. Raises StatusError."""
         leader_epoch = self._epochs.current
         if leader_epoch is None:
-            raise leader_needed(self._group.leader_id(), "end its group")
+            raise make_not_leader_error(self._group.leader_id(), "end its group")
         try:
             for address in addresses:  # hosts that cannot read one of them would follow to none
                 parse_host_port(address)
@@ -224,16 +224,16 @@ class AdminChanges:
         if not answer.succeeded:
             raise StatusError(STATUS_OF.get(answer.code, Code.UNAVAILABLE), answer.detail)
 
-    def _namespace(self, name: str) -> NativeNamespace:
+    def _get_namespace(self, name: str) -> NativeNamespace:
         namespace = self._group.state.native.get(name)
         if namespace is None:
-            raise LookupError(no_native_namespace(self._group.state, name))
+            raise LookupError(explain_no_native_namespace(self._group.state, name))
         return namespace
 
     async def _change(self, request: Any, command_of: CommandOf) -> admin_pb2.ChangeReply:
         leader_epoch = self._epochs.current
         if leader_epoch is None:
-            raise leader_needed(self._group.leader_id(), "change this")
+            raise make_not_leader_error(self._group.leader_id(), "change this")
         awaited = self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, f"{NOTHING_CHANGED}: {awaited}")
@@ -242,40 +242,42 @@ class AdminChanges:
             raise StatusError(Code.INVALID_ARGUMENT, text)
         # One change at a time: each reads marks, and looks for an earlier answer, before it writes its own.
         async with self._turn:
-            return await self._change_in_turn(request, leader_epoch, command_of)
+            return await self._change_locked(request, leader_epoch, command_of)
 
-    async def _change_in_turn(
+    async def _change_locked(
         self, request: Any, leader_epoch: LeaderEpoch, command_of: CommandOf
     ) -> admin_pb2.ChangeReply:
-        asked = _asked(request)
+        asked = _identify_request(request)
         if asked is not None:
-            known = self._known(leader_epoch, asked.request_id)
+            known = self._find_reply(leader_epoch, asked.request_id)
             if known is not None:
                 if known[0] != asked:
                     raise StatusError(Code.INVALID_ARGUMENT, reused_request_id(asked.request_id))
                 return known[1]
-        reply = await self._carry_out(leader_epoch, command_of, asked)
-        if asked is not None and self._of_log(asked.request_id) is None:
+        reply = await self._execute(leader_epoch, command_of, asked)
+        if asked is not None and self._find_logged_reply(asked.request_id) is None:
             self._answers[leader_epoch.number, asked.request_id] = (asked, reply)
             while len(self._answers) > ANSWERS_KEPT:
                 self._answers.popitem(last=False)
         return reply
 
-    def _known(
+    def _find_reply(
         self, leader_epoch: LeaderEpoch, request_id: str
     ) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
         """The first request under this id, and its answer."""
-        return self._of_log(request_id) or self._answers.get((leader_epoch.number, request_id))
+        return self._find_logged_reply(request_id) or self._answers.get((leader_epoch.number, request_id))
 
-    def _of_log(self, request_id: str) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
+    def _find_logged_reply(self, request_id: str) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
         kept = operator_answer(self._group.state, request_id)
-        return None if kept is None else (OperatorRequest(request_id, kept.digest), _reply(kept.answer, kept.index))
+        return (
+            None if kept is None else (OperatorRequest(request_id, kept.digest), _build_reply(kept.answer, kept.index))
+        )
 
-    async def _carry_out(
+    async def _execute(
         self, leader_epoch: LeaderEpoch, command_of: CommandOf, asked: OperatorRequest | None
     ) -> admin_pb2.ChangeReply:
         try:
-            command = await self._command(leader_epoch, command_of)
+            command = await self._build_command(leader_epoch, command_of)
             if isinstance(command, admin_pb2.ChangeReply):
                 return command
             answer, index = await leader_epoch.proposer.propose_at(command, asked)
@@ -291,10 +293,10 @@ class AdminChanges:
             ) from None
         if not answer.succeeded:
             raise StatusError(STATUS_OF.get(answer.code, Code.UNKNOWN), answer.detail)
-        known = self._of_log(asked.request_id) if asked is not None else None
-        return known[1] if known is not None else _reply(answer, index)
+        known = self._find_logged_reply(asked.request_id) if asked is not None else None
+        return known[1] if known is not None else _build_reply(answer, index)
 
-    async def _command(self, leader_epoch: LeaderEpoch, command_of: CommandOf) -> Command | admin_pb2.ChangeReply:
+    async def _build_command(self, leader_epoch: LeaderEpoch, command_of: CommandOf) -> Command | admin_pb2.ChangeReply:
         """Return the command for the log, or the answer if there is nothing to change. A quorum confirms the latter,
         since this replica may be deposed without knowing it.
 
@@ -310,7 +312,7 @@ class AdminChanges:
         return command_of(leader_epoch)
 
 
-def _asked(request: Any) -> OperatorRequest | None:
+def _identify_request(request: Any) -> OperatorRequest | None:
     """Return the request's id and digest, by which a repetition is recognized; None without an id."""
     if not request.request_id:
         return None
@@ -318,7 +320,7 @@ def _asked(request: Any) -> OperatorRequest | None:
     return OperatorRequest(request.request_id, hashlib.blake2b(content, digest_size=REQUEST_DIGEST_BYTES).digest())
 
 
-def _reply(answer: Answer, index: int) -> admin_pb2.ChangeReply:
+def _build_reply(answer: Answer, index: int) -> admin_pb2.ChangeReply:
     return admin_pb2.ChangeReply(
         changed=answer.code is AnswerCode.OK or bool(answer.detail),
         version=answer.number,
@@ -338,7 +340,7 @@ def _refuse_other_settings(existing: NativeNamespace, request: admin_pb2.CreateN
             raise ValueError(f"namespace {request.name} exists with {name} {present}, which cannot change to {value}")
 
 
-def _labelled(namespace: NativeNamespace, request: admin_pb2.MarkHostRequest) -> tuple[str, ...]:
+def _select_by_labels(namespace: NativeNamespace, request: admin_pb2.MarkHostRequest) -> tuple[str, ...]:
     """Members with all labels that the request names. Raises ValueError, LookupError."""
     if request.host:
         raise ValueError(f"host {request.host} and labels are both given; one of them is needed")
@@ -350,7 +352,7 @@ def _labelled(namespace: NativeNamespace, request: admin_pb2.MarkHostRequest) ->
     return names
 
 
-def _marked(mark: HostMark, request: admin_pb2.MarkHostRequest) -> HostMark:
+def _update_mark(mark: HostMark, request: admin_pb2.MarkHostRequest) -> HostMark:
     """Return the mark with the changes that the request names."""
     if request.HasField("cordoned"):
         mark = evolve(mark, cordoned=request.cordoned)

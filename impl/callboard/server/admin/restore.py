@@ -81,7 +81,7 @@ class Restorer:
             restored_before=self._group.state.restored_from == source and not self._group.state.restoring,
         )
         if backup.successor is not None and backup.successor.group == self._group.state.awaiting:
-            return await self._take(source, content, found)
+            return await self._take_over_state(source, content, found)
         if successor and self._group.state.restored_from != source:
             found_here = "awaits a state under another name" if self._group.state.awaiting else "is in use"
             text = f"this is not the group for which the former one ended: it {found_here}"
@@ -121,8 +121,8 @@ class Restorer:
         found.generation = answer.number
         return found
 
-    async def _take(self, source: str, content: bytes, found: RestoreReply) -> RestoreReply:
-        """Go on with the state of a group that ended for this one: members keep their incarnations, slots and leases."""
+    async def _take_over_state(self, source: str, content: bytes, found: RestoreReply) -> RestoreReply:
+        """Adopt the state of a group that ended for this one: members keep their incarnations, slots and leases."""
         parts = [content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES)]
         for number, part in enumerate(parts):
             await self._propose(TakeState(source, number, len(parts), part))

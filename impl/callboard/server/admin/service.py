@@ -12,16 +12,22 @@ from callboard.consensus.interface import Engine, EngineStartError, ProposalErro
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import digest, encode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import AdminChanges, leader_needed, log_change, logged, operator_of
+from callboard.server.admin.changes import (
+    AdminChanges,
+    identify_operator,
+    log_change,
+    make_not_leader_error,
+    run_logged,
+)
 from callboard.server.admin.restore import Restorer, RestoreRefusedError
 from callboard.server.dapr import views as sidecar_views
 from callboard.server.group import GroupView
 from callboard.server.health import HealthReporter
 from callboard.server.hosts import views as native_views
-from callboard.server.hosts.history import departures
+from callboard.server.hosts.history import list_departures
 from callboard.server.leader.epoch import decide_admission
 from callboard.server.leader.manager import EpochManager
-from callboard.server.requests import Request, decoded, only_request, unary
+from callboard.server.requests import Request, decode_message, make_unary_handler, read_request
 from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS, ServerSettings
 from callboard.system import Clock
 from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, UnaryMethod, first_message
@@ -67,28 +73,30 @@ class AdminService:
     def services(self) -> tuple[Service, Service]:
         """Return the methods that read, and those that change something, which only operators may call."""
 
-        def answering(request_class: type[Request], method: Callable[[Request], Awaitable[Message]]) -> UnaryMethod:
-            return unary(request_class, lambda request, _call: method(request))
+        def wrap_read(request_class: type[Request], method: Callable[[Request], Awaitable[Message]]) -> UnaryMethod:
+            return make_unary_handler(request_class, lambda request, _call: method(request))
 
-        def changing_by(request_class: type[Request], method: Callable[[Request], Awaitable[Message]]) -> UnaryMethod:
-            return unary(request_class, lambda request, call: logged(operator_of(call.peer), method, request))
+        def wrap_change(request_class: type[Request], method: Callable[[Request], Awaitable[Message]]) -> UnaryMethod:
+            return make_unary_handler(
+                request_class, lambda request, call: run_logged(identify_operator(call.peer), method, request)
+            )
 
         changes = self.changes
         reading = {
-            "Status": answering(admin_pb2.StatusRequest, self.status),
-            "ListMembers": answering(admin_pb2.ListMembersRequest, self.list_members),
-            "Lookup": answering(admin_pb2.LookupRequest, self.lookup),
-            "Handoff": answering(admin_pb2.HandoffRequest, self.handoff),
+            "Status": wrap_read(admin_pb2.StatusRequest, self.status),
+            "ListMembers": wrap_read(admin_pb2.ListMembersRequest, self.list_members),
+            "Lookup": wrap_read(admin_pb2.LookupRequest, self.lookup),
+            "Handoff": wrap_read(admin_pb2.HandoffRequest, self.handoff),
         }
         changing = {
-            "CreateNamespace": changing_by(admin_pb2.CreateNamespaceRequest, changes.create_namespace),
-            "DeleteNamespace": changing_by(admin_pb2.DeleteNamespaceRequest, changes.delete_namespace),
-            "TakeStore": changing_by(admin_pb2.TakeStoreRequest, changes.take_store),
-            "MarkHost": changing_by(admin_pb2.MarkHostRequest, changes.mark_host),
-            "CancelTurn": changing_by(admin_pb2.CancelTurnRequest, self.cancel_turn),
-            "RemoveHost": changing_by(admin_pb2.RemoveHostRequest, changes.remove_host),
-            "RecordBackup": changing_by(admin_pb2.RecordBackupRequest, changes.record_backup),
-            "ReplaceReplica": changing_by(admin_pb2.ReplaceReplicaRequest, self.replace_replica),
+            "CreateNamespace": wrap_change(admin_pb2.CreateNamespaceRequest, changes.create_namespace),
+            "DeleteNamespace": wrap_change(admin_pb2.DeleteNamespaceRequest, changes.delete_namespace),
+            "TakeStore": wrap_change(admin_pb2.TakeStoreRequest, changes.take_store),
+            "MarkHost": wrap_change(admin_pb2.MarkHostRequest, changes.mark_host),
+            "CancelTurn": wrap_change(admin_pb2.CancelTurnRequest, self.cancel_turn),
+            "RemoveHost": wrap_change(admin_pb2.RemoveHostRequest, changes.remove_host),
+            "RecordBackup": wrap_change(admin_pb2.RecordBackupRequest, changes.record_backup),
+            "ReplaceReplica": wrap_change(admin_pb2.ReplaceReplicaRequest, self.replace_replica),
         }
         streams = {"Backup": self.backup, "Restore": self.restore}
         return (
@@ -117,15 +125,15 @@ class AdminService:
             durable=engine.durable,
             applied_index=engine.applied_index,
             commit_index=engine.commit_index,
-            state_digest=self._digest_of(state),
+            state_digest=self._compute_digest(state),
             peers_connected=engine.peers_connected,
             namespaces=[
                 *(
-                    sidecar_views.namespace_status(name, kept, runners.get(name))
+                    sidecar_views.build_namespace_status(name, kept, runners.get(name))
                     for name, kept in state.namespaces.items()
                 ),
                 *(
-                    native_views.namespace_status(name, kept, native_runners.get(name))
+                    native_views.build_namespace_status(name, kept, native_runners.get(name))
                     for name, kept in state.native.items()
                 ),
             ],
@@ -142,7 +150,7 @@ class AdminService:
             health=self._health.report() if request.health else None,
         )
 
-    def _digest_of(self, state: ReplicatedState) -> str:
+    def _compute_digest(self, state: ReplicatedState) -> str:
         """Computed once for each state, since it costs the encoding of the whole state."""
         if self._digested is None or self._digested[0] is not state:
             self._digested = (state, digest(state))
@@ -154,7 +162,7 @@ class AdminService:
         self._require_restored()
         state, runners, native_runners = self._group.state, self._epochs.runners(), self._epochs.native_runners()
         if request.namespace and request.namespace not in state.namespaces.keys() | state.native.keys():
-            raise StatusError(Code.NOT_FOUND, native_views.no_namespace(state, request.namespace))
+            raise StatusError(Code.NOT_FOUND, native_views.explain_no_namespace(state, request.namespace))
         reply = admin_pb2.ListMembersReply(
             applied_index=state.applied_index, replica_id=self._group.replica_id, leading=self._epochs.leads()
         )
@@ -167,12 +175,12 @@ class AdminService:
             if name in state.native:
                 runner = native_runners.get(name)
                 leases = None if runner is None else runner.leases()
-                found = native_views.members(name, state.native[name], leases, after, now_s)
+                found = native_views.list_members(name, state.native[name], leases, after, now_s)
                 if not after:
-                    reply.marked.extend(native_views.marked(name, state.native[name]))
-                    reply.departed.extend(departures(name, state.native[name], now_s))
+                    reply.marked.extend(native_views.list_marked(name, state.native[name]))
+                    reply.departed.extend(list_departures(name, state.native[name], now_s))
             else:
-                found = sidecar_views.members(name, state.namespaces[name], runners.get(name), after)
+                found = sidecar_views.list_members(name, state.namespaces[name], runners.get(name), after)
             for member in found:
                 if size > LIST_BYTES:
                     reply.next = f"{reply.members[-1].namespace}{NEXT}{reply.members[-1].name}"
@@ -190,11 +198,11 @@ class AdminService:
         state = self._group.state
         name = request.namespace or "default"
         if name in state.native:
-            return await self._native_lookup(state, name, request)
+            return await self._lookup_slot(state, name, request)
         namespace = state.namespaces.get(name)
         if namespace is None:
-            raise StatusError(Code.NOT_FOUND, native_views.no_namespace(state, name))
-        owner = sidecar_views.owner(
+            raise StatusError(Code.NOT_FOUND, native_views.explain_no_namespace(state, name))
+        owner = sidecar_views.find_owner(
             namespace, request.actor_type, request.actor_id, self._settings.sidecars.replication_factor
         )
         if owner is None:
@@ -203,7 +211,7 @@ class AdminService:
             host=owner.name, app_id=owner.host.app_id, version=namespace.version.wire, applied_index=state.applied_index
         )
 
-    async def _native_lookup(
+    async def _lookup_slot(
         self, state: ReplicatedState, name: str, request: admin_pb2.LookupRequest
     ) -> admin_pb2.LookupReply:
         namespace = state.native[name]
@@ -227,17 +235,17 @@ class AdminService:
         self._require_restored()
         state, runners = self._group.state, self._epochs.native_runners()
         if request.namespace and request.namespace not in state.native:
-            raise StatusError(Code.NOT_FOUND, native_views.no_native_namespace(state, request.namespace))
+            raise StatusError(Code.NOT_FOUND, native_views.explain_no_native_namespace(state, request.namespace))
         if not self._epochs.leads():
-            raise leader_needed(self._group.leader_id(), "say for whom slots wait")
+            raise make_not_leader_error(self._group.leader_id(), "say for whom slots wait")
         reply = admin_pb2.HandoffReply(applied_index=state.applied_index)
         for name, runner in sorted(runners.items()):
             namespace = state.native.get(name)
             if namespace is not None and request.namespace in {"", name}:
-                waiting, silent = runner.handoffs(), list(native_views.silent(name, namespace, runner.leases()))
+                waiting, silent = runner.handoffs(), list(native_views.list_silent(name, namespace, runner.leases()))
                 room = HANDOFF_MAX - len(reply.waiting), HANDOFF_MAX - len(reply.silent)
                 shown = waiting[: room[0]]
-                reply.waiting.extend(native_views.explained(name, namespace, shown, runner.moved_turns))
+                reply.waiting.extend(native_views.explain_waits(name, namespace, shown, runner.moved_turns))
                 reply.silent.extend(silent[: room[1]])
                 reply.left_out += max(0, len(waiting) - room[0]) + max(0, len(silent) - room[1])
                 reply.troubles.extend(runner.troubles())
@@ -249,9 +257,11 @@ class AdminService:
         """Have a host cancel the turn of an actor that has moved."""
         runner = self._epochs.native_runners().get(request.namespace)
         if not self._epochs.leads():
-            raise leader_needed(self._group.leader_id(), "cancel turns")
+            raise make_not_leader_error(self._group.leader_id(), "cancel turns")
         if runner is None:
-            raise StatusError(Code.NOT_FOUND, native_views.no_native_namespace(self._group.state, request.namespace))
+            raise StatusError(
+                Code.NOT_FOUND, native_views.explain_no_native_namespace(self._group.state, request.namespace)
+            )
         found = runner.cancel_turn(request.actor_type, request.actor_id)
         if found is None:
             text = (
@@ -283,11 +293,11 @@ class AdminService:
 
     async def backup(self, call: ServerCall) -> Status:
         """Send the replicated state in chunks. If the request names a successor, end this group of replicas first."""
-        request = await only_request(admin_pb2.BackupRequest, call)
+        request = await read_request(admin_pb2.BackupRequest, call)
         await self._confirm(True)
         if request.successor:
             await self.changes.end_group(request.successor, tuple(request.successor_addresses))
-            log_change(operator_of(call.peer), request)
+            log_change(identify_operator(call.peer), request)
         if self._group.state.successor is None:
             self._require_restored()
         content = encode_state(evolve(self._group.state, last_backup_ms=self._clock.wall_ms()))
@@ -301,7 +311,7 @@ class AdminService:
         # Read all chunks before refusing any: a gRPC client that still writes would not get the reason.
         payload = await first_message(call)
         while payload is not None:
-            chunk = decoded(admin_pb2.RestoreChunk, payload)
+            chunk = decode_message(admin_pb2.RestoreChunk, payload)
             content += chunk.content
             at_least_generation = max(at_least_generation, chunk.at_least_generation)
             successor = successor or chunk.successor
@@ -309,7 +319,7 @@ class AdminService:
                 raise StatusError(Code.INVALID_ARGUMENT, f"the backup has more than {RESTORE_BYTES_MAX} bytes")
             payload = await call.read()
         if not self._epochs.leads():
-            raise leader_needed(self._group.leader_id(), "restore")
+            raise make_not_leader_error(self._group.leader_id(), "restore")
         try:
             async with self._restoring:
                 restored = await self.restorer.restore(bytes(content), at_least_generation, successor)
@@ -318,7 +328,9 @@ class AdminService:
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"{error}; the restore of the same file can be repeated") from None
         log_change(
-            operator_of(call.peer), admin_pb2.RestoreChunk(successor=successor), f"generation {restored.generation}"
+            identify_operator(call.peer),
+            admin_pb2.RestoreChunk(successor=successor),
+            f"generation {restored.generation}",
         )
         await call.write(restored.SerializeToString())
         return OK

@@ -35,7 +35,7 @@ class History:
         self._leader_id = leader_id
         self._changes: deque[Change] = deque(maxlen=CHANGES_KEPT)
 
-    def newest_first(self) -> list[dict[str, object]]:
+    def list_newest_first(self) -> list[dict[str, object]]:
         """The changes as JSON has them."""
         return [asdict(change) for change in reversed(self._changes)]
 
@@ -45,19 +45,19 @@ class History:
         if not leader or leader != self._leader_id():
             return
         if before.epoch != after.epoch:
-            self._note("", "leader", f"{leader} leads")
+            self._record("", "leader", f"{leader} leads")
         if before.native is after.native and before.namespaces is after.namespaces:
             return
         known = (before.native, before.namespaces, after.native, after.namespaces)
         for name in sorted({name for namespaces in known for name in namespaces}):
-            for kind, text in _changes(name, before, after):
-                self._note(name, kind, text)
+            for kind, text in _describe_changes(name, before, after):
+                self._record(name, kind, text)
 
-    def _note(self, namespace: str, kind: str, text: str) -> None:
+    def _record(self, namespace: str, kind: str, text: str) -> None:
         self._changes.append(Change(self._wall_ms(), namespace, kind, text))
 
 
-def _changes(name: str, before: ReplicatedState, after: ReplicatedState) -> Iterator[tuple[str, str]]:
+def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState) -> Iterator[tuple[str, str]]:
     old, new = (state.native.get(name) or state.namespaces.get(name) for state in (before, after))
     if old is new:
         return
@@ -72,29 +72,29 @@ def _changes(name: str, before: ReplicatedState, after: ReplicatedState) -> Iter
         gone = {host for host, incarnation in earlier.items() if present.get(host) != incarnation}
         come = {host for host, incarnation in present.items() if earlier.get(host) != incarnation}
         if gone - come:
-            why = _reason(new, {host: earlier[host] for host in gone - come})
+            why = _find_reason(new, {host: earlier[host] for host in gone - come})
             verb, because = ("is", ": ") if len(gone - come) == 1 else ("are", ", each because ")
-            yield "left", f"{_named(gone - come)} {verb} gone" + (because + why if why else "")
+            yield "left", f"{_format_names(gone - come)} {verb} gone" + (because + why if why else "")
         if come - gone:
-            yield "joined", f"{_named(come - gone)} joined"
+            yield "joined", f"{_format_names(come - gone)} joined"
         if come & gone:
-            yield "joined", f"{_named(come & gone)} joined again"
+            yield "joined", f"{_format_names(come & gone)} joined again"
     if isinstance(new, NativeNamespace):
         marks = old.marks if isinstance(old, NativeNamespace) else {}
         for host in sorted(marks.keys() | new.marks.keys()):
             mark = new.marks.get(host, HostMark(host))
             if mark != marks.get(host, HostMark(host)):
-                yield "marked", f"{host} {_mark(mark)}"
+                yield "marked", f"{host} {_format_mark(mark)}"
 
 
-def _named(hosts: set[str]) -> str:
+def _format_names(hosts: set[str]) -> str:
     names = sorted(hosts)
     if len(names) <= 3:
         return ", ".join(names)
     return f"{len(names)} hosts ({', '.join(names[:3])}, ...)"
 
 
-def _reason(namespace: object, incarnations: dict[str, int]) -> str:
+def _find_reason(namespace: object, incarnations: dict[str, int]) -> str:
     """Return why hosts of a native namespace departed, if all had the same cause. `incarnations`: by host name."""
     if not isinstance(namespace, NativeNamespace):
         return ""
@@ -107,7 +107,7 @@ def _reason(namespace: object, incarnations: dict[str, int]) -> str:
     return REASONS[causes.pop()] if len(causes) == 1 else ""
 
 
-def _mark(mark: HostMark) -> str:
+def _format_mark(mark: HostMark) -> str:
     if mark.draining:
         return "is draining"
     if mark.cordoned:

@@ -12,14 +12,14 @@ from google.protobuf.message import Message
 from callboard.consensus.interface import Engine, ReadFailed
 from callboard.core.state.slot_records import NativeNamespace
 from callboard.protos.generated import admin_pb2, console_pb2
-from callboard.server.admin.changes import logged
+from callboard.server.admin.changes import run_logged
 from callboard.server.admin.service import AdminService
 from callboard.server.console.history import History
 from callboard.server.console.view import ClusterView, Json
 from callboard.server.group import GroupView
 from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
-from callboard.server.requests import decoded, unary
+from callboard.server.requests import decode_message, make_unary_handler
 from callboard.system import System
 from callboard.transport import NO_ANSWER, Channel, Code, ServerCall, Service, Status, StatusError
 from callboard.transport.identity import ANY_REPLICA, ReplicaIdentity
@@ -67,7 +67,11 @@ class ConsoleService:
 
     def service(self) -> Service:
         """The method for other replicas, for `Wire.bind`."""
-        return Service(SERVICE, {"Ask": unary(console_pb2.Question, self._asked)}, callers=(ReplicaIdentity,))
+        return Service(
+            SERVICE,
+            {"Ask": make_unary_handler(console_pb2.Question, self._handle_forwarded)},
+            callers=(ReplicaIdentity,),
+        )
 
     async def close(self) -> None:
         former, self._leader = self._leader, None
@@ -80,13 +84,15 @@ class ConsoleService:
         if self._epochs.leads():
             return await self._answer(method, request, operator)
         try:
-            return await self._ask_leader(method, request, operator)
+            return await self._forward_to_leader(method, request, operator)
         except StatusError as error:
             if method != "state" or error.code not in {*NO_ANSWER, Code.UNIMPLEMENTED}:
                 raise
-            return await self._state(_fields(request), operator, f"the leader does not answer ({error.text})")
+            return await self._render_state(
+                _parse_fields(request), operator, f"the leader does not answer ({error.text})"
+            )
 
-    async def _ask_leader(self, method: str, request: bytes, operator: str) -> bytes:
+    async def _forward_to_leader(self, method: str, request: bytes, operator: str) -> bytes:
         leader = self._group.leader_id()
         if leader is None or leader == self._group.replica_id:
             raise StatusError(Code.UNAVAILABLE, "no replica leads now")
@@ -110,7 +116,7 @@ class ConsoleService:
         answer = await self._leader[2].unary(f"/{SERVICE}/Ask", question, timeout_ms=5000)
         return console_pb2.Reply.FromString(answer).content
 
-    async def _asked(self, question: console_pb2.Question, call: ServerCall) -> console_pb2.Reply:
+    async def _handle_forwarded(self, question: console_pb2.Question, call: ServerCall) -> console_pb2.Reply:
         if not self._epochs.leads():
             raise StatusError(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
         # A replica without an id may not speak for an operator: a Sentry that checks no tokens certifies anybody.
@@ -119,19 +125,21 @@ class ConsoleService:
 
     async def _answer(self, method: str, request: bytes, operator: str) -> bytes:
         if method == "state":
-            return await self._state(_fields(request), operator)
+            return await self._render_state(_parse_fields(request), operator)
         if method not in self._methods:
             raise StatusError(Code.NOT_FOUND, f"the console has no method {method}")
         request_class, handler, for_operators = self._methods[method]
         if for_operators and not operator:
             raise StatusError(Code.PERMISSION_DENIED, f"{method} is for operators")
         try:
-            message = decoded(request_class, ParseDict(_fields(request), request_class()).SerializeToString())
+            message = decode_message(
+                request_class, ParseDict(_parse_fields(request), request_class()).SerializeToString()
+            )
         except ParseError as error:
             raise StatusError(Code.INVALID_ARGUMENT, f"{method}: {error}") from None
         if isinstance(message, admin_pb2.MarkHostRequest):
             self._require_member(message)
-        reply = await (logged(operator, handler, message) if for_operators else handler(message))
+        reply = await (run_logged(operator, handler, message) if for_operators else handler(message))
         fields = MessageToDict(reply, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
         return msgspec.json.encode(fields)
 
@@ -142,7 +150,7 @@ class ConsoleService:
             text = f"no host {request.host} is a member of namespace {request.namespace} any more"
             raise StatusError(Code.NOT_FOUND, text)
 
-    async def _state(self, fields: Json, operator: str, doubt: str = "") -> bytes:
+    async def _render_state(self, fields: Json, operator: str, doubt: str = "") -> bytes:
         key = (str(fields.get("namespace", "")), str(fields.get("actor_type", "")), bool(operator))
         now_ms = self._system.clock.now_ms()
         until_ms, view = self._views.get(key, (0, b""))
@@ -155,7 +163,7 @@ class ConsoleService:
                 doubt = f"no quorum confirms this ({error})"
         shown = self._view.render(*key[:2])
         view = msgspec.json.encode(
-            {**shown, "doubt": doubt, "operator": bool(operator), "history": self._history.newest_first()}
+            {**shown, "doubt": doubt, "operator": bool(operator), "history": self._history.list_newest_first()}
         )
         if not doubt:
             self._views = {each: kept for each, kept in self._views.items() if kept[0] > now_ms}
@@ -164,7 +172,7 @@ class ConsoleService:
         return view
 
 
-def _fields(request: bytes) -> Json:
+def _parse_fields(request: bytes) -> Json:
     """Raises StatusError."""
     try:
         return msgspec.json.decode(request or b"{}", type=dict[str, object])

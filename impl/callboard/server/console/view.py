@@ -15,7 +15,7 @@ from callboard.server.dapr import views as sidecar_views
 from callboard.server.group import GroupView
 from callboard.server.hosts import views as native_views
 from callboard.server.hosts.driver import NativeRunner
-from callboard.server.hosts.history import departures
+from callboard.server.hosts.history import list_departures
 from callboard.server.leader.manager import EpochManager
 from callboard.server.refused_callers import RefusedCallers
 from callboard.system import Clock
@@ -48,9 +48,11 @@ class ClusterView:
         shown: Json | None = None
         now_s = self._clock.wall_ms() // 1000
         if chosen in state.native:
-            shown = _native(chosen, state.native[chosen], self._epochs.native_runners().get(chosen), actor_type, now_s)
+            shown = _render_namespace(
+                chosen, state.native[chosen], self._epochs.native_runners().get(chosen), actor_type, now_s
+            )
         elif chosen:
-            shown = sidecar_views.console(state.namespaces[chosen], self._epochs.runners().get(chosen))
+            shown = sidecar_views.render_console(state.namespaces[chosen], self._epochs.runners().get(chosen))
         return {
             "callboard": VERSION,
             "seen_by": status.replica_id,
@@ -70,7 +72,7 @@ class ClusterView:
                     "times": each.count,
                     "ago_s": max(0, now_s - each.last_at_s),
                 }
-                for each in reversed(self._refused.of_last_day())
+                for each in reversed(self._refused.list_recent())
             ],
             "namespaces": [
                 {"name": name, "hosts": len((state.native.get(name) or state.namespaces[name]).members)}
@@ -80,38 +82,40 @@ class ClusterView:
         }
 
 
-def _native(name: str, namespace: NativeNamespace, runner: NativeRunner | None, actor_type: str, now_s: int) -> Json:
+def _render_namespace(
+    name: str, namespace: NativeNamespace, runner: NativeRunner | None, actor_type: str, now_s: int
+) -> Json:
     leases = None if runner is None else runner.leases()
-    hosted = native_views.hosted_types(namespace)
+    hosted = native_views.list_hosted_types(namespace)
     actor_types = sorted(namespace.tables, key=lambda each: each not in hosted)
     shown_type = actor_type if actor_type in namespace.tables else next(iter(actor_types), "")
     without_fence = [] if runner is None else runner.without_fence()
     waiting: Iterable[admin_pb2.WaitingSlots] = ()
     if runner is not None:
-        waiting = native_views.explained(name, namespace, runner.handoffs(), runner.moved_turns)
+        waiting = native_views.explain_waits(name, namespace, runner.handoffs(), runner.moved_turns)
     return {
         "policy": namespace.policy.value,
         "version": str(namespace.version),
         "lease_ms": namespace.settings.lease_ms,
         "slots": namespace.slots,
         "hosts": [
-            _host(member) | _load(runner, member.incarnation)
-            for member in native_views.members(name, namespace, leases)
+            _render_host(member) | _render_load(runner, member.incarnation)
+            for member in native_views.list_members(name, namespace, leases)
         ],
         "lost": [
             MessageToDict(each, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
-            for each in departures(name, namespace, now_s)
+            for each in list_departures(name, namespace, now_s)
             if any(departure.is_loss for departure in each.departures)
         ],
         "actor_types": actor_types,
-        "unserved_types": native_views.unserved_types(namespace),
-        "slots_waiting": native_views.waiting_slots(namespace, without_fence),
-        "waiting": _waiting(waiting),
-        "table": _table(namespace, shown_type, without_fence) if shown_type else None,
+        "unserved_types": native_views.list_unserved_types(namespace),
+        "slots_waiting": native_views.count_waiting_slots(namespace, without_fence),
+        "waiting": _render_waiting(waiting),
+        "table": _render_table(namespace, shown_type, without_fence) if shown_type else None,
     }
 
 
-def _host(member: admin_pb2.Member) -> Json:
+def _render_host(member: admin_pb2.Member) -> Json:
     return {
         "name": member.name,
         "incarnation": member.incarnation,
@@ -125,12 +129,12 @@ def _host(member: admin_pb2.Member) -> Json:
     }
 
 
-def _load(runner: NativeRunner | None, incarnation: int) -> Json:
+def _render_load(runner: NativeRunner | None, incarnation: int) -> Json:
     load = None if runner is None else runner.load(incarnation)
     return {} if load is None else {"actors": load.actors, "turns": load.turns}
 
 
-def _table(namespace: NativeNamespace, actor_type: str, without_fence: Iterable[Waiting]) -> Json:
+def _render_table(namespace: NativeNamespace, actor_type: str, without_fence: Iterable[Waiting]) -> Json:
     """Owners in the order of slots, as [incarnation, slots that follow each other]; 0 stands for nobody."""
     table: SlotTable = namespace.tables[actor_type]
     rights = namespace.rights.get(actor_type)
@@ -145,7 +149,7 @@ def _table(namespace: NativeNamespace, actor_type: str, without_fence: Iterable[
     }
 
 
-def _waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[Json]:
+def _render_waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[Json]:
     """One line for all slots that wait for the same hosts; those with most slots first."""
     lines: dict[tuple[tuple[str, str], ...], list[admin_pb2.WaitingSlots]] = {}
     for item in items:

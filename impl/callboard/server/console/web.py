@@ -6,7 +6,7 @@ from importlib.resources import files
 
 from aiohttp import web
 
-from callboard.server.admin.changes import operator_of
+from callboard.server.admin.changes import identify_operator
 from callboard.server.console.service import ConsoleService
 from callboard.transport import Code, StatusError
 from callboard.transport.http import check_name, url_parts
@@ -53,15 +53,15 @@ class ConsoleWeb:
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         for path in FILES:
-            router.add_get(path, self._file)
-        router.add_post("/console/{method}", self._ask)
+            router.add_get(path, self._serve_file)
+        router.add_post("/console/{method}", self._serve_api)
 
-    async def _file(self, request: web.Request) -> web.Response:
+    async def _serve_file(self, request: web.Request) -> web.Response:
         self._check_host(request)
         name, kind = FILES[request.path]
         return web.Response(text=(PAGE / name).read_text(encoding="utf-8"), content_type=kind, headers=HEADERS)
 
-    async def _ask(self, request: web.Request) -> web.Response:
+    async def _serve_api(self, request: web.Request) -> web.Response:
         self._check_host(request)
         if request.content_type != "application/json" or url_parts(request.headers.get("Origin", "")).netloc != (
             request.host
@@ -69,18 +69,18 @@ class ConsoleWeb:
             raise web.HTTPForbidden(text="only the console's own page may ask this\n")
         try:
             answer = await self._service.ask(
-                request.match_info["method"], await request.read(), operator=self._operator(request)
+                request.match_info["method"], await request.read(), operator=self._identify_operator(request)
             )
         except StatusError as error:
             status = HTTP_STATUS.get(error.code, 503)
             return web.json_response({"error": error.text}, status=status, headers=HEADERS)
         return web.Response(body=answer, content_type="application/json", headers=HEADERS)
 
-    def _operator(self, request: web.Request) -> str:
+    def _identify_operator(self, request: web.Request) -> str:
         """Who may change the cluster by this browser; empty if nobody. Without any TLS everybody may."""
         peer = reading_identity(request.transport) if self._tls else None
         may_change = isinstance(peer, OperatorIdentity) if self._tls else not self._only_here
-        return operator_of(peer) if may_change else ""
+        return identify_operator(peer) if may_change else ""
 
     def _check_host(self, request: web.Request) -> None:
         """Raises HTTPForbidden."""

@@ -38,12 +38,12 @@ from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.dapr.stream import SidecarStream
 from callboard.server.dapr.tables import OrderCache, OutgoingOrder
 from callboard.server.leader.proposer import Proposer
-from callboard.server.logs import GatheredLog, server_logger
+from callboard.server.logs import BatchedLog, get_logger
 from callboard.server.metrics import Metrics
 from callboard.transport import Status
 from callboard.util.tick_timer import TickTimer, now_ms
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 SIDECAR_TAKES_BYTES = 4 * 1024 * 1024
 """The largest message that sidecars take: the default limit of gRPC."""
@@ -75,7 +75,7 @@ class SidecarRunner:
         self._metrics = metrics
         self._on_deposed = on_deposed
         self._orders = OrderCache(settings.replication_factor)
-        self._gathered_log = GatheredLog(log)
+        self._gathered_log = BatchedLog(log)
         self._streams: dict[int, SidecarStream] = {}
         self._absent = set(namespace.members)
         """Members from before this epoch that have not connected yet."""
@@ -91,7 +91,7 @@ class SidecarRunner:
             if trace is None
             else lambda event, fields: trace(event, {"namespace": name, "epoch": epoch, **fields}),
         )
-        self._show_in_metrics()
+        self._update_metrics()
         self._dispatch(Started(namespace.version, namespace.members))
 
     # -- from the streams --------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class SidecarRunner:
         for stream in self._streams.values():
             stream.end(Status(code, text))
         self._streams.clear()
-        self._show_in_metrics()
+        self._update_metrics()
 
     # -- views -------------------------------------------------------------------------------------------
 
@@ -173,10 +173,10 @@ class SidecarRunner:
             return
         now = now_ms()
         for effect in self._protocol.handle(event, now):
-            self._carry_out(effect)
+            self._execute(effect)
         self._timer.set(self._protocol.next_deadline_ms(), now)
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _execute(self, effect: Effect) -> None:
         match effect:
             case SendOrder(stream_id, phase, version):
                 stream = self._streams.get(stream_id)
@@ -184,7 +184,9 @@ class SidecarRunner:
                     order = self._orders.order(phase, version, self._protocol.members_at)
                     if len(order.payload) > SIDECAR_TAKES_BYTES:
                         reason = f"the tables take {len(order.payload)} bytes; sidecars take {SIDECAR_TAKES_BYTES}"
-                        self._proposer.failing.failed(f"sending tables in namespace {self.name}", reason, passing=False)
+                        self._proposer.failing.record_failure(
+                            f"sending tables in namespace {self.name}", reason, passing=False
+                        )
                     stream.send(order)
             case CloseSidecar(stream_id, status, text):
                 stream = self._streams.pop(stream_id, None)
@@ -262,7 +264,7 @@ class SidecarRunner:
             unlock_ms=finished.phase_ms[2],
         )
 
-    def _show_in_metrics(self) -> None:
+    def _update_metrics(self) -> None:
         """Let the gauges read this runner, or show 0 once it is closed."""
         metrics, protocol = self._metrics, self._protocol
         gauges: list[tuple[Gauge, Callable[[], float]]] = [

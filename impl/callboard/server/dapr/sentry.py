@@ -65,7 +65,7 @@ class SentrySettings:
         return SidecarIdentity(self.trust_domain, self.namespace, service)
 
 
-def token_file(kubernetes: bool) -> Path | None:
+def find_token_file(kubernetes: bool) -> Path | None:
     """Find the file with the token for Sentry, where Dapr's own processes look for it."""
     if "DAPR_SENTRY_TOKEN_FILE" in os.environ:
         return Path(os.environ["DAPR_SENTRY_TOKEN_FILE"])
@@ -113,9 +113,9 @@ class SentryIdentity:
     async def _renew(self) -> float:
         """Replace the certificate. Returns when the new one has to be replaced, as `time.time` counts. Raises
         SentryError."""
-        key, request = _certificate_request()
+        key, request = _build_certificate_request()
         try:
-            answer = SignCertificateResponse.FromString(await self._signed(request))
+            answer = SignCertificateResponse.FromString(await self._request_certificate(request))
             valid_s = answer.valid_until.seconds - time.time()
             if valid_s <= 0:
                 raise ValueError("its certificate has expired already")
@@ -134,7 +134,7 @@ class SentryIdentity:
         RenewedCertificates(TlsFiles(self.settings.anchors, new, new))
         new.replace(self.files.certificate)
 
-    async def _signed(self, request: bytes) -> bytes:
+    async def _request_certificate(self, request: bytes) -> bytes:
         """Send Sentry a request for a certificate, and return the answer."""
         settings = self.settings
         validators = SignCertificateRequest.TokenValidator
@@ -176,7 +176,7 @@ class SentryIdentity:
         return reader, writer
 
 
-def _certificate_request() -> tuple[bytes, bytes]:
+def _build_certificate_request() -> tuple[bytes, bytes]:
     """A new key, and a request to certify it; both PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())

@@ -18,8 +18,8 @@ from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.dapr.stream import SidecarStream
 from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
-from callboard.server.leader.manager import SHUTTING_DOWN, EpochManager, not_leader_text
-from callboard.server.logs import server_logger
+from callboard.server.leader.manager import SHUTTING_DOWN, EpochManager, format_not_leader
+from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
 from callboard.server.refused_callers import RefusedCallers
 from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
@@ -29,7 +29,7 @@ from callboard.util.byte_window import ByteWindow
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import Refusals
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 SERVICE = "dapr.proto.placement.v1.Placement"
 SMALL_ORDER_BYTES = 4096
@@ -71,9 +71,9 @@ class SidecarService:
         runner: SidecarRunner | None = None
         try:
             certified = (call.peer.namespace, call.peer.app_id) if isinstance(call.peer, SidecarIdentity) else None
-            first = await self._first_message(certified, call)
-            message = _message(first)
-            runner = await self._runner(leader_epoch, first)  # nothing may wait from here to open()
+            first = await self._read_first_message(certified, call)
+            message = _convert_message(first)
+            runner = await self._get_runner(leader_epoch, first)  # nothing may wait from here to open()
             stream = SidecarStream(next(self._stream_ids), first)
             log.info(
                 f"Received status report connection from new namespace={first.namespace} "  # noqa: G004
@@ -97,7 +97,7 @@ class SidecarService:
             raise StatusError(Code.UNAVAILABLE, SHUTTING_DOWN)
         leader_epoch = self._epochs.current
         if leader_epoch is None:
-            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._group.replica_id))
+            raise StatusError(Code.FAILED_PRECONDITION, format_not_leader(self._group.replica_id))
         awaited = self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)
@@ -107,7 +107,7 @@ class SidecarService:
             )
         return leader_epoch
 
-    async def _first_message(self, certified: tuple[str, str] | None, call: ServerCall) -> placement_pb2.Host:
+    async def _read_first_message(self, certified: tuple[str, str] | None, call: ServerCall) -> placement_pb2.Host:
         self._greeting += 1
         timeout_s = self._settings.round_timeout_ms / 1000
         try:
@@ -121,8 +121,8 @@ class SidecarService:
             raise StatusError(Code.UNKNOWN, "EOF")
         first = _parse(payload)
         if first is None:
-            raise _malformed(payload).error()
-        message = _message(first)
+            raise _make_malformed_status(payload).error()
+        message = _convert_message(first)
         refusal = check_message(message, certified) or first_message_problem(message)
         if refusal is not None:
             raise self._record_refusal(first, refusal.status, refusal.text).error()
@@ -131,12 +131,12 @@ class SidecarService:
     def _record_refusal(self, host: placement_pb2.Host, status: str, text: str) -> Status:
         """Record and log the refusal of a sidecar, which retries for ever. Returns the status that ends its stream."""
         name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
-        self._refused.note(f"sidecar {name!r}", text, Claim(SidecarIdentity.role))
+        self._refused.record(f"sidecar {name!r}", text, Claim(SidecarIdentity.role))
         if self._refusals.is_due(name, text, asyncio.get_running_loop().time()):
             log.warning("refused a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
         return Status(status, text)
 
-    async def _runner(self, leader_epoch: LeaderEpoch, host: placement_pb2.Host) -> SidecarRunner:
+    async def _get_runner(self, leader_epoch: LeaderEpoch, host: placement_pb2.Host) -> SidecarRunner:
         namespace = host.namespace
         try:
             runner = await leader_epoch.runner(namespace)
@@ -145,7 +145,7 @@ class SidecarService:
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"namespace {namespace} could not be created: {error}") from None
         if leader_epoch.closed:
-            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._group.replica_id))
+            raise StatusError(Code.FAILED_PRECONDITION, format_not_leader(self._group.replica_id))
         return runner
 
     # -- serving -----------------------------------------------------------------------------------------
@@ -181,8 +181,8 @@ class SidecarService:
             if payload != last_payload or last_report is None:  # heartbeats repeat themselves every second
                 host = _parse(payload)
                 if host is None:
-                    return _malformed(payload)
-                message = _message(host)
+                    return _make_malformed_status(payload)
+                message = _convert_message(host)
                 refusal = check_message(message, certified)
                 if refusal is not None:
                     return self._record_refusal(host, refusal.status, refusal.text)
@@ -215,7 +215,7 @@ class SidecarService:
         except ReadFailed as error:
             raise StatusError(Code.UNAVAILABLE, f"leadership could not be confirmed: {error}") from None
         if leader_epoch.closed:
-            raise StatusError(Code.FAILED_PRECONDITION, not_leader_text(self._group.replica_id))
+            raise StatusError(Code.FAILED_PRECONDITION, format_not_leader(self._group.replica_id))
 
     async def _write_large(self, payload: bytes, stream: SidecarStream, call: ServerCall) -> None:
         async with self._window.reserve(len(payload)):
@@ -237,18 +237,18 @@ class StallWatch:
         self._window = window
         self._size_bytes = size_bytes
         self._stall_s = stall_s
-        self._timer = asyncio.get_running_loop().call_later(stall_s, self._look)
+        self._timer = asyncio.get_running_loop().call_later(stall_s, self._check)
 
     def stop(self) -> None:
         """Stop the timer: the order was written, or the stream has ended."""
         self._timer.cancel()
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         if self._window.contended:
             text = f"{self._size_bytes} bytes were not read within {self._stall_s:g} s while other streams waited"
             self._stream.end(Status(Code.DEADLINE_EXCEEDED, text))
         else:
-            self._timer = asyncio.get_running_loop().call_later(self._stall_s, self._look)
+            self._timer = asyncio.get_running_loop().call_later(self._stall_s, self._check)
 
 
 def _parse(payload: bytes) -> placement_pb2.Host | None:
@@ -258,11 +258,11 @@ def _parse(payload: bytes) -> placement_pb2.Host | None:
         return None
 
 
-def _malformed(payload: bytes) -> Status:
+def _make_malformed_status(payload: bytes) -> Status:
     return Status(Code.INVALID_ARGUMENT, f"malformed host report: {len(payload)} bytes are no Host message")
 
 
-def _message(host: placement_pb2.Host) -> SidecarMessage:
+def _convert_message(host: placement_pb2.Host) -> SidecarMessage:
     return SidecarMessage(
         name=host.name,
         app_id=host.id,

@@ -11,7 +11,7 @@ from callboard.core.state.sidecar_records import SidecarMember
 from callboard.server.dapr.generated import placement_pb2
 
 
-def update_order(version: int, members: Mapping[str, SidecarMember], replication_factor: int) -> bytes:
+def encode_update_order(version: int, members: Mapping[str, SidecarMember], replication_factor: int) -> bytes:
     """The "update" order that carries the tables of `members` at `version` (wire form).
 
     Table entries hold what sidecars read and nothing else (name, application id, port if reported): a full Host
@@ -27,7 +27,7 @@ def update_order(version: int, members: Mapping[str, SidecarMember], replication
     return order.SerializeToString(deterministic=True)
 
 
-def bare_order(operation: str, version: int) -> bytes:
+def encode_bare_order(operation: str, version: int) -> bytes:
     """A "lock" or "unlock" order."""
     return placement_pb2.PlacementOrder(operation=operation, version=version).SerializeToString()
 
@@ -55,9 +55,9 @@ class OrderCache:
         orders = self._orders.get(version)
         if orders is None:
             payloads = {
-                Phase.LOCK: bare_order("lock", version),
-                Phase.UPDATE: update_order(version, members_at(version), self._replication_factor),
-                Phase.UNLOCK: bare_order("unlock", version),
+                Phase.LOCK: encode_bare_order("lock", version),
+                Phase.UPDATE: encode_update_order(version, members_at(version), self._replication_factor),
+                Phase.UNLOCK: encode_bare_order("unlock", version),
             }
             orders = {each: OutgoingOrder(each, version, payload) for each, payload in payloads.items()}
             self._orders[version] = orders

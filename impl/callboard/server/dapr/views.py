@@ -15,14 +15,16 @@ from callboard.server.dapr.runner import SidecarRunner
 WAITING_SHOWN_MAX = 100
 
 
-def namespace_status(name: str, namespace: SidecarNamespace, runner: SidecarRunner | None) -> admin_pb2.NamespaceStatus:
+def build_namespace_status(
+    name: str, namespace: SidecarNamespace, runner: SidecarRunner | None
+) -> admin_pb2.NamespaceStatus:
     """Describe a namespace. `runner`: None on replicas that do not lead, which know no streams."""
     status = admin_pb2.NamespaceStatus(
         name=name,
         policy=namespace.policy.value,
         version=namespace.version.wire,
         members=len(namespace.members),
-        actor_types=len(_actor_types(namespace)),
+        actor_types=len(_list_actor_types(namespace)),
     )
     if runner is not None:
         status.streams = runner.stream_count()
@@ -32,7 +34,7 @@ def namespace_status(name: str, namespace: SidecarNamespace, runner: SidecarRunn
     return status
 
 
-def members(
+def list_members(
     name: str, namespace: SidecarNamespace, runner: SidecarRunner | None, after: str
 ) -> Iterator[admin_pb2.Member]:
     """The members whose names come after `after`, by name."""
@@ -49,19 +51,21 @@ def members(
             )
 
 
-def owner(namespace: SidecarNamespace, actor_type: str, actor_id: str, replication_factor: int) -> SidecarMember | None:
+def find_owner(
+    namespace: SidecarNamespace, actor_type: str, actor_id: str, replication_factor: int
+) -> SidecarMember | None:
     """Return the owner of an actor, by the same ring that sidecars compute."""
     hosts = tuple(member.name for member in namespace.members.values() if actor_type in member.host.actor_types)
-    found = _ring(hosts, replication_factor).lookup(actor_id)
+    found = _build_ring(hosts, replication_factor).lookup(actor_id)
     return None if found is None else namespace.members[found]
 
 
 @lru_cache(maxsize=1)
-def _ring(hosts: tuple[str, ...], replication_factor: int) -> Ring:
+def _build_ring(hosts: tuple[str, ...], replication_factor: int) -> Ring:
     return Ring(hosts, replication_factor)
 
 
-def console(namespace: SidecarNamespace, runner: SidecarRunner | None) -> dict[str, object]:
+def render_console(namespace: SidecarNamespace, runner: SidecarRunner | None) -> dict[str, object]:
     """Describe a namespace to the console's page."""
     connected = None if runner is None else runner.connected_names()
     return {
@@ -82,13 +86,13 @@ def console(namespace: SidecarNamespace, runner: SidecarRunner | None) -> dict[s
             }
             for member in namespace.members.values()
         ],
-        "actor_types": sorted(_actor_types(namespace)),
+        "actor_types": sorted(_list_actor_types(namespace)),
         "round": "idle" if runner is None else runner.phase(),
         "round_waits_for": [] if runner is None else runner.waiting_for()[:WAITING_SHOWN_MAX],
     }
 
 
-def placement_state(state: ReplicatedState, runners: Mapping[str, SidecarRunner]) -> dict[str, object]:
+def render_placement_state(state: ReplicatedState, runners: Mapping[str, SidecarRunner]) -> dict[str, object]:
     """Describe all tables as /placement/state of Dapr's placement service does."""
     tables: dict[str, object] = {}
     for name, runner in sorted(runners.items()):
@@ -112,5 +116,5 @@ def placement_state(state: ReplicatedState, runners: Mapping[str, SidecarRunner]
     return {"tables": tables} if tables else {}
 
 
-def _actor_types(namespace: SidecarNamespace) -> set[str]:
+def _list_actor_types(namespace: SidecarNamespace) -> set[str]:
     return {kind for member in namespace.members.values() for kind in member.host.actor_types}

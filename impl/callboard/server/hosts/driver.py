@@ -40,14 +40,14 @@ from callboard.core.state.records import AnswerCode
 from callboard.core.state.slot_records import NativeMember, NativeNamespace
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.server.logs import GatheredLog, server_logger
+from callboard.server.logs import BatchedLog, get_logger
 from callboard.transport import Code, Status
 from callboard.util.tick_timer import TickTimer, now_ms
 
 if TYPE_CHECKING:
     from callboard.server.leader.epoch import LeaderEpoch
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 LATE_MS = 500
 """A leader that acts so much later than it wanted to has been frozen, or is overloaded."""
@@ -96,9 +96,9 @@ class NativeRunner:
         self._streams: dict[int, _Stream] = {}
         self._repeated: list[RenewalReceived] = []
         """Repeated renewals that wait, for RENEWALS_GATHERED_S at most, to go to the protocol together."""
-        self._gathered_log = GatheredLog(log)
+        self._gathered_log = BatchedLog(log)
         self._members = namespace.members
-        self._loads: dict[int, host_pb2.Load | None] = _loads_of(namespace.members, {})
+        self._loads: dict[int, host_pb2.Load | None] = _retain_loads(namespace.members, {})
         """The latest load that each member reported, by incarnation."""
         self._cancelled: dict[int, set[tuple[str, str]]] = {}
         """Actors whose turns operators cancelled, by incarnation of the host, until the host reports them no more."""
@@ -160,7 +160,7 @@ class NativeRunner:
     def state_changed(self, namespace: NativeNamespace, epoch: int) -> None:
         if namespace.members is not self._members:
             self._members = namespace.members
-            self._loads = _loads_of(self._members, self._loads)
+            self._loads = _retain_loads(self._members, self._loads)
             self._cancelled = {each: actors for each, actors in self._cancelled.items() if each in self._loads}
         self._dispatch(StateChanged(namespace, epoch))
 
@@ -216,7 +216,7 @@ class NativeRunner:
                     return member.name, turn
         return None
 
-    def _to_cancel(self, incarnation: int) -> tuple[tuple[str, str], ...]:
+    def _list_cancellations(self, incarnation: int) -> tuple[tuple[str, str], ...]:
         """The actors whose last turns a host is to cancel. The host names these turns until they are over."""
         cancelled = self._cancelled.pop(incarnation, set())
         moved = [(each.actor_type, each.actor_id) for each in self.moved_turns(incarnation)]
@@ -238,11 +238,11 @@ class NativeRunner:
         if self._due_ms is not None and now - self._due_ms >= LATE_MS:
             self._protocol.was_late(now)
         for effect in self._protocol.handle(event, now):
-            self._carry_out(effect)
+            self._execute(effect)
         self._due_ms = self._protocol.next_deadline_ms()
         self._timer.set(self._due_ms, now)
 
-    def _carry_out(self, effect: LeaderEffect) -> None:
+    def _execute(self, effect: LeaderEffect) -> None:
         match effect:
             case SendTable(stream_id, delta):
                 self._send_table(stream_id, delta)
@@ -252,7 +252,7 @@ class NativeRunner:
                     self._gathered_log.info("host streams closed", namespace=self.name, status=status, text=text)
                     stream.link.end(Status(status, text))
             case RequestLeadershipCheck(check_id):
-                self._epoch.leadership_checks.request(lambda confirmed: self._check_ended(check_id, confirmed))
+                self._epoch.leadership_checks.request(lambda confirmed: self._on_check_ended(check_id, confirmed))
             case Propose(proposal_id, command):
                 task = asyncio.ensure_future(self._propose(proposal_id, command))
                 self._proposals.add(task)
@@ -269,7 +269,7 @@ class NativeRunner:
         if stream is None:
             return
         if self._cancelled:
-            answer = evolve(answer, cancel=self._to_cancel(answer.incarnation))
+            answer = evolve(answer, cancel=self._list_cancellations(answer.incarnation))
         last, stream.answer = stream.answer, answer
         if last is not None and _SAID(last) == _SAID(answer):
             stream.link.repeat_answer(answer.number)
@@ -282,16 +282,18 @@ class NativeRunner:
             stream.link.send(payload)
 
     def _send_table(self, stream_id: int, delta: TableDelta) -> None:
-        payload, stream = self._table(delta), self._streams.get(stream_id)
+        payload, stream = self._encode_table(delta), self._streams.get(stream_id)
         if len(payload) <= TABLE_BYTES_MAX:
             self._send(stream_id, payload)
         elif stream is not None:
             text = f"tables of namespace {self.name} take {len(payload)} bytes; the limit is {TABLE_BYTES_MAX}"
             reason = f"{text}: use fewer slot bits"
-            self._epoch.proposer.failing.failed(f"sending tables in namespace {self.name}", reason, passing=False)
+            self._epoch.proposer.failing.record_failure(
+                f"sending tables in namespace {self.name}", reason, passing=False
+            )
             stream.link.end(Status(Code.RESOURCE_EXHAUSTED, text))
 
-    def _table(self, delta: TableDelta) -> bytes:
+    def _encode_table(self, delta: TableDelta) -> bytes:
         """Encode a delta, once for all streams."""
         key = (delta.from_version, delta.to_version)
         payload = self._tables.get(key)
@@ -302,7 +304,7 @@ class NativeRunner:
                 self._tables.popitem(last=False)
         return payload
 
-    def _check_ended(self, check_id: int, confirmed: bool) -> None:
+    def _on_check_ended(self, check_id: int, confirmed: bool) -> None:
         self._dispatch(LeadershipConfirmed(check_id) if confirmed else LeadershipNotConfirmed(check_id))
 
     async def _propose(self, proposal_id: int, command: Command) -> None:
@@ -327,7 +329,7 @@ class NativeRunner:
         self._dispatch(ProposalDone(proposal_id, answer))
 
 
-def _loads_of(
+def _retain_loads(
     members: Mapping[str, NativeMember], known: Mapping[int, host_pb2.Load | None]
 ) -> dict[int, host_pb2.Load | None]:
     return {member.incarnation: known.get(member.incarnation) for member in members.values()}

@@ -8,10 +8,10 @@ from callboard.core.state.host_history import LOSSES, RECENT_S, of_last_day, van
 from callboard.core.state.slot_records import Cause, NativeNamespace
 from callboard.protos.convert import description_of
 from callboard.protos.generated import admin_pb2
-from callboard.server.logs import server_logger
+from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 REASONS = {
     Cause.LEFT: "it left in order",
@@ -43,7 +43,7 @@ def log_and_count(name: str, before: NativeNamespace, after: NativeNamespace, me
         log.info("a host joined", namespace=name, host=record.name, incarnation=number, **where)
 
 
-def departures(name: str, namespace: NativeNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:
+def list_departures(name: str, namespace: NativeNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:
     """The departures of the last day, for each host name that has any."""
     for host, known in namespace.history.items():
         found = [
@@ -67,7 +67,7 @@ def departures(name: str, namespace: NativeNamespace, now_s: int) -> Iterator[ad
             )
 
 
-def recent_losses(host: admin_pb2.HostDepartures) -> list[admin_pb2.Departure]:
+def list_recent_losses(host: admin_pb2.HostDepartures) -> list[admin_pb2.Departure]:
     """The host's unplanned departures within RECENT_S, unless an operator has removed the host since."""
     if host.departures[-1].cause == Cause.REMOVED:
         return []

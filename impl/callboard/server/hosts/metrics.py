@@ -12,8 +12,8 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from callboard.server.group import GroupView
-from callboard.server.hosts.history import departures, recent_losses
-from callboard.server.hosts.views import unserved_types
+from callboard.server.hosts.history import list_departures, list_recent_losses
+from callboard.server.hosts.views import list_unserved_types
 from callboard.server.leader.manager import EpochManager
 from callboard.system import Clock
 
@@ -34,40 +34,46 @@ class NativeCollector(Collector):
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """See prometheus_client: called at each scrape."""
         state = self._group.state
-        members = _gauge("members", "Members in the replicated state")
+        members = _make_gauge("members", "Members in the replicated state")
         for name, namespace in sorted(state.native.items()):
             members.add_metric([name], len(namespace.members))
         yield members
-        yield from self._of_leader()
-        yield from self._of_hosts()
+        yield from self._collect_leader_metrics()
+        yield from self._collect_host_metrics()
 
-    def _of_hosts(self) -> Iterator[GaugeMetricFamily]:
+    def _collect_host_metrics(self) -> Iterator[GaugeMetricFamily]:
         """The leader alone reports the history of hosts: its clock dated the departures."""
-        vanished = _gauge("vanished_seconds", "Time since this host was lost, if it has not come back", "host")
-        losses = _gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
-        receiving = _gauge("receiving_members", "Members that are neither cordoned nor draining")
-        served = _gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
+        vanished = _make_gauge("vanished_seconds", "Time since this host was lost, if it has not come back", "host")
+        losses = _make_gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
+        receiving = _make_gauge("receiving_members", "Members that are neither cordoned nor draining")
+        served = _make_gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
         now_s = self._clock.wall_ms() // 1000
         for name in sorted(self._epochs.native_runners()):
             namespace = self._group.state.native[name]
-            hosts = [each for each in departures(name, namespace, now_s) if each.has_vanished or recent_losses(each)]
+            hosts = [
+                each
+                for each in list_departures(name, namespace, now_s)
+                if each.has_vanished or list_recent_losses(each)
+            ]
             for host in sorted(hosts, key=lambda each: each.departures[-1].ago_s)[:HOSTS_MAX]:
-                losses.add_metric([name, host.name], len(recent_losses(host)))
+                losses.add_metric([name, host.name], len(list_recent_losses(host)))
                 if host.has_vanished:
                     vanished.add_metric([name, host.name], host.departures[-1].ago_s)
             marks = [mark for mark in namespace.marks.values() if mark.name in namespace.members]
             receiving.add_metric([name], len(namespace.members) - sum(each.cordoned or each.draining for each in marks))
-            unserved = set(unserved_types(namespace))
+            unserved = set(list_unserved_types(namespace))
             for actor_type in namespace.tables:
                 served.add_metric([name, actor_type], actor_type not in unserved)
         yield from (vanished, losses, receiving, served)
 
-    def _of_leader(self) -> Iterator[GaugeMetricFamily]:
-        ungranted = _gauge("waiting_slots", "Slots that wait for this earlier owner, or the leader", "giver")
-        retained = _gauge("retained_actors", "Actors that have moved, but whose former hosts still run turns of theirs")
-        oldest = _gauge("oldest_wait_seconds", "Longest time that a slot has waited to be granted to its owner")
-        margin = _gauge("next_removal_seconds", "Shortest time until a silent member is removed")
-        streams = _gauge("host_streams", "Open streams of hosts")
+    def _collect_leader_metrics(self) -> Iterator[GaugeMetricFamily]:
+        ungranted = _make_gauge("waiting_slots", "Slots that wait for this earlier owner, or the leader", "giver")
+        retained = _make_gauge(
+            "retained_actors", "Actors that have moved, but whose former hosts still run turns of theirs"
+        )
+        oldest = _make_gauge("oldest_wait_seconds", "Longest time that a slot has waited to be granted to its owner")
+        margin = _make_gauge("next_removal_seconds", "Shortest time until a silent member is removed")
+        streams = _make_gauge("host_streams", "Open streams of hosts")
         for name, runner in sorted(self._epochs.native_runners().items()):
             handoffs, leases = runner.handoffs(), runner.leases()
             waiting = [item for item in handoffs if not item.is_served]
@@ -88,5 +94,5 @@ class NativeCollector(Collector):
         yield from (ungranted, retained, oldest, margin, streams)
 
 
-def _gauge(name: str, what: str, *labels: str) -> GaugeMetricFamily:
+def _make_gauge(name: str, what: str, *labels: str) -> GaugeMetricFamily:
     return GaugeMetricFamily(f"callboard_native_{name}", what, labels=["namespace", *labels])

@@ -34,7 +34,7 @@ SILENT_S = 5.0
 """A connection counts as lost if the leader has sent nothing for so long after a hello."""
 
 
-async def first_status(*steps: Coroutine[Any, Any, Status]) -> Status:
+async def wait_first_status(*steps: Coroutine[Any, Any, Status]) -> Status:
     """Run all steps until the first returns how its stream ends, and cancel the others."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:
@@ -103,7 +103,7 @@ class _Writer:
         return Status(Code.UNAVAILABLE, f"more than {WAITING_BYTES} bytes wait for the other replica")
 
 
-def _parts(payload: bytes) -> relays_pb2.Parts:
+def _parse_parts(payload: bytes) -> relays_pb2.Parts:
     try:
         return relays_pb2.Parts.FromString(payload)
     except DecodeError:
@@ -176,7 +176,7 @@ class Relay:
         try:
             call = self._channel.stream(RELAY)
             try:
-                status = await first_status(self._read(call.read), writer.run(call.write), writer.full())
+                status = await wait_first_status(self._read(call.read), writer.run(call.write), writer.full())
             finally:
                 call.close()
         except StatusError as error:
@@ -193,7 +193,7 @@ class Relay:
     async def _read(self, read: Callable[[], Awaitable[bytes | None]]) -> Status:
         while (payload := await read()) is not None:
             self._asked_at_s = None
-            for part in _parts(payload).parts:
+            for part in _parse_parts(payload).parts:
                 link = self._links.get(part.stream)
                 if link is None:
                     continue  # it was ended here meanwhile
@@ -221,7 +221,7 @@ async def serve_relay(
     relayed = _RelayedHosts(runner_of, streams_max)
     try:
         writing = relayed.writer.run(call.write, is_over=lambda: not relayed.links)
-        return await first_status(relayed.read(call), writing, relayed.writer.full())
+        return await wait_first_status(relayed.read(call), writing, relayed.writer.full())
     finally:
         relayed.close()
 
@@ -240,7 +240,7 @@ class _RelayedHosts:
         """Take in what the relay sends."""
         payload = await first_message(call)
         while payload is not None:
-            for part in _parts(payload).parts:
+            for part in _parse_parts(payload).parts:
                 link = self.links.get(part.stream)
                 if link is not None:
                     link.take(part)
@@ -251,7 +251,7 @@ class _RelayedHosts:
         return OK
 
     async def _open(self, part: relays_pb2.Part) -> None:
-        message = _relayed(part.message)
+        message = _parse_relayed(part.message)
         if message is None or not message.message.HasField("hello"):
             refusal = Status(Code.INVALID_ARGUMENT, "the first relayed message is no hello")
         elif len(self.links) >= self._streams_max:
@@ -291,7 +291,7 @@ class _RelayedLink:
             load.CopyFrom(part.load)  # `part.load` itself would keep all parts in memory
             self.runner.repeat_renewal(self.stream_id, part.repeated, load)
         else:
-            message = _relayed(part.message)
+            message = _parse_relayed(part.message)
             if message is None:
                 text = f"malformed message: {len(part.message)} bytes are no RelayedMessage"
                 self.end(Status(Code.INVALID_ARGUMENT, text))
@@ -314,7 +314,7 @@ class _RelayedLink:
             asyncio.get_running_loop().call_soon(self.runner.disconnected, self.stream_id)
 
 
-def _relayed(payload: bytes) -> relays_pb2.RelayedMessage | None:
+def _parse_relayed(payload: bytes) -> relays_pb2.RelayedMessage | None:
     try:
         return relays_pb2.RelayedMessage.FromString(payload)
     except DecodeError:

@@ -17,21 +17,21 @@ from callboard.server.group import GroupView
 from callboard.server.hosts.driver import NativeRunner
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
 from callboard.server.hosts.stream import (
+    HostSender,
     HostStream,
     LeaderContact,
     LeaderRoute,
     LocalRoute,
     RelayedRoute,
-    ToHost,
-    malformed,
+    make_malformed_status,
 )
 from callboard.server.hosts.watches import Watches
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
 from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
-from callboard.server.logs import server_logger
+from callboard.server.logs import get_logger
 from callboard.server.refused_callers import RefusedCallers
-from callboard.server.requests import only_request
+from callboard.server.requests import read_request
 from callboard.server.settings import NativeSettings
 from callboard.transport import Code, ServerCall, Service, Status, StatusError, Wire
 from callboard.transport.identity import READERS, CertificateError, Claim, HostIdentity, ReplicaIdentity, check
@@ -39,7 +39,7 @@ from callboard.transport.tls import RenewedCertificates
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import Refusals
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 SERVICE = "callboard.host.v1.Placement"
 RELAY_SERVICE = "callboard.relays.v1.Relays"
@@ -125,19 +125,19 @@ class NativeService:
         host_stream = HostStream(call, self._settings.waiting_messages_max, self._contact)
         self._host_streams[host_stream] = None
         try:
-            hello = await self._first_hello(call)
-            end = self._refusal(hello, call)
-            end = end or await host_stream.serve(hello, lambda later: self._refusal(later, call), self._attach)
+            hello = await self._read_first_hello(call)
+            end = self._validate_hello(hello, call)
+            end = end or await host_stream.serve(hello, lambda later: self._validate_hello(later, call), self._attach)
         finally:
             del self._host_streams[host_stream]
         if end.code in REFUSALS:
             caller = str(call.peer or f"host {hello.name[:NAME_LENGTH_MAX]!r}")
-            self._refused.note(caller, end.text, Claim(HostIdentity.role))
+            self._refused.record(caller, end.text, Claim(HostIdentity.role))
             if self._refusals.is_due(caller, end.text, asyncio.get_running_loop().time()):
                 log.warning("refused a host", caller=caller, reason=end.text)
         return end
 
-    async def _first_hello(self, call: ServerCall) -> host_pb2.Hello:
+    async def _read_first_hello(self, call: ServerCall) -> host_pb2.Hello:
         timeout_s = self._settings.hello_timeout_ms / 1000
         try:
             async with TimeLimit(timeout_s):
@@ -149,13 +149,13 @@ class NativeService:
         try:
             message = host_pb2.HostMessage.FromString(payload)
         except DecodeError:
-            raise malformed(payload).error() from None
+            raise make_malformed_status(payload).error() from None
         if not message.HasField("hello"):
             kind = message.WhichOneof("message") or "unknown"
             raise StatusError(Code.INVALID_ARGUMENT, f"the first message is no hello but {kind}")
         return message.hello
 
-    def _refusal(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
+    def _validate_hello(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
         """Return the refusal of a hello that every leader would refuse, or None."""
         try:
             convert.hello_record(hello)
@@ -169,7 +169,7 @@ class NativeService:
             return Status(Code.PERMISSION_DENIED, f"the certificate {error}")
         return None
 
-    async def _attach(self, hello: host_pb2.Hello, to_host: ToHost) -> LeaderRoute | Status:
+    async def _attach(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status:
         """Return a route to the leader; wait for a leader if there is none. A Status ends the host's stream."""
         try:
             async with TimeLimit(self._settings.leader_timeout_ms / 1000):
@@ -177,12 +177,12 @@ class NativeService:
                     route = await self._route_to_leader(hello, to_host)
                     if not isinstance(route, str):
                         return route
-                    self._contact.failed(route)
+                    self._contact.record_failure(route)
                     await asyncio.sleep(LOOK_FOR_LEADER_S)
         except TimeoutError:
             return Status(Code.UNAVAILABLE, f"no leader within {self._settings.leader_timeout_ms} ms")
 
-    async def _route_to_leader(self, hello: host_pb2.Hello, to_host: ToHost) -> LeaderRoute | Status | str:
+    async def _route_to_leader(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status | str:
         """Return the route to the leader; a Status, which ends the host's stream, if there will be none; or a text that
         says why there is none yet."""
         self._contact.address = ""
@@ -191,10 +191,10 @@ class NativeService:
             return Status(Code.UNAVAILABLE, awaited)
         leader_epoch, leader = self._epochs.current, self._group.leader_id()
         if leader_epoch is not None and not leader_epoch.closed:
-            runner = await _runner_of(leader_epoch, hello.namespace)
+            runner = await _get_runner(leader_epoch, hello.namespace)
             if isinstance(runner, NativeRunner):
                 if self._sending_on is None and len(self._group.replica_ids()) > 1:
-                    self._sending_on = asyncio.get_running_loop().call_later(1, self._send_hosts_on)
+                    self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
                 return LocalRoute(runner, to_host)
             return runner or f"namespace {hello.namespace} could not be created yet"
         if leader is None:
@@ -204,7 +204,7 @@ class NativeService:
         try:
             address = self._group.leader_address(leader)
         except UnknownLeaderAddressError as error:
-            self._contact.failed(str(error), passing=False)
+            self._contact.record_failure(str(error), passing=False)
             return Status(Code.UNAVAILABLE, str(error))
         if address is None:
             return f"the leader {leader} has not announced where it serves (--advertise-address sets it there)"
@@ -221,7 +221,7 @@ class NativeService:
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
         return RelayedRoute(self._leaders[leader, address], leader, to_host, tick_ms * GATHERED_PART_OF_TICK / 1000)
 
-    def _send_hosts_on(self) -> None:
+    def _shed_hosts(self) -> None:
         """End the streams of some hosts, so that they dial other replicas, until few are connected to the leader."""
         self._sending_on = None
         own = [each for each in self._host_streams if each.is_of_leader]
@@ -232,30 +232,30 @@ class NativeService:
                 del self._sent_on[next(iter(self._sent_on))]
             host_stream.end(Status(Code.UNAVAILABLE, "this replica leads, and other replicas relay its hosts"))
         if len(others) > SENT_ON_A_SECOND:
-            self._sending_on = asyncio.get_running_loop().call_later(1, self._send_hosts_on)
+            self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
 
     # -- relayed streams ---------------------------------------------------------------------------------
 
     async def relay(self, call: ServerCall) -> Status:
         """Serve the host streams that another replica holds and relays."""
-        return await serve_relay(call, self._runner_of_relayed, self._settings.streams_max)
+        return await serve_relay(call, self._get_relay_runner, self._settings.streams_max)
 
-    async def _runner_of_relayed(self, namespace: str) -> NativeRunner | Status:
+    async def _get_relay_runner(self, namespace: str) -> NativeRunner | Status:
         leader_epoch = self._epochs.current
         if leader_epoch is None or leader_epoch.closed:
             return Status(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
-        return await _runner_of(leader_epoch, namespace) or Status(Code.UNAVAILABLE, "the epoch ended")
+        return await _get_runner(leader_epoch, namespace) or Status(Code.UNAVAILABLE, "the epoch ended")
 
     # -- tables for others -------------------------------------------------------------------------------
 
     async def watch(self, call: ServerCall) -> Status:
         """Send a router the tables that this replica has applied, and then each change."""
-        request = await only_request(host_pb2.WatchRequest, call)
+        request = await read_request(host_pb2.WatchRequest, call)
         try:
             convert.check_protocol_version(request.protocol_version)
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
-        namespace = self._namespace(request.namespace)
+        namespace = self._get_namespace(request.namespace)
         if self._watch_count >= self._settings.streams_max:
             text = f"this replica holds {self._watch_count} watches, the most allowed"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
@@ -264,23 +264,23 @@ class NativeService:
         watch.version, watch.digest = request.have_version, request.have_digest
         sign_of_life_s = sign_of_life_ms(namespace.policy, namespace.settings) / 1000
         try:
-            while request.namespace in self._group.state.native and self._closed() is None:
+            while request.namespace in self._group.state.native and self._check_available() is None:
                 for table in watch.changes() or [b""]:
-                    await call.write(table + self._staleness(namespace))
+                    await call.write(table + self._encode_staleness(namespace))
                 await watch.wait(sign_of_life_s)
         finally:
             self._watch_count -= 1
             watch.close()
-        return self._closed() or Status(Code.NOT_FOUND, f"namespace {request.namespace} was deleted")
+        return self._check_available() or Status(Code.NOT_FOUND, f"namespace {request.namespace} was deleted")
 
-    def _closed(self) -> Status | None:
+    def _check_available(self) -> Status | None:
         """Return why this replica has no tables to show, or None."""
         if self._epochs.stopped:
             return SHUTTING_DOWN
         awaited = self._group.restore_awaited()
         return None if awaited is None else Status(Code.UNAVAILABLE, awaited)
 
-    def _staleness(self, namespace: NativeNamespace) -> bytes:
+    def _encode_staleness(self, namespace: NativeNamespace) -> bytes:
         """The fields of a WatchUpdate beside its tables."""
         update = host_pb2.WatchUpdate(
             policy=namespace.policy.value,
@@ -291,7 +291,7 @@ class NativeService:
         )
         return update.SerializeToString()
 
-    def _namespace(self, name: str) -> NativeNamespace:
+    def _get_namespace(self, name: str) -> NativeNamespace:
         state, awaited = self._group.state, self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)
@@ -304,7 +304,7 @@ class NativeService:
         return state.native[name]
 
 
-async def _runner_of(leader_epoch: LeaderEpoch, namespace: str) -> NativeRunner | Status | None:
+async def _get_runner(leader_epoch: LeaderEpoch, namespace: str) -> NativeRunner | Status | None:
     """Return the namespace's runner, or the refusal of its hosts; None if the caller has to try again."""
     try:
         runner = await leader_epoch.native_runner(namespace)

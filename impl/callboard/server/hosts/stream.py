@@ -18,13 +18,13 @@ from google.protobuf.message import DecodeError
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.failing_work import OUTAGE_S
 from callboard.server.hosts.driver import NativeRunner
-from callboard.server.hosts.relay import Relay, first_status
-from callboard.server.logs import server_logger
+from callboard.server.hosts.relay import Relay, wait_first_status
+from callboard.server.logs import get_logger
 from callboard.transport import OK, Code, ServerCall, Status
 from callboard.util.futures import TimeLimit, shielded
 from callboard.util.log_throttle import LastingTrouble
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 RELAY_READS = (b"\x0a", b"\x12")
 """First bytes of welcomes and tables (fields 1 and 2): what a relay must know to repeat a hello well."""
@@ -34,12 +34,12 @@ GONE_ELSEWHERE = Code.UNAVAILABLE
 """Status with which a replica that stopped leading ends the routes to it: look for the next leader."""
 
 
-def malformed(payload: bytes) -> Status:
+def make_malformed_status(payload: bytes) -> Status:
     """How a stream ends whose bytes are no message."""
     return Status(Code.INVALID_ARGUMENT, f"malformed message: {len(payload)} bytes are no HostMessage")
 
 
-class ToHost:
+class HostSender:
     """Passes the leader's messages to a host until the route ends. The runner's `Link` to the host."""
 
     def __init__(self, host_stream: HostStream) -> None:
@@ -74,7 +74,7 @@ class ToHost:
 class LocalRoute:
     """Passes messages to the leader in this process."""
 
-    def __init__(self, runner: NativeRunner, to_host: ToHost) -> None:
+    def __init__(self, runner: NativeRunner, to_host: HostSender) -> None:
         self._runner = runner
         self._stream_id = runner.open(to_host)
 
@@ -97,7 +97,7 @@ class RelayedRoute:
     """Relays messages to the leader in another process. `gather_s`: how long a repeated renewal may wait for further
     ones."""
 
-    def __init__(self, relay: Relay, leader: str, to_host: ToHost, gather_s: float) -> None:
+    def __init__(self, relay: Relay, leader: str, to_host: HostSender, gather_s: float) -> None:
         self._relay = relay
         self._leader = leader
         self._to_host = to_host
@@ -122,7 +122,7 @@ class RelayedRoute:
 
 
 LeaderRoute: TypeAlias = LocalRoute | RelayedRoute
-"""How a host's messages reach the leader. The leader's answers go to the route's `ToHost`."""
+"""How a host's messages reach the leader. The leader's answers go to the route's `HostSender`."""
 
 
 class LeaderContact:
@@ -136,7 +136,7 @@ class LeaderContact:
         self.address = ""
         """Where this replica dialled the leader last; empty if it knew no other leader than itself."""
 
-    def failed(self, reason: str, *, passing: bool = True) -> None:
+    def record_failure(self, reason: str, *, passing: bool = True) -> None:
         """Note that a host's stream got no route to the leader. `passing`: the next attempt may succeed."""
         now_s = asyncio.get_running_loop().time()
         if self.address:
@@ -145,12 +145,12 @@ class LeaderContact:
         if self._trouble.failed(now_s, passing=passing):
             log.warning("hosts that connect to this replica do not reach the leader", reason=reason)
 
-    def lasting(self) -> list[str]:
-        """For operators, as `FailingWork.lasting`: a line if this replica cannot reach a leader that it knows."""
+    def list_persistent(self) -> list[str]:
+        """Return a line for operators if this replica cannot reach a leader that it knows."""
         is_lasting = self.address and self._relaying.lasts(asyncio.get_running_loop().time())
         return [f"relaying hosts to the leader: {self._reason}"] if is_lasting else []
 
-    def succeeded(self) -> None:
+    def record_success(self) -> None:
         """Note that the leader answered a host."""
         self._relaying.succeeded()
         if self._trouble.succeeded():
@@ -199,7 +199,7 @@ class HostStream:
         self,
         hello: host_pb2.Hello,
         check: Callable[[host_pb2.Hello], Status | None],
-        attach: Callable[[host_pb2.Hello, ToHost], Awaitable[LeaderRoute | Status]],
+        attach: Callable[[host_pb2.Hello, HostSender], Awaitable[LeaderRoute | Status]],
     ) -> Status:
         """Relay until one side ends. `check` refuses later hellos; `attach` finds the route to the leader or waits."""
         self._hello = hello
@@ -207,13 +207,13 @@ class HostStream:
         async def ended() -> Status:
             return await self._ended
 
-        return await first_status(ended(), self._relay(attach), self._read(check), self._write())
+        return await wait_first_status(ended(), self._relay(attach), self._read(check), self._write())
 
-    async def _relay(self, attach: Callable[[host_pb2.Hello, ToHost], Awaitable[LeaderRoute | Status]]) -> Status:
+    async def _relay(self, attach: Callable[[host_pb2.Hello, HostSender], Awaitable[LeaderRoute | Status]]) -> Status:
         pause_s = 0.025  # doubled before the first pause
         while True:
             assert self._hello is not None
-            to_host = ToHost(self)
+            to_host = HostSender(self)
             route = await attach(self._hello, to_host)
             if isinstance(route, Status):
                 return route
@@ -234,13 +234,13 @@ class HostStream:
                         await self._waiting.join()
                 return status
             log.debug("the route to the leader ended", reason=status.text)
-            self._contact.failed(status.text)
+            self._contact.record_failure(status.text)
             pause_s = 0.05 if to_host.used else min(2 * pause_s, 1)
             await asyncio.sleep(pause_s)
 
     def deliver(self, payload: bytes) -> None:
         """Pass a message of the leader on to the host. A host that reads too slowly loses its stream."""
-        self._contact.succeeded()
+        self._contact.record_success()
         if payload[:1] in RELAY_READS:
             message = host_pb2.ServerMessage.FromString(payload)
             if message.HasField("welcome") and self._hello is not None:
@@ -263,9 +263,9 @@ class HostStream:
             try:
                 message = host_pb2.HostMessage.FromString(payload)
             except DecodeError:
-                return malformed(payload)
+                return make_malformed_status(payload)
             if message.HasField("hello"):
-                refusal = check(message.hello) or self._other_host(message.hello)
+                refusal = check(message.hello) or self._check_same_host(message.hello)
                 if refusal is not None:
                     return refusal
                 self._hello = message.hello
@@ -294,7 +294,7 @@ class HostStream:
             self._hello.have_digest = self._digests.get(renewal.version, b"")
         return False
 
-    def _other_host(self, hello: host_pb2.Hello) -> Status | None:
+    def _check_same_host(self, hello: host_pb2.Hello) -> Status | None:
         """Refuse a hello of another host or namespace than the stream's first one. Leaders check this too, but each
         sees only a part of the stream."""
         for what in ("namespace", "name"):

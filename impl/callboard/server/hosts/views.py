@@ -20,58 +20,60 @@ UNSERVED_TYPES_MAX = 100
 """A status names at most so many actor types without hosts in one namespace."""
 
 
-def no_namespace(state: ReplicatedState, name: str) -> str:
+def explain_no_namespace(state: ReplicatedState, name: str) -> str:
     """Return one line for an operator who named a namespace that does not exist."""
     known = sorted(state.namespaces.keys() | state.native.keys())
     shown = ", ".join(known[:NAMES_SHOWN_MAX]) + (" and others" if len(known) > NAMES_SHOWN_MAX else "")
     return f"no namespace {name}" + (f"; there are {shown}" if known else "")
 
 
-def no_native_namespace(state: ReplicatedState, name: str) -> str:
+def explain_no_native_namespace(state: ReplicatedState, name: str) -> str:
     """Return one line for an operator who did not name a namespace of native hosts."""
-    return f"namespace {name} is for sidecars" if name in state.namespaces else no_namespace(state, name)
+    return f"namespace {name} is for sidecars" if name in state.namespaces else explain_no_namespace(state, name)
 
 
-def waiting_slots(namespace: NativeNamespace, without_fence: Iterable[Waiting]) -> int:
+def count_waiting_slots(namespace: NativeNamespace, without_fence: Iterable[Waiting]) -> int:
     """Count the slots that wait for earlier owners or for new fences."""
     return sum(len(rights.pending) for rights in namespace.rights.values()) + sum(each.count for each in without_fence)
 
 
-def hosted_types(namespace: NativeNamespace) -> set[str]:
+def list_hosted_types(namespace: NativeNamespace) -> set[str]:
     """Return the actor types of the members. The namespace also keeps the tables of types that nobody hosts now."""
     return {each for member in namespace.members.values() for each in member.host.actor_types}
 
 
-def unserved_types(namespace: NativeNamespace) -> list[str]:
+def list_unserved_types(namespace: NativeNamespace) -> list[str]:
     """Return the actor types that have slots without an owner, because all their hosts are gone or cordoned."""
     tables = {id(table): table for table in namespace.tables.values()}  # many types share one table
     unserved = {key for key, table in tables.items() if NOBODY in table.owners}
     return [name for name, table in namespace.tables.items() if id(table) in unserved]
 
 
-def namespace_status(name: str, namespace: NativeNamespace, leader: NativeRunner | None) -> admin_pb2.NamespaceStatus:
+def build_namespace_status(
+    name: str, namespace: NativeNamespace, leader: NativeRunner | None
+) -> admin_pb2.NamespaceStatus:
     """One line of `callboard namespace list`. `leader` is None on a replica that is not leading."""
     return admin_pb2.NamespaceStatus(
         name=name,
         policy=namespace.policy.value,
         version=namespace.version.wire,
         members=len(namespace.members),
-        actor_types=len(hosted_types(namespace)),
+        actor_types=len(list_hosted_types(namespace)),
         slot_bits=namespace.slot_bits,
-        waiting_slots=waiting_slots(namespace, () if leader is None else leader.without_fence()),
-        unserved_types=unserved_types(namespace)[:UNSERVED_TYPES_MAX],
+        waiting_slots=count_waiting_slots(namespace, () if leader is None else leader.without_fence()),
+        unserved_types=list_unserved_types(namespace)[:UNSERVED_TYPES_MAX],
         tombstones=len(namespace.tombstones),
         settings=message_of(host_pb2.Settings, namespace.settings),
         streams=0 if leader is None else leader.stream_count(),
     )
 
 
-def members(
+def list_members(
     name: str, namespace: NativeNamespace, leases: Sequence[LeaseState] | None, after: str = "", now_s: int = 0
 ) -> Iterator[admin_pb2.Member]:
     """Members by name, from the first one after `after`. `leases`: what the leader knows of them, or None on a replica
     that is not leading. `now_s`: the time since 1970, if the caller wants to know how long ago each one joined."""
-    owned, awaited = _counts(namespace)
+    owned, awaited = _count_slots(namespace)
     known = {lease.incarnation: lease for lease in leases or ()}
     for member in namespace.members.values():
         if member.name <= after:
@@ -95,7 +97,7 @@ def members(
         )
 
 
-def marked(name: str, namespace: NativeNamespace) -> Iterator[admin_pb2.Member]:
+def list_marked(name: str, namespace: NativeNamespace) -> Iterator[admin_pb2.Member]:
     """Marks of hosts that are no members: made before their start, after their end, or by a slip."""
     for mark in namespace.marks.values():
         if mark.name not in namespace.members:
@@ -104,15 +106,15 @@ def marked(name: str, namespace: NativeNamespace) -> Iterator[admin_pb2.Member]:
             )
 
 
-def silent(name: str, namespace: NativeNamespace, leases: Sequence[LeaseState]) -> Iterator[admin_pb2.Member]:
+def list_silent(name: str, namespace: NativeNamespace, leases: Sequence[LeaseState]) -> Iterator[admin_pb2.Member]:
     """Members that own slots and have no stream, or were not heard of for as long as a lease lasts."""
     heard = {lease.incarnation for lease in leases if lease.connected and lease.heard_ms < namespace.settings.lease_ms}
-    for member in members(name, namespace, leases):
+    for member in list_members(name, namespace, leases):
         if member.slots and member.incarnation not in heard:
             yield member
 
 
-def _counts(namespace: NativeNamespace) -> tuple[Counter[int], Counter[int]]:
+def _count_slots(namespace: NativeNamespace) -> tuple[Counter[int], Counter[int]]:
     """Slots by owner, and waiting slots by giver, over all actor types. A shared table is counted once."""
     owned: Counter[int] = Counter()
     awaited: Counter[int] = Counter()
@@ -139,7 +141,7 @@ def lookup(namespace: NativeNamespace, actor_type: str, actor_id: str) -> tuple[
     return slot, namespace.member_of(owner), granted
 
 
-def explained(
+def explain_waits(
     name: str,
     namespace: NativeNamespace,
     slots: Iterable[Waiting],

@@ -17,7 +17,7 @@ from callboard.util.futures import TimeLimit
 
 
 @define(eq=False)
-class _Watched:
+class _WatchedNamespace:
     """One namespace with watchers."""
 
     feed: TableFeed
@@ -35,7 +35,7 @@ class Watches:
     """All watches of this replica. `on_state` must be called after each applied command."""
 
     def __init__(self) -> None:
-        self._watched: dict[str, _Watched] = {}
+        self._watched: dict[str, _WatchedNamespace] = {}
 
     def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
         """Follow the replicated state."""
@@ -54,7 +54,7 @@ class Watches:
     def open(self, name: str, namespace: NativeNamespace) -> Watch:
         """Begin a watch, which the caller has to close."""
         if name not in self._watched:
-            self._watched[name] = _Watched(TableFeed(steps_kept=64, view=view_of(namespace)))
+            self._watched[name] = _WatchedNamespace(TableFeed(steps_kept=64, view=view_of(namespace)))
         watched = self._watched[name]
         watched.watchers += 1
         return Watch(self, name, watched)
@@ -73,7 +73,7 @@ class Watch:
 
     _watches: Watches
     _name: str
-    _watched: _Watched
+    _watched: _WatchedNamespace
     version: int = 0
     digest: bytes = b""
     _next: asyncio.Event = field(factory=asyncio.Event)

@@ -33,14 +33,14 @@ from callboard.server.hosts.driver import NativeRunner
 from callboard.server.hosts.history import log_and_count
 from callboard.server.leader.proposer import Proposer
 from callboard.server.leader.quorum_checks import LeadershipChecks
-from callboard.server.logs import server_logger
+from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import Clock, System
 from callboard.util.addresses import moved_text
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 
 RESTORE_COMMAND = "`callboard resize` if a cluster moves here, else `callboard restore`"
@@ -131,7 +131,7 @@ class LeaderEpoch:
             engine, observe_latency_s=metrics.commit_seconds.observe, failing=failing, trace=state_machine.trace
         )
         start = StartEpoch(engine.replica_id, system.token())
-        answer = await proposer.unprotected(start)
+        answer = await proposer.propose_unprotected(start)
         if not answer.succeeded:
             proposer.refused(start, answer)
             raise NotApplied(f"starting an epoch was refused: {answer.detail}")
@@ -172,21 +172,23 @@ class LeaderEpoch:
         return self._settings.native.for_development
 
     async def runner(self, name: str) -> SidecarRunner:
-        """The runner of a namespace for sidecars. Creates the namespace if needed, and raises errors, as `_created`."""
+        """The runner of a namespace for sidecars, created if needed. Raises the errors of `_ensure_runner`."""
         if name in self.native_runners:
             raise NamespaceRefusedError(f"namespace {name} is for hosts in Python: give this sidecar another namespace")
-        return await self._created(self.runners, CreateNamespace(name))
+        return await self._ensure_runner(self.runners, CreateNamespace(name))
 
     async def native_runner(self, name: str) -> NativeRunner:
         """The runner of a namespace for native hosts. Creates the namespace if needed, with the policy and the times of
-        the settings, and raises errors, as `_created`."""
+        the settings, and raises errors, as `_ensure_runner`."""
         if name in self.runners:
             raise NamespaceRefusedError(f"namespace {name} is for Dapr sidecars: give this host another `namespace=`")
         native = self._settings.native
         create = CreateNativeNamespace(name, native.policy, native.slot_bits, native.handoff)
-        return await self._created(self.native_runners, create)
+        return await self._ensure_runner(self.native_runners, create)
 
-    async def _created(self, runners: dict[str, Runner], create: CreateNamespace | CreateNativeNamespace) -> Runner:
+    async def _ensure_runner(
+        self, runners: dict[str, Runner], create: CreateNamespace | CreateNativeNamespace
+    ) -> Runner:
         """The runner of a namespace, which is created if it does not exist yet.
 
         Raises:
@@ -200,14 +202,14 @@ class LeaderEpoch:
             answer = await self.proposer.propose(create)
             if not answer.succeeded:
                 raise NamespaceRefusedError(answer.detail)
-        created = runners.get(create.namespace)  # `notice` has added it
-        if created is None and self.closed:  # `notice` follows the state no more, and a refusal would be final
+        created = runners.get(create.namespace)  # `on_state` has added it
+        if created is None and self.closed:  # `on_state` follows the state no more, and a refusal would be final
             raise ProposalError(f"epoch {self.number} ended while namespace {create.namespace} was created")
         if created is None:
             raise NamespaceRefusedError(f"namespace {create.namespace} was deleted")
         return created
 
-    def notice(self, before: ReplicatedState, after: ReplicatedState) -> None:
+    def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
         """Follow a change of the replicated state; if another epoch has begun, report that this one is over."""
         if self.closed:
             return

@@ -11,19 +11,19 @@ from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.driver import NativeRunner
 from callboard.server.leader.epoch import LeaderEpoch
-from callboard.server.leader_address import own_address
-from callboard.server.logs import server_logger
+from callboard.server.leader_address import resolve_own_address
+from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 SHUTTING_DOWN = "placement server is shutting down"
 
 
-def not_leader_text(replica_id: str) -> str:
+def format_not_leader(replica_id: str) -> str:
     """Return the text at which sidecars try the next address."""
     return f"node id={replica_id} is not a leader. Only the leader can serve requests"
 
@@ -73,7 +73,7 @@ class EpochManager:
             return
         if self.current is not None and self._group.state.successor is None:
             self._metrics.leadership_lost.inc()
-        self._end_epoch("FAILED_PRECONDITION", not_leader_text(self._settings.replica_id))
+        self._end_epoch("FAILED_PRECONDITION", format_not_leader(self._settings.replica_id))
         if leadership.is_local:
             self._term_of_epoch = leadership.term
             self._starting_epoch = asyncio.ensure_future(self._start_epoch())
@@ -81,7 +81,7 @@ class EpochManager:
     async def _start_epoch(self) -> None:
         while not self.stopped:
             try:
-                address = own_address(self._settings, self._group.port)
+                address = resolve_own_address(self._settings, self._group.port)
                 leader_epoch = await LeaderEpoch.start(
                     self._engine,
                     self._state_machine,
@@ -101,7 +101,7 @@ class EpochManager:
                 self._on_halt(f"starting an epoch failed: {error!r}")
                 return
             if self._state_machine.state.epoch != leader_epoch.number:
-                leader_epoch.close("FAILED_PRECONDITION", not_leader_text(self._settings.replica_id))
+                leader_epoch.close("FAILED_PRECONDITION", format_not_leader(self._settings.replica_id))
                 continue
             self.current = leader_epoch
             self._started.set()
@@ -111,7 +111,7 @@ class EpochManager:
     def _on_deposed(self, reason: str) -> None:
         """End this replica's epoch, because another one has begun in the log."""
         log.info("deposed", reason=reason)
-        self._end_epoch("FAILED_PRECONDITION", not_leader_text(self._settings.replica_id))
+        self._end_epoch("FAILED_PRECONDITION", format_not_leader(self._settings.replica_id))
         if self._engine.leadership().is_local and not self.stopped:  # a former leader's late command began the other
             self._starting_epoch = asyncio.ensure_future(self._start_epoch())
 

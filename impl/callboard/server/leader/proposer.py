@@ -54,12 +54,12 @@ class Proposer:
 
     async def open(self) -> None:
         """Open the session that protects later proposals. Raises ProposalError."""
-        answer = await self.unprotected(OpenSession())
+        answer = await self.propose_unprotected(OpenSession())
         self._session = answer.number
 
-    async def unprotected(self, command: Command) -> Answer:
+    async def propose_unprotected(self, command: Command) -> Answer:
         """Propose a command that may take effect twice without harm. Raises ProposalError."""
-        return (await self._attempts(Request(command, UNPROTECTED)))[0]
+        return (await self._propose_with_retries(Request(command, UNPROTECTED)))[0]
 
     async def propose(self, command: Command) -> Answer:
         """Put a command into the log, as `propose_at` does, and return its answer alone."""
@@ -82,7 +82,7 @@ class Proposer:
             asked = {"session": self._session, "sequence": sequence, "command": type(command).__name__}
             self._trace("Call", asked)
         try:
-            answer, index = await self._attempts(Request(command, identity, operator))
+            answer, index = await self._propose_with_retries(Request(command, identity, operator))
         finally:
             # Nobody asks again for the answer to a request that was given up, so the log need not keep it. A later
             # command overtakes such a request, unless an earlier one is still open (SessionOrder in tla/).
@@ -95,15 +95,15 @@ class Proposer:
 
     def refused(self, command: Command, answer: Answer) -> None:
         """Note that `apply` refused a command of the leader's own, which the leader may propose again."""
-        self.failing.failed(_work(command), answer.detail, passing=False)
+        self.failing.record_failure(_describe_work(command), answer.detail, passing=False)
 
-    async def _attempts(self, request: Request) -> tuple[Answer, int]:
+    async def _propose_with_retries(self, request: Request) -> tuple[Answer, int]:
         """Return the answer and its log position; 0 if an earlier attempt may have been applied at another position."""
-        entry, work = encode_request(request), _work(request.command)
+        entry, work = encode_request(request), _describe_work(request.command)
         limits, entry_bytes = self._limits, self._engine.limits.command_bytes
         if len(entry) > entry_bytes:
             too_large = NotApplied(f"the command has {len(entry)} bytes, the limit is {entry_bytes}")
-            self.failing.failed(work, str(too_large), passing=False)
+            self.failing.record_failure(work, str(too_large), passing=False)
             raise too_large
         unknown: OutcomeUnknown | None = None
         for attempt in range(1, limits.attempts_max + 1):
@@ -112,11 +112,11 @@ class Proposer:
                 applied = await self._engine.propose(entry, timeout_ms=limits.attempt_timeout_ms)
             except OutcomeUnknown as error:
                 unknown = error
-                self.failing.failed(work, f"the outcome is unknown: {error}", passing=True)
+                self.failing.record_failure(work, f"the outcome is unknown: {error}", passing=True)
             except NotLeader:
                 break
             except NotApplied as error:
-                self.failing.failed(work, str(error), passing=True)
+                self.failing.record_failure(work, str(error), passing=True)
                 if attempt == limits.attempts_max and unknown is None:
                     raise
             else:
@@ -124,7 +124,7 @@ class Proposer:
                 if not isinstance(applied.result, Answer):
                     raise ProposalError(f"apply at position {applied.index} returned {applied.result!r}")
                 if applied.result.succeeded:
-                    self.failing.succeeded(work)
+                    self.failing.record_success(work)
                 return applied.result, applied.index if unknown is None else 0
             if attempt < limits.attempts_max:
                 await asyncio.sleep(limits.pause_ms / 1000)
@@ -133,7 +133,7 @@ class Proposer:
         raise NotLeader(self._engine.leadership().leader)
 
 
-def _work(command: Command) -> str:
+def _describe_work(command: Command) -> str:
     """Name what the leader does by this command, for operators."""
     namespace: str = getattr(command, "namespace", "")
     return type(command).__name__ + (f" in namespace {namespace}" if namespace else "")

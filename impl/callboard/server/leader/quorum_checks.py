@@ -46,7 +46,7 @@ class LeadershipChecks:
 
     async def _confirm(self) -> bool:
         try:
-            answer = await self._proposer.unprotected(ConfirmEpoch(self._epoch))
+            answer = await self._proposer.propose_unprotected(ConfirmEpoch(self._epoch))
         except ProposalError:  # the proposer has logged it
             return False
         if answer.code is AnswerCode.STALE_EPOCH:

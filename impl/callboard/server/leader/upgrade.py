@@ -17,8 +17,8 @@ from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch
 from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
-from callboard.server.logs import server_logger
-from callboard.server.requests import unary
+from callboard.server.logs import get_logger
+from callboard.server.requests import make_unary_handler
 from callboard.server.settings import ServerSettings
 from callboard.system import System
 from callboard.transport import ServerCall, Service, StatusError
@@ -26,7 +26,7 @@ from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import RenewedCertificates
 from callboard.util.log_throttle import LastingTrouble
 
-log = server_logger(__name__)
+log = get_logger(__name__)
 
 SERVICE = "callboard.relays.v1.Upgrade"
 REPORT_S = 1.0
@@ -58,9 +58,13 @@ class Upgrade:
 
     def service(self) -> Service:
         """Return the service to which followers report."""
-        return Service(SERVICE, {"Report": unary(relays_pb2.KnownLevel, self._reported)}, callers=(ReplicaIdentity,))
+        return Service(
+            SERVICE,
+            {"Report": make_unary_handler(relays_pb2.KnownLevel, self._handle_report)},
+            callers=(ReplicaIdentity,),
+        )
 
-    def awaited(self) -> tuple[int, list[str]]:
+    def find_pending(self) -> tuple[int, list[str]]:
         """Return the level to which this leader is to raise its group, and the replicas for which it waits; 0 and none
         if this replica does not lead, or has nothing to raise."""
         leader_epoch = self._epochs.current
@@ -78,13 +82,13 @@ class Upgrade:
         knows. A group's level never falls."""
         while self._group.state.feature_level < self.known:
             if self._epochs.current is not None:
-                await self._raise(self._epochs.current)
+                await self._raise_level(self._epochs.current)
             else:
                 await self._report()
             await asyncio.sleep(REPORT_S)
 
-    async def _raise(self, leader_epoch: LeaderEpoch) -> None:
-        level, missing = self.awaited()
+    async def _raise_level(self, leader_epoch: LeaderEpoch) -> None:
+        level, missing = self.find_pending()
         if missing:
             if self._waiting.failed(asyncio.get_running_loop().time()):
                 text = "the leader raises the feature level when all replicas run a version that knows it"
@@ -113,7 +117,7 @@ class Upgrade:
             finally:
                 await channel.close()
 
-    async def _reported(self, report: relays_pb2.KnownLevel, _call: ServerCall) -> relays_pb2.Noted:
+    async def _handle_report(self, report: relays_pb2.KnownLevel, _call: ServerCall) -> relays_pb2.Noted:
         if report.replica_id in self._group.replica_ids():
             self._reports[report.replica_id] = report.level, self._system.clock.now_ms() + REPORT_COUNTS_MS
         return relays_pb2.Noted()
