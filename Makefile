@@ -131,7 +131,7 @@ fault-controls: setup-faults
 conformance: setup-pytest setup-model
 	@$(PYTHON) -m harness.conformance --runs 200 --slots 6
 	@$(PYTHON) -m harness.conformance --source processes --slots 16
-	@$(PYTHON) -m tests.seeded_bugs --finder traces --jobs $(or $(JOBS),1)
+	@$(PYTHON) -m tests.seeded_bugs --detector traces --jobs $(or $(JOBS),1)
 
 bench: setup-product
 	@$(PYTHON) -m harness.benchmarks.slots

@@ -25,13 +25,13 @@ from typing import Any
 from attrs import Factory, frozen
 
 from harness.seeded_bugs import BUGS
-from harness.tools.documents import markdown_table, write_section
+from harness.tools.documents import format_markdown_table, write_section
 
 ROOT = Path(__file__).resolve().parents[1]
 README = ROOT / "spec" / "README.md"
 PROPERTIES = ROOT / "spec" / "properties.toml"
 BEGIN, END = "<!-- properties: made by python -m spec.catalogue --write -->", "<!-- end of properties -->"
-DRAWN_PLACES = ("tests/properties/reference/*.py", "tests/core/*.py", "tests/core/dapr/*.py")
+HYPOTHESIS_PATHS = ("tests/properties/reference/*.py", "tests/core/*.py", "tests/core/dapr/*.py")
 CHECKERS = ROOT / "harness" / "checkers"
 VERDICTS = ROOT / "harness" / "faults" / "verdicts.py"
 SHOWN_MAX = 4
@@ -54,13 +54,13 @@ class CatalogueError(ValueError):
     """The catalogue is not in order; one line for each problem."""
 
 
-def properties() -> list[Property]:
+def load_properties() -> list[Property]:
     """All entries, in their order."""
     return [Property(**entry) for entry in tomllib.loads(PROPERTIES.read_text(encoding="utf-8"))["property"]]
 
 
 @cache
-def words_of(path: Path) -> frozenset[str]:
+def read_words(path: Path) -> frozenset[str]:
     """Everything that occurs in a file as a word; of Python its names and texts, without comments and docstrings."""
     text = path.read_text(encoding="utf-8")
     return frozenset(re.findall(r"\w+", text) if path.suffix != ".py" else _words_of_code(ast.parse(text)))
@@ -81,7 +81,7 @@ def _words_of_code(tree: ast.Module) -> Iterator[str]:
 
 
 @cache
-def imports_of(path: Path) -> frozenset[str]:
+def read_imports(path: Path) -> frozenset[str]:
     """Modules that a Python file imports, with their full names."""
     found: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -93,21 +93,21 @@ def imports_of(path: Path) -> frozenset[str]:
 
 
 @cache
-def files_of(patterns: tuple[str, ...]) -> list[Path]:
+def list_files(patterns: tuple[str, ...]) -> list[Path]:
     """The files of some places, sorted."""
     return sorted({path for pattern in patterns for path in ROOT.glob(pattern)})
 
 
 @cache
-def entries(kind: str) -> list[dict[str, Any]]:
+def load_entries(kind: str) -> list[dict[str, Any]]:
     """All entries of one kind, `config` or `mutant`, in the manifests of tla/."""
     files = sorted((ROOT / "tla").glob("*/*.toml"))
     return [entry for path in files for entry in tomllib.loads(path.read_text(encoding="utf-8")).get(kind, [])]
 
 
-def mentions(name: str, patterns: tuple[str, ...]) -> list[Path]:
+def find_mentions(name: str, patterns: tuple[str, ...]) -> list[Path]:
     """Files of these places in which the name occurs as a word."""
-    return [path for path in files_of(patterns) if name in words_of(path)]
+    return [path for path in list_files(patterns) if name in read_words(path)]
 
 
 def link(path: Path) -> str:
@@ -118,7 +118,7 @@ def link(path: Path) -> str:
     return f"[{path.stem}]({target.as_posix()})"
 
 
-def linked(paths: Iterable[Path]) -> str:
+def format_links(paths: Iterable[Path]) -> str:
     """Links, as many as fit a cell."""
     found = list(paths)
     more = f" and {len(found) - SHOWN_MAX} more" if len(found) > SHOWN_MAX else ""
@@ -128,27 +128,31 @@ def linked(paths: Iterable[Path]) -> str:
 def specification(name: str) -> str:
     """TLA+ modules that define the property or a property of this name in a model, and configs that check it."""
     defines = re.compile(rf"^{name}\b[^=\n]*==", re.MULTILINE)
-    modules = [path for path in mentions(name, ("tla/*/*.tla",)) if defines.search(path.read_text(encoding="utf-8"))]
-    configs = sum(name in config.get("properties", []) and "violates" not in config for config in entries("config"))
-    return f"{linked(modules)}; {configs} configs" if modules else ""
+    modules = [
+        path for path in find_mentions(name, ("tla/*/*.tla",)) if defines.search(path.read_text(encoding="utf-8"))
+    ]
+    configs = sum(
+        name in config.get("properties", []) and "violates" not in config for config in load_entries("config")
+    )
+    return f"{format_links(modules)}; {configs} configs" if modules else ""
 
 
-def of(*patterns: str) -> Callable[[str], str]:
+def make_column(*patterns: str) -> Callable[[str], str]:
     """A column: modules of these places that mention the property."""
-    return lambda name: linked(mentions(name, patterns))
+    return lambda name: format_links(find_mentions(name, patterns))
 
 
 def hypothesis_tests(name: str) -> str:
     """Tests that draw their examples, machines, and the networks and checks that these use."""
-    return linked(path for path in mentions(name, DRAWN_PLACES) if path in drawn())
+    return format_links(path for path in find_mentions(name, HYPOTHESIS_PATHS) if path in find_hypothesis_users())
 
 
 @cache
-def drawn() -> frozenset[Path]:
+def find_hypothesis_users() -> frozenset[Path]:
     """What uses Hypothesis itself, or is used by what does."""
-    files = files_of(DRAWN_PLACES)
-    found = {path for path in files if "hypothesis" in imports_of(path)}
-    while used := {path for path in files if any(_module(path) in imports_of(user) for user in found)} - found:
+    files = list_files(HYPOTHESIS_PATHS)
+    found = {path for path in files if "hypothesis" in read_imports(path)}
+    while used := {path for path in files if any(_module(path) in read_imports(user) for user in found)} - found:
         found |= used
     return frozenset(found)
 
@@ -164,20 +168,20 @@ def fault_suite(name: str) -> str:
         CatalogueError: a checker is not there, or no run is judged by it.
     """
     places: list[Path] = []
-    for checker in next((entry.checkers for entry in properties() if entry.name == name), []):
+    for checker in next((entry.checkers for entry in load_properties() if entry.name == name), []):
         module, _, function = checker.rpartition(".")
         path = CHECKERS / f"{module}.py"
         if not path.exists() or not re.search(rf"^def {function}\(", path.read_text(encoding="utf-8"), re.MULTILINE):
             raise CatalogueError(f"{name}: harness/checkers has no {checker}")
-        if function not in words_of(VERDICTS) | words_of(CHECKERS / "calls.py"):
+        if function not in read_words(VERDICTS) | read_words(CHECKERS / "calls.py"):
             raise CatalogueError(f"{name}: harness/faults/verdicts.py does not use {checker}")
         places.append(path)
-    return linked(dict.fromkeys(places))
+    return format_links(dict.fromkeys(places))
 
 
 def bugs(name: str) -> str:
     """How many seeded bugs break the property, by where they are."""
-    killed = sum(mutant["killed_by"] == name for mutant in entries("mutant"))
+    killed = sum(mutant["killed_by"] == name for mutant in load_entries("mutant"))
     parts = [f"{killed} in [tla](../tla)"] if killed else []
     seeded = [bug for bug in BUGS.values() if name in bug.properties]
     counts = Counter(Path(*bug.prepare.__module__.split(".")).with_suffix(".py") for bug in seeded)
@@ -187,15 +191,15 @@ def bugs(name: str) -> str:
 
 COLUMNS: dict[str, Callable[[str], str]] = {
     "TLA+": specification,
-    "model": of("spec/model/*.py"),
+    "model": make_column("spec/model/*.py"),
     "Hypothesis": hypothesis_tests,
-    "simulator": of("harness/simulation/*.py", "harness/checkers/rounds.py", "harness/dapr/checks.py"),
+    "simulator": make_column("harness/simulation/*.py", "harness/checkers/rounds.py", "harness/dapr/checks.py"),
     "fault suite": fault_suite,
     "seeded bugs": bugs,
 }
 
 
-def table() -> str:
+def render_table() -> str:
     """The table of all properties, in Markdown.
 
     Raises:
@@ -204,7 +208,7 @@ def table() -> str:
     problems: list[str] = []
     reasons: list[str] = []
     rows = []
-    for entry in properties():
+    for entry in load_properties():
         cells = []
         for column, look in COLUMNS.items():
             cell, reason = look(entry.name), entry.empty.get(column)
@@ -221,14 +225,14 @@ def table() -> str:
     if problems:
         raise CatalogueError("\n".join(problems))
     notes = [f"{number}. {reason}" for number, reason in enumerate(reasons, 1)]
-    return "\n".join([markdown_table(("property", "in one sentence", *COLUMNS), rows), "", *notes])
+    return "\n".join([format_markdown_table(("property", "in one sentence", *COLUMNS), rows), "", *notes])
 
 
-def drift(text: str) -> list[str]:
+def find_drift(text: str) -> list[str]:
     """What the table in `text` claims and is not so, one line each. That it could name more is no drift."""
-    present = dict(_rows(text.partition(BEGIN)[2].partition(END)[0]))
+    present = dict(_parse_rows(text.partition(BEGIN)[2].partition(END)[0]))
     problems = []
-    for name, wanted in _rows(table()):
+    for name, wanted in _parse_rows(render_table()):
         if name not in present:
             problems.append(f"{name} has no row")
             continue
@@ -243,25 +247,25 @@ def drift(text: str) -> list[str]:
                 for target in re.findall(r"\]\(([^)]+)\)", cell)
                 if not _is_about(name, (README.parent / target).resolve())
             ]
-            if _counted(cell) > _counted(fresh):
+            if _parse_count(cell) > _parse_count(fresh):
                 problems.append(f"{name}: column {column} says {cell}, there are {fresh}")
     return problems
 
 
 def _is_about(name: str, path: Path) -> bool:
     """Whether a file names the property, or has a checker of it."""
-    checkers = (checker for entry in properties() if entry.name == name for checker in entry.checkers)
+    checkers = (checker for entry in load_properties() if entry.name == name for checker in entry.checkers)
     if path.parent == CHECKERS and any(checker.startswith(f"{path.stem}.") for checker in checkers):
         return True
-    return path.is_dir() or (path.exists() and name in words_of(path))
+    return path.is_dir() or (path.exists() and name in read_words(path))
 
 
-def _rows(text: str) -> list[tuple[str, list[str]]]:
+def _parse_rows(text: str) -> list[tuple[str, list[str]]]:
     found = (line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| `"))
     return [(name.strip("`"), cells) for name, *cells in found]
 
 
-def _counted(cell: str) -> int:
+def _parse_count(cell: str) -> int:
     return sum(map(int, re.findall(r"(\d+) (?:in|configs)", cell)))
 
 
@@ -275,10 +279,10 @@ def main(arguments: list[str]) -> int:
     present = README.read_text(encoding="utf-8")
     try:
         if "--write" in arguments:
-            write_section(README, BEGIN, END, table())
+            write_section(README, BEGIN, END, render_table())
         elif "--check" not in arguments:
-            print(table())
-        problems = drift(present) if "--check" in arguments else []
+            print(render_table())
+        problems = find_drift(present) if "--check" in arguments else []
     except CatalogueError as error:
         problems = str(error).splitlines()
     for problem in problems:

@@ -17,8 +17,8 @@ from hypothesis import HealthCheck, Verbosity, settings
 
 from callboard.testing.virtual_time import VirtualLoop
 from harness.cluster.postgres import PostgresServer
-from harness.cluster.programs import MissingError
-from tests.support import leaks as leftovers
+from harness.cluster.programs import MissingProgramError
+from tests.support import leaks
 
 # Shells have their background jobs ignore Ctrl-C, and the processes of tests would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -101,9 +101,10 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Skip a test that raises MissingError, so that the summary names it; where CI is set, the test has failed."""
+    """Skip a test that raises MissingProgramError, so that the summary names it; where CI is set, the test has
+    failed."""
     report = yield
-    if call.excinfo is not None and isinstance(call.excinfo.value, MissingError) and not os.environ.get("CI"):
+    if call.excinfo is not None and isinstance(call.excinfo.value, MissingProgramError) and not os.environ.get("CI"):
         report.outcome = "skipped"
         report.longrepr = (str(item.path), 1, f"Skipped: {call.excinfo.value}")  # one line for each file
     return report
@@ -125,9 +126,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest.fixture
 async def nothing_left() -> AsyncIterator[None]:
     """Fail if callboard has a task or timer left when the test has stopped all that it began."""
-    leftovers.stops.set([])
+    leaks.stops.set([])
     yield
-    for stop in reversed(leftovers.stops.get()):
+    for stop in reversed(leaks.stops.get()):
         await stop()
-    left = await leftovers.left()
+    left = await leaks.left()
     assert not left, "the test has to stop what it begins (`at_end`), and the code to cancel this when it stops"

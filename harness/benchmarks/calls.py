@@ -21,9 +21,9 @@ from rich.table import Table
 
 from callboard.host import Client, Host, Router, SqliteStore
 from harness.cluster.hosts import demo_host
-from harness.cluster.processes import HOST, Cluster, PortLease, ProcessError, measured, wait_until
+from harness.cluster.processes import HOST, Cluster, PortLease, ProcessError, run_benchmark, wait_until
 from harness.demo.host import NAMESPACE, Echo, served_by
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 
 FLAGS = ("--lease=4s", "--drain=500ms", "--margin=200ms", "--tick=200ms", "--failure-timeout=10m", "--slot-bits=10")
 CALLERS = 64
@@ -99,8 +99,8 @@ async def measure(directory: Path, seconds: float) -> tuple[Table, Table]:
             lease.release()
     headings = ("calls", f"calls/s, {CALLERS} at once", "p50 ms, one at a time", "p99 ms", "processor µs")
     return (
-        terminal_table("lookups, each of another actor", ("in a", "in a second of one processor"), lookups),
-        terminal_table(f"calls ({os.cpu_count()} processors)", headings, calls),
+        make_terminal_table("lookups, each of another actor", ("in a", "in a second of one processor"), lookups),
+        make_terminal_table(f"calls ({os.cpu_count()} processors)", headings, calls),
     )
 
 
@@ -110,7 +110,7 @@ def main(seconds: float) -> None:
     """Measure, and print the figures."""
     console = Console()
     console.print(f"lookups and calls, for about {5 * seconds:g} s ...")
-    console.print(*measured(lambda folder: measure(folder, seconds)))
+    console.print(*run_benchmark(lambda directory: measure(directory, seconds)))
 
 
 if __name__ == "__main__":

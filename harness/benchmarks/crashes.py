@@ -19,9 +19,9 @@ from rich.console import Console
 
 from callboard.host import CallError, Router
 from harness.cluster.hosts import demo_host
-from harness.cluster.processes import Cluster, PortLease, measured, wait_until
+from harness.cluster.processes import Cluster, PortLease, run_benchmark, wait_until
 from harness.demo.host import NAMESPACE, Echo, served_by
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 
 ACTORS = 8
 PARENTS = {True: "callboard run", False: "none"}
@@ -38,7 +38,7 @@ async def is_served_by(router: Router, name: str) -> list[str]:
     return served_by(router.client, name)[:ACTORS]
 
 
-async def answers(router: Router, actor_id: str) -> None:
+async def wait_for_reply(router: Router, actor_id: str) -> None:
     """Call an actor until it answers."""
     while True:
         try:
@@ -68,10 +68,10 @@ async def measure(directory: Path, trials: int, say: Console) -> Mapping[bool, S
             stack.callback(dies.kill)
             dies.start()
             actors = await is_served_by(router, "dies")
-            await asyncio.gather(*(answers(router, each) for each in actors))
+            await asyncio.gather(*(wait_for_reply(router, each) for each in actors))
             began = time.perf_counter()
             dies.crash()
-            await asyncio.gather(*(answers(router, each) for each in actors))
+            await asyncio.gather(*(wait_for_reply(router, each) for each in actors))
             taken = time.perf_counter() - began
             found[dies.has_parent].append(taken)
             say.print(f"{number + 1} of {2 * trials}: parent {PARENTS[dies.has_parent]}: {taken:.2f} s")
@@ -86,14 +86,14 @@ def show(found: Mapping[bool, Sequence[float]], console: Console) -> None:
         for has_parent, taken in found.items()
     ]
     headings = ("parent of the host", "median s", "max s", "trials")
-    console.print(terminal_table("kill -9 of a host: until its actors answer", headings, rows))
+    console.print(make_terminal_table("kill -9 of a host: until its actors answer", headings, rows))
 
 
 @click.command(help=__doc__)
 @click.option("--trials", type=click.IntRange(1), default=20, show_default=True, help="With and without a parent.")
 def main(trials: int) -> None:
     """Measure, and print the table."""
-    show(measured(lambda folder: measure(folder, trials, Console(stderr=True))), Console())
+    show(run_benchmark(lambda directory: measure(directory, trials, Console(stderr=True))), Console())
 
 
 if __name__ == "__main__":

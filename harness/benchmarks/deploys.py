@@ -12,10 +12,10 @@ import click
 from attrs import define
 from rich.console import Console
 
-from harness.cluster.processes import measured
+from harness.cluster.processes import run_benchmark
 from harness.demo.tour import OLD as FIRST
-from harness.demo.tour import Tour, pauses_ms, touring
-from harness.tools.documents import terminal_table
+from harness.demo.tour import Tour, open_tour, pauses_ms
+from harness.tools.documents import make_terminal_table
 
 
 @define(eq=False)
@@ -25,13 +25,13 @@ class Deploy(Tour):
     first = FIRST
     turn_s: float = 60.0
 
-    async def _events(self) -> None:
+    async def _run_events(self) -> None:
         await self.deploy(self.turn_s, replicas=True)
 
 
 async def measure(directory: Path, turn_s: float, console: Console) -> Tour:
     """The run. Raises TimeoutError or ProcessError if it cannot be finished."""
-    async with touring(directory, console, Deploy) as tour:
+    async with open_tour(directory, console, Deploy) as tour:
         assert isinstance(tour, Deploy)
         tour.turn_s = turn_s
         await tour.run()
@@ -50,7 +50,7 @@ def show(tour: Tour, turn_s: float) -> None:
         ("longest pause of an actor without such a turn, ms", pause_ms),
         ("the deploy took, s", round((deploy.ended_ns - deploy.begun_ns) / 1e9)),
     )
-    Console().print(terminal_table("rolling deploy of three hosts and three replicas", ("", "count"), rows))
+    Console().print(make_terminal_table("rolling deploy of three hosts and three replicas", ("", "count"), rows))
     for failure in tour.failures:
         Console().print(failure)
 
@@ -59,7 +59,7 @@ def show(tour: Tour, turn_s: float) -> None:
 @click.option("--turn", "turn_s", type=click.FloatRange(1, 600), default=60, show_default=True, help="Seconds.")
 def main(turn_s: float) -> None:
     """Measure, and print the table."""
-    show(measured(lambda folder: measure(folder, turn_s, Console(stderr=True))), turn_s)
+    show(run_benchmark(lambda directory: measure(directory, turn_s, Console(stderr=True))), turn_s)
 
 
 if __name__ == "__main__":

@@ -26,8 +26,8 @@ from rich.table import Table
 from callboard.consensus.interface import Engine, Peer, ProposalError
 from callboard.server.settings import ENGINES
 from harness.cluster.etcd import EtcdCluster
-from harness.cluster.processes import HOST, PortLease, Process, kill_all, measured, wait_until
-from harness.tools.documents import terminal_table
+from harness.cluster.processes import HOST, PortLease, Process, kill_all, run_benchmark, wait_until
+from harness.tools.documents import make_terminal_table
 
 TIMEOUT_MS = 5000
 PAUSE_S = 0.003
@@ -39,7 +39,7 @@ LOADS = {"one in flight": (1, 2000), "pipelined": (1000, 30_000)}
 
 
 @define
-class Counted:
+class CountingStateMachine:
     """A state machine that counts its commands."""
 
     count: int = 0
@@ -58,9 +58,9 @@ class Counted:
         self.count = int(snapshot)
 
 
-async def replicate(settings: Any, replica_id: str, seconds: float) -> None:
+async def run_replica(settings: Any, replica_id: str, seconds: float) -> None:
     """Run a replica. The leader measures loads of `seconds`, or notes the time of each commit if this is 0."""
-    engine = settings.build(replica_id, Counted(), certificates=None, random=SystemRandom(), trace=None)
+    engine = settings.build(replica_id, CountingStateMachine(), certificates=None, random=SystemRandom(), trace=None)
     await engine.start()
     _write(started_s=time.monotonic())
     while True:
@@ -104,7 +104,7 @@ def _write(**note: Any) -> None:
 class ReplicaProcess(Process):
     """The process of a replica."""
 
-    def notes(self, name: str) -> list[Any]:
+    def read_notes(self, name: str) -> list[Any]:
         """What it has written under this name. Raises ProcessError if it has ended."""
         _ = self.pid
         lines = self.log_path.read_text(errors="replace").splitlines(keepends=True)
@@ -113,15 +113,22 @@ class ReplicaProcess(Process):
 
 
 @contextmanager
-def replicas(engine: str, directory: Path, seconds: float) -> Iterator[list[ReplicaProcess]]:
+def run_replicas(engine: str, directory: Path, seconds: float) -> Iterator[list[ReplicaProcess]]:
     """All replicas of a group, while the body runs."""
     size = 1 if engine == "memory" else 3
     lease, found = PortLease(size), list[ReplicaProcess]()
     with EtcdCluster(directory / "etcd", 3) if engine == "etcd" else nullcontext() as etcd:
         endpoints = "" if etcd is None else ",".join(etcd.endpoints)
         for number in range(size):
-            (folder := directory / f"r{number}").mkdir(parents=True)
-            arguments = (engine, ",".join(map(str, lease.ports)), str(number), str(folder), str(seconds), endpoints)
+            (subdirectory := directory / f"r{number}").mkdir(parents=True)
+            arguments = (
+                engine,
+                ",".join(map(str, lease.ports)),
+                str(number),
+                str(subdirectory),
+                str(seconds),
+                endpoints,
+            )
             command = [sys.executable, "-m", "harness.benchmarks.engines", "replica", *arguments]
             found.append(ReplicaProcess(f"r{number}", command, directory / f"r{number}.log"))
         try:
@@ -144,39 +151,39 @@ class Result:
 
 async def measure(directory: Path, engine: str, failovers: int, seconds: float) -> Result:
     """Measure loads, then kill the leader again and again. Raises TimeoutError or ProcessError."""
-    with replicas(engine, directory / f"{engine}-loads", seconds) as group:
-        loads = await _noted(group, "loads")
+    with run_replicas(engine, directory / f"{engine}-loads", seconds) as group:
+        loads = await _wait_for_note(group, "loads")
     if engine == "memory":
         return Result(loads[0], ())
-    with replicas(engine, directory / f"{engine}-failovers", 0) as group:
-        return Result(loads[0], [await _failover(group) for _ in range(failovers)])
+    with run_replicas(engine, directory / f"{engine}-failovers", 0) as group:
+        return Result(loads[0], [await _measure_failover(group) for _ in range(failovers)])
 
 
-async def _noted(group: Sequence[ReplicaProcess], name: str, since_s: float = 0) -> list[Any]:
+async def _wait_for_note(group: Sequence[ReplicaProcess], name: str, since_s: float = 0) -> list[Any]:
     """Wait until one of these replicas has written something under this name. `since_s`: of times, later ones."""
     found: list[Any] = []
 
     def noted() -> bool:
-        found[:] = [note for each in group for note in each.notes(name) if not since_s or note > since_s]
+        found[:] = [note for each in group for note in each.read_notes(name) if not since_s or note > since_s]
         return bool(found)
 
     await wait_until(noted, what=f"{name} of {', '.join(each.name for each in group)}")
     return found
 
 
-async def _failover(group: Sequence[ReplicaProcess]) -> float:
-    newest_s = max(await _noted(group, "committed_s"))
-    leader = next(each for each in group if newest_s in each.notes("committed_s"))
+async def _measure_failover(group: Sequence[ReplicaProcess]) -> float:
+    newest_s = max(await _wait_for_note(group, "committed_s"))
+    leader = next(each for each in group if newest_s in each.read_notes("committed_s"))
     killed_s = time.monotonic()
     leader.kill()
     others = [each for each in group if each is not leader]
-    took_s: float = min(await _noted(others, "committed_s", killed_s)) - killed_s
+    took_s: float = min(await _wait_for_note(others, "committed_s", killed_s)) - killed_s
     leader.start()
-    await _noted([leader], "started_s", killed_s)
+    await _wait_for_note([leader], "started_s", killed_s)
     return took_s
 
 
-def table_of(results: Mapping[str, Result]) -> Table:
+def render_table(results: Mapping[str, Result]) -> Table:
     """The figures of all engines."""
     rows = [
         (
@@ -186,13 +193,13 @@ def table_of(results: Mapping[str, Result]) -> Table:
                 for rate, p50, p99 in result.loads.values()
                 for cell in (f"{rate:,.0f}", f"{p50:.2f}", f"{p99:.2f}")
             ),
-            *(f"{figure(result.failovers_s):.2f}" if result.failovers_s else "-" for figure in (median, max)),
+            *(f"{stat(result.failovers_s):.2f}" if result.failovers_s else "-" for stat in (median, max)),
         )
         for engine, result in results.items()
     ]
     loads = (heading for name in LOADS for heading in (f"{name}: /s", "p50 ms", "p99 ms"))
     headings = ("engine", "fsync", *loads, "failover: median s", "max s")
-    return terminal_table("engines, three replicas on one computer (memory: one)", headings, rows, words=2)
+    return make_terminal_table("engines, three replicas on one computer (memory: one)", headings, rows, words=2)
 
 
 @click.command(help=__doc__)
@@ -204,8 +211,8 @@ def main(engines: Sequence[str], failovers: int, seconds: float) -> None:
     results = {}
     for engine in engines:
         click.echo(f"{engine} ...", err=True)
-        results[engine] = measured(partial(measure, engine=engine, failovers=failovers, seconds=seconds))
-    Console(width=130).print(table_of(results))
+        results[engine] = run_benchmark(partial(measure, engine=engine, failovers=failovers, seconds=seconds))
+    Console(width=130).print(render_table(results))
 
 
 if __name__ == "__main__":
@@ -216,5 +223,5 @@ if __name__ == "__main__":
         of_replica = ENGINES[engine_name](
             peers=group, data_dir=Path(directory), listen_port=group[int(number)].port, **own
         )
-        asyncio.run(replicate(of_replica, f"r{number}", float(seconds)))
+        asyncio.run(run_replica(of_replica, f"r{number}", float(seconds)))
     main()

@@ -19,12 +19,12 @@ from rich.console import Console
 
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError, StreamCall
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import HostIdentity
-from callboard.transport.over_grpc import GrpcWire
-from callboard.transport.tls import RenewedCertificates, TlsFiles
-from harness.cluster.certificates import Authority, replica
-from harness.cluster.processes import HOST, Cluster, Process, ProcessError, ServerProcess, dialled, wait_until
-from harness.tools.documents import terminal_table
+from callboard.transport.tls import CertificateReloader, TlsFiles
+from harness.cluster.certificates import CertificateAuthority, replica_identity
+from harness.cluster.processes import HOST, Cluster, Process, ProcessError, ServerProcess, open_channel, wait_until
+from harness.tools.documents import make_terminal_table
 
 ATTACK_S = 5.0
 ELSEWHERE = "127.0.0.2"
@@ -35,7 +35,7 @@ STREAMS = 20_000
 LARGE_BYTES = 4_000_000
 SESSION = "/callboard.host.v1.Placement/Session"
 STATUS = "/callboard.admin.v1.Admin/Status"
-ANSWER_MS = 10_000
+REPLY_MS = 10_000
 PAUSE_S = 0.05
 BEGINS = "the attack begins"
 """Printed by each attacker."""
@@ -44,7 +44,7 @@ BEGINS = "the attack begins"
 # -- attackers, each in a process of its own ---------------------------------------------------------------------------
 
 
-async def silent(port: int, _files: Path) -> None:
+async def open_idle_connections(port: int, _files: Path) -> None:
     """Connections without a word, made again when the replica ends them. Needs no certificate."""
     loop, open_ones = asyncio.get_running_loop(), list[socket.socket]()
     while True:
@@ -58,9 +58,9 @@ async def silent(port: int, _files: Path) -> None:
             await loop.sock_connect(connection, (HOST, port))
 
 
-async def streams(port: int, files: Path) -> None:
+async def open_idle_streams(port: int, files: Path) -> None:
     """Streams on which no message ever comes, with the certificate of a host."""
-    channel = GrpcWire().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_certificates(files))
+    channel = GrpcTransport().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_load_certificates(files))
     held: list[StreamCall] = []
     while True:
         while len(held) < STREAMS:
@@ -70,18 +70,18 @@ async def streams(port: int, files: Path) -> None:
         await asyncio.sleep(0.1)
 
 
-async def resets(port: int, files: Path) -> None:
+async def flood_resets(port: int, files: Path) -> None:
     """Streams that are reset as fast as they are opened."""
-    channel = GrpcWire().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_certificates(files))
+    channel = GrpcTransport().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_load_certificates(files))
     while True:
         for _ in range(50):
             channel.stream(SESSION).close()
         await asyncio.sleep(0)
 
 
-async def large(port: int, files: Path) -> None:
+async def send_large_messages(port: int, files: Path) -> None:
     """The largest messages that a replica takes, without sense."""
-    channel = GrpcWire().dial(f"{HOST}:{port}", message_bytes=1 << 23, certificates=_certificates(files))
+    channel = GrpcTransport().dial(f"{HOST}:{port}", message_bytes=1 << 23, certificates=_load_certificates(files))
     while True:
         stream = channel.stream(SESSION)
         with suppress(StatusError):
@@ -91,15 +91,15 @@ async def large(port: int, files: Path) -> None:
 
 
 ATTACKS: dict[str, Callable[[int, Path], Coroutine[None, None, None]]] = {
-    "silent connections": silent,
-    "silent streams": streams,
-    "streams that are reset": resets,
-    "large messages": large,
+    "silent connections": open_idle_connections,
+    "silent streams": open_idle_streams,
+    "streams that are reset": flood_resets,
+    "large messages": send_large_messages,
 }
 
 
-def _certificates(files: Path) -> RenewedCertificates:
-    return RenewedCertificates(TlsFiles(*(files / f"{kind}.pem" for kind in ("ca", "certificate", "key"))))
+def _load_certificates(files: Path) -> CertificateReloader:
+    return CertificateReloader(TlsFiles(*(files / f"{kind}.pem" for kind in ("ca", "certificate", "key"))))
 
 
 # -- the replica and the newcomers -------------------------------------------------------------------------------------
@@ -107,23 +107,23 @@ def _certificates(files: Path) -> RenewedCertificates:
 
 async def ask(server: ServerProcess, files: Path) -> bool:
     """Connect as a newcomer does, and ask a question. Returns whether the replica answered."""
-    async with dialled(server.address, _certificates(files)) as channel:
+    async with open_channel(server.address, _load_certificates(files)) as channel:
         with suppress(StatusError):
-            await channel.unary(STATUS, admin_pb2.StatusRequest().SerializeToString(), timeout_ms=ANSWER_MS)
+            await channel.unary(STATUS, admin_pb2.StatusRequest().SerializeToString(), timeout_ms=REPLY_MS)
             return True
     return False
 
 
 async def observe(server: ServerProcess, files: Path, attack: str) -> tuple[str, int, int, int, int]:
     """Let one newcomer after the other connect for `ATTACK_S`. Returns a line of the table."""
-    memory, waited_s, refused, ends_s = 0, list[float](), 0, time.monotonic() + ATTACK_S
+    memory, waited_s, rejected, ends_s = 0, list[float](), 0, time.monotonic() + ATTACK_S
     while time.monotonic() < ends_s:
         began_s = time.monotonic()
-        refused += not await ask(server, files)
+        rejected += not await ask(server, files)
         waited_s.append(time.monotonic() - began_s)
         memory = max(memory, server.memory_bytes())
         await asyncio.sleep(PAUSE_S)
-    return attack, memory >> 20, len(waited_s), refused, round(max(waited_s) * 1000)
+    return attack, memory >> 20, len(waited_s), rejected, round(max(waited_s) * 1000)
 
 
 async def observe_attack(server: ServerProcess, files: Path, attack: str) -> tuple[str, int, int, int, int]:
@@ -143,14 +143,14 @@ async def observe_attack(server: ServerProcess, files: Path, attack: str) -> tup
 
 async def main() -> int:
     """All attacks, one after the other. Returns the exit code: 0 if every newcomer was served."""
-    authority = Authority()
-    with tempfile.TemporaryDirectory(prefix="callboard-attack-") as folder:
-        files, own = Path(folder) / "attacker", Path(folder) / "tls"
-        authority.write(files, HostIdentity("evil", "evil"))
-        authority.write(own, replica("replica-1"))
+    ca = CertificateAuthority()
+    with tempfile.TemporaryDirectory(prefix="callboard-attack-") as directory:
+        files, own = Path(directory) / "attacker", Path(directory) / "tls"
+        ca.write(files, HostIdentity("evil", "evil"))
+        ca.write(own, replica_identity("replica-1"))
         names = {"ca": "ca", "cert": "certificate", "key": "key"}
         flags = [f"--tls-{flag}-file={own / name}.pem" for flag, name in names.items()]
-        cluster = Cluster(1, directory=Path(folder) / "replica", flags=["--tls-enabled", *flags])
+        cluster = Cluster(1, directory=Path(directory) / "replica", flags=["--tls-enabled", *flags])
         [server] = cluster.servers
         try:
             server.start()
@@ -163,8 +163,8 @@ async def main() -> int:
         finally:
             await cluster.close()
     headings = ("attack", "MiB at most", "newcomers", "not answered", "slowest, ms")
-    Console().print(terminal_table("what newcomers see, and the memory of the replica", headings, found))
-    return int(any(refused for _, _, _, refused, _ in found))
+    Console().print(make_terminal_table("what newcomers see, and the memory of the replica", headings, found))
+    return int(any(rejected for _, _, _, rejected, _ in found))
 
 
 if __name__ == "__main__":

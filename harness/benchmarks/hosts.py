@@ -29,26 +29,26 @@ from rich.console import Console
 from rich.table import Table
 
 from callboard.cli.dependent import wrap_command
-from callboard.core.hosts import host as native_host
+from callboard.core.hosts import host as host_protocol
 from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
 from callboard.core.hosts.host_events import Ended, EndReason
-from callboard.core.hosts.tables import changed_types, former_owners, patch
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, NativeHostRecord
+from callboard.core.hosts.tables import changed_types, find_former_owners, patch
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host.runtime.driver import HostRunner
 from callboard.protos import convert
-from callboard.protos.convert import delta_record
+from callboard.protos.convert import decode_delta
 from callboard.protos.generated import host_pb2
 from callboard.system import System
-from harness.cluster.load_client import LeanWire
+from harness.cluster.load_client import LoadTransport
 from harness.cluster.no_actors import NoActors
 from harness.cluster.processes import Cluster, ProcessError, ServerProcess, wait_until
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 
 Found = TypeVar("Found")
 NAMESPACE = "bench"
 PROCESSES = 2
-JOINING_AT_ONCE = 50
+JOIN_CONCURRENCY = 50
 """Hosts of one process. The next ones wait as long again as these took, so that those that joined can renew in time."""
 SLOTS_PER_HOST = 4
 LEAVE_MS = 10_000
@@ -63,7 +63,7 @@ REST_S = 20.0
 # -- the hosts -----------------------------------------------------------------------------------------------------
 
 
-class CountedHost(NoActors):
+class CountingHost(NoActors):
     """Counts what happens to the host's lease."""
 
     def __init__(self, numbers: Counter[str]) -> None:
@@ -73,14 +73,14 @@ class CountedHost(NoActors):
         """A number that rises, as in a host that works."""
         return host_pb2.Load(actors=100, turns=time.monotonic_ns() // 1_000_000)
 
-    def carry_out(self, effect: ConnectionEffect) -> None:
+    def apply_effect(self, effect: ConnectionEffect) -> None:
         """Count answers, and leases that ran out."""
-        super().carry_out(effect)
+        super().apply_effect(effect)
         self.numbers["renewals"] += isinstance(effect, LeaseRenewed)
         self.numbers["leases lost"] += isinstance(effect, Ended) and effect.reason is EndReason.LEASE
 
 
-def shared(compute: Callable[..., Found]) -> Callable[..., Found]:
+def memoize(compute: Callable[..., Found]) -> Callable[..., Found]:
     """`compute(*tables)`, once for all hosts of this process: elsewhere each host has processors of its own."""
     found: dict[object, Found] = {}
 
@@ -95,26 +95,26 @@ def shared(compute: Callable[..., Found]) -> Callable[..., Found]:
     return find
 
 
-async def crowd(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
+async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
     """Keep `hosts` hosts members, and replace `churn` of them a second once a line on standard input says so."""
     logging.getLogger("callboard.host.runtime.stalls").setLevel(
         logging.ERROR
     )  # each host would say that the process waited
-    convert.delta_record = shared(delta_record)
-    for function in (patch, former_owners, changed_types):
-        setattr(native_host, function.__name__, shared(function))
+    convert.decode_delta = memoize(decode_delta)
+    for function in (patch, find_former_owners, changed_types):
+        setattr(host_protocol, function.__name__, memoize(function))
     counts, numbers = Counter[str](), itertools.count()
-    system, members = System(wire=LeanWire(counts)), []
+    system, members = System(transport=LoadTransport(counts)), []
 
     async def join() -> None:
-        slots, name = CountedHost(counts), f"host-{part}-{next(numbers)}"
-        record = NativeHostRecord(name, f"{name}:7301", ("Cart",), process="-")
+        slots, name = CountingHost(counts), f"host-{part}-{next(numbers)}"
+        record = HostRecord(name, f"{name}:7301", ("Cart",), process="-")
         runner = slots.runner = HostRunner(
             cluster=addresses,
             namespace=NAMESPACE,
             policy=Policy.EXCLUSIVE,
             record=record,
-            carry_out=slots.carry_out,
+            apply_effect=slots.apply_effect,
             load=slots.load,
             system=system,
         )
@@ -139,9 +139,9 @@ async def crowd(addresses: Sequence[str], part: int, hosts: int, churn: float) -
             await asyncio.sleep(1)
 
     reporting = asyncio.ensure_future(report())
-    for first in range(0, hosts, JOINING_AT_ONCE):
+    for first in range(0, hosts, JOIN_CONCURRENCY):
         began_s = time.monotonic()
-        await asyncio.gather(*(join() for _ in range(first, min(first + JOINING_AT_ONCE, hosts))))
+        await asyncio.gather(*(join() for _ in range(first, min(first + JOIN_CONCURRENCY, hosts))))
         await asyncio.sleep(time.monotonic() - began_s)
     await asyncio.to_thread(sys.stdin.readline)
     replacing = []
@@ -158,7 +158,7 @@ async def crowd(addresses: Sequence[str], part: int, hosts: int, churn: float) -
 
 
 @define(eq=False)
-class Crowd:
+class Fleet:
     """One process of hosts."""
 
     process: asyncio.subprocess.Process
@@ -187,7 +187,7 @@ class Crowd:
 
 
 @frozen
-class Reading:
+class Sample:
     """Totals at one moment: what the hosts count, and processor seconds by replica."""
 
     at_s: float
@@ -195,12 +195,12 @@ class Reading:
     cpu_s: dict[str, float]
 
     @classmethod
-    def take(cls, crowds: Sequence[Crowd], servers: Sequence[ServerProcess]) -> Self:
+    def take(cls, fleets: Sequence[Fleet], servers: Sequence[ServerProcess]) -> Self:
         """Read them now."""
-        numbers = sum((crowd.numbers for crowd in crowds), Counter[str]())
+        numbers = sum((fleet.numbers for fleet in fleets), Counter[str]())
         return cls(time.monotonic(), numbers, {server.name: server.cpu_seconds() for server in servers})
 
-    def load_since(self, before: Reading) -> dict[str, float]:
+    def load_since(self, before: Sample) -> dict[str, float]:
         """Processors that each replica used since then."""
         seconds = self.at_s - before.at_s
         return {name: (cpu_s - before.cpu_s[name]) / seconds for name, cpu_s in self.cpu_s.items()}
@@ -211,41 +211,41 @@ async def measure(hosts: int, seconds: float, churn: float) -> Table:
     bits = min(SLOT_BITS_MAX, max(SLOT_BITS_DEFAULT, (SLOTS_PER_HOST * hosts - 1).bit_length()))
     async with Cluster(flags=("--slot-bits", str(bits))) as cluster, asyncio.TaskGroup() as following:
         await asyncio.sleep(SETTLE_S)
-        rest = Reading.take([], cluster.servers)
+        rest = Sample.take([], cluster.servers)
         await asyncio.sleep(REST_S)
-        rest_load = Reading.take([], cluster.servers).load_since(rest)
+        rest_load = Sample.take([], cluster.servers).load_since(rest)
         epoch = (await cluster.servers[0].status()).epoch
         share = [len(range(part, hosts, PROCESSES)) for part in range(PROCESSES)]
-        crowds = [
-            await Crowd.start(cluster.addresses, part, count, churn / PROCESSES) for part, count in enumerate(share)
+        fleets = [
+            await Fleet.start(cluster.addresses, part, count, churn / PROCESSES) for part, count in enumerate(share)
         ]
-        tasks = [following.create_task(crowd.follow()) for crowd in crowds]
-        joined = lambda: sum(crowd.numbers["members"] for crowd in crowds) >= hosts  # noqa: E731
+        tasks = [following.create_task(fleet.follow()) for fleet in fleets]
+        joined = lambda: sum(fleet.numbers["members"] for fleet in fleets) >= hosts  # noqa: E731
         took_s = await wait_until(joined, deadline_s=JOIN_S, what=f"{hosts} hosts have joined")
         click.echo(f"{hosts} hosts joined within {took_s:.1f} s", err=True)
         await asyncio.sleep(SETTLE_S)
         leader = await cluster.leader()
-        for crowd in crowds:
-            crowd.begin_churn()
-        before = Reading.take(crowds, cluster.servers)
+        for fleet in fleets:
+            fleet.begin_churn()
+        before = Sample.take(fleets, cluster.servers)
         await asyncio.sleep(seconds)
-        after = Reading.take(crowds, cluster.servers)
+        after = Sample.take(fleets, cluster.servers)
         epochs = (await cluster.servers[0].status()).epoch - epoch
         load = after.load_since(before)
         rows = [
             (server.name, load[server.name], rest_load[server.name], server.memory_bytes() / 1e6)
             for server in sorted(cluster.servers, key=lambda each: each is not leader)
         ]
-        table = table_of(hosts, after.at_s - before.at_s, after.numbers - before.numbers, rows)
+        table = render_table(hosts, after.at_s - before.at_s, after.numbers - before.numbers, rows)
         table.caption = f"changes of leader: {epochs}; {table.caption}"
-        for crowd, task in zip(crowds, tasks, strict=True):
+        for fleet, task in zip(fleets, tasks, strict=True):
             task.cancel()
-            crowd.process.kill()
-            await crowd.process.wait()
+            fleet.process.kill()
+            await fleet.process.wait()
     return table
 
 
-def table_of(
+def render_table(
     hosts: int, seconds: float, numbers: Counter[str], replicas: Sequence[tuple[str, float, float, float]]
 ) -> Table:
     """Render the figures. `replicas`: name, processors used, those used at rest, and MB, of the leader first."""
@@ -258,7 +258,7 @@ def table_of(
         for at, (name, load, at_rest, memory_mb) in enumerate(replicas)
     ]
     headings = ("", "processors", "at rest", "ms for a renewal", "MB")
-    table = terminal_table(f"{hosts:,} hosts for {seconds:.0f} s: {rate:,.0f} renewals/s", headings, rows)
+    table = make_terminal_table(f"{hosts:,} hosts for {seconds:.0f} s: {rate:,.0f} renewals/s", headings, rows)
     sent, received = (numbers[each] / seconds / hosts for each in ("sent", "received"))
     table.caption = (
         f"leases lost: {numbers['leases lost']}; hosts replaced: {numbers['replaced']}; "
@@ -278,7 +278,7 @@ def table_of(
 def main(hosts: int, seconds: float, churn: float, part: int | None, addresses: tuple[str, ...]) -> None:
     """Measure, and print the table."""
     if part is not None:
-        asyncio.run(crowd(addresses, part, hosts, churn))
+        asyncio.run(run_fleet(addresses, part, hosts, churn))
         return
     Console().print(asyncio.run(measure(hosts, seconds, churn)))
 

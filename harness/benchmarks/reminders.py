@@ -24,9 +24,9 @@ from rich.console import Console
 from callboard.host import ActorKey, PostgresStore, Reminder, run
 from harness.benchmarks import jobs as application
 from harness.cluster.postgres import PostgresServer
-from harness.cluster.processes import HOST, Cluster, Process, kill_all, measured, wait_until
-from harness.faults.links import proxied
-from harness.tools.documents import terminal_table
+from harness.cluster.processes import HOST, Cluster, Process, kill_all, run_benchmark, wait_until
+from harness.faults.links import run_proxies
+from harness.tools.documents import make_terminal_table
 
 STALL_S = 7
 """Longer than the store waits for a statement."""
@@ -66,7 +66,7 @@ class Outcome:
     seconds: float
 
     @property
-    def is_right(self) -> bool:
+    def is_correct(self) -> bool:
         """Whether the run kept the promises of the guide."""
         return not self.missing and self.repeated <= (frozenset() if self.statement == "finish" else self.running)
 
@@ -83,7 +83,7 @@ async def plan(dsn: str, statement: str, jobs: int) -> float:
     return due_s
 
 
-async def one_run(directory: Path, server: PostgresServer, statement: str, jobs: int, latency_ms: int) -> Outcome:
+async def run_once(directory: Path, server: PostgresServer, statement: str, jobs: int, latency_ms: int) -> Outcome:
     """Raises TimeoutError or ProcessError if the run does not end."""
     await asyncio.to_thread(directory.mkdir)
     async with AsyncExitStack() as stack:
@@ -92,7 +92,7 @@ async def one_run(directory: Path, server: PostgresServer, statement: str, jobs:
         stack.push_async_callback(database.close)
         await database.execute(application.TABLE)
         cluster = await stack.enter_async_context(Cluster(1, directory=directory / "replicas"))
-        (link,) = (await stack.enter_async_context(proxied(directory, {("hosts", "database"): direct}))).values()
+        (link,) = (await stack.enter_async_context(run_proxies(directory, {("hosts", "database"): direct}))).values()
         await asyncio.to_thread(link.proxy.add_toxic, type="latency", attributes={"latency": latency_ms})
         due_s = await plan(dsn, statement, jobs)
         program = [sys.executable, "-m", "harness.benchmarks.reminders", "--host"]
@@ -125,7 +125,7 @@ async def one_run(directory: Path, server: PostgresServer, statement: str, jobs:
 async def measure(directory: Path, jobs: int, latency_ms: int) -> list[Outcome]:
     """Run with each of the two statements."""
     with PostgresServer() as server:
-        return [await one_run(directory / each, server, each, jobs, latency_ms) for each in ("finish", "fence_check")]
+        return [await run_once(directory / each, server, each, jobs, latency_ms) for each in ("finish", "fence_check")]
 
 
 @click.command(help=__doc__)
@@ -137,15 +137,15 @@ def main(jobs: int, latency_ms: int, host: tuple[str, str] | None) -> None:
     if host:
         run(serve(*host))
         return
-    found = measured(lambda folder: measure(folder, jobs, latency_ms))
+    found = run_benchmark(lambda directory: measure(directory, jobs, latency_ms))
     headings = ("transaction has", "missing", "repeated", "ran in killed host", "seconds")
     rows = [
         (each.statement, each.missing, len(each.repeated), len(each.running), round(each.seconds)) for each in found
     ]
     title = f"{jobs:,} reminders at once, {latency_ms} ms to the database, one host killed"
-    Console().print(terminal_table(title, headings, rows))
+    Console().print(make_terminal_table(title, headings, rows))
     for each in found:
-        if not each.is_right:
+        if not each.is_correct:
             others = sorted(each.repeated - each.running or each.repeated)[:10]
             raise click.ClickException(f"with {each.statement}, {each.missing} jobs are missing; repeated: {others}")
 

@@ -21,8 +21,8 @@ from attrs import frozen
 from rich.console import Console
 
 from harness.cluster.processes import HOST, Cluster, Ports, ProcessError, ServerProcess
-from harness.dapr.crowd import Crowd
-from harness.tools.documents import terminal_table
+from harness.dapr.fleet import Fleet
+from harness.tools.documents import make_terminal_table
 
 OURS, DAPRS = "ours", "Dapr"
 ACTOR_TYPES = tuple(f"actor-type-{number:02}" for number in range(100))
@@ -57,7 +57,7 @@ class DaprPlacement(ServerProcess):
         """Whether it serves. Raises ProcessError if the process has ended."""
         _ = self.pid
         try:
-            return (await self.http("/healthz"))[0] == 200
+            return (await self.http_get("/healthz"))[0] == 200
         except (aiohttp.ClientError, TimeoutError):
             return False
 
@@ -96,25 +96,25 @@ class Measurement:
 
     def __init__(self, cluster: Cluster, types: int) -> None:
         self.cluster = cluster
-        self.crowd = Crowd(cluster.addresses, lambda _number: ACTOR_TYPES[:types])
+        self.fleet = Fleet(cluster.addresses, lambda _number: ACTOR_TYPES[:types])
         self.costs: dict[str, Cost] = {}
         self._cpu_s = 0.0
 
     def begin(self) -> None:
         """Note what the replicas have used so far."""
-        self._cpu_s = self._cpu()
+        self._cpu_s = self._read_cpu()
 
     async def end(self, what: str) -> None:
         """Wait until all sidecars hold the same table, and note the cost as that of `what`."""
         try:
-            seconds = await self.crowd.agreed(DEADLINE_S)
+            seconds = await self.fleet.wait_for_agreement(DEADLINE_S)
         except TimeoutError:
             seconds = DEADLINE_S
         await asyncio.sleep(LAST_ACKNOWLEDGEMENTS_S)
         memory_mb = max(peak_memory_mb(server.pid) for server in self.cluster.servers)
-        self.costs[what] = Cost(seconds, self._cpu() - self._cpu_s, memory_mb)
+        self.costs[what] = Cost(seconds, self._read_cpu() - self._cpu_s, memory_mb)
 
-    def _cpu(self) -> float:
+    def _read_cpu(self) -> float:
         return sum(server.cpu_seconds() for server in self.cluster.servers)
 
 
@@ -125,20 +125,20 @@ async def measure(binary: Path | None, sidecars: int, types: int) -> dict[str, C
         async with Cluster() if binary is None else DaprCluster(binary) as cluster:
             step = Measurement(cluster, types)
             try:
-                step.crowd.join([0])  # until the replicas have a leader
-                await step.crowd.agreed(DEADLINE_S)
+                step.fleet.join([0])  # until the replicas have a leader
+                await step.fleet.wait_for_agreement(DEADLINE_S)
                 step.begin()
-                step.crowd.join(range(1, sidecars), within_s)
+                step.fleet.join(range(1, sidecars), within_s)
                 await step.end(what)
                 if within_s and step.costs[what].seconds < DEADLINE_S:
                     step.begin()
-                    step.crowd.join([sidecars])
+                    step.fleet.join([sidecars])
                     await step.end("one more")
                     step.begin()
-                    step.crowd.leave(sidecars)
+                    step.fleet.leave(sidecars)
                     await step.end("one goes")
             finally:
-                step.crowd.close()
+                step.fleet.close()
             costs |= step.costs
     return costs
 
@@ -147,7 +147,7 @@ Results = dict[tuple[int, int, str], dict[str, list[Cost]]]
 """By sidecars, types and step: what each service took, run by run."""
 
 
-def rows(results: Results, sides: Sequence[str]) -> Iterator[list[str]]:
+def iter_rows(results: Results, sides: Sequence[str]) -> Iterator[list[str]]:
     """Medians of all runs, and after two services their ratio."""
     for (sidecars, types, what), costs in results.items():
         cells = [f"{sidecars} x {types}", what]
@@ -165,7 +165,7 @@ def show(results: Results, sides: Sequence[str]) -> None:
     columns = (*sides, "") if len(sides) == 2 else sides
     headings = [f"{column}\n{unit}" if column else "ratio" for unit in ("s", "cpu s", "MB") for column in columns]
     title = f"Sidecars x types of each; {os.cpu_count()} processors; medians; {DEADLINE_S:g} s: not within this time"
-    Console().print(terminal_table(title, ("", "", *headings), rows(results, sides), words=2))
+    Console().print(make_terminal_table(title, ("", "", *headings), iter_rows(results, sides), words=2))
 
 
 @click.command(help=__doc__)

@@ -38,14 +38,14 @@ from callboard.core.state.commands import (
 from callboard.core.state.membership import apply
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HandoffSettings, NativeHostRecord, NativeNamespace
-from callboard.core.state.table_view import TableView, view_of
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HandoffSettings, HostNamespace, HostRecord
+from callboard.core.state.table_view import TableView, build_view
 from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.dapr.generated import placement_pb2
 from callboard.server.dapr.tables import encode_bare_order, encode_update_order
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 
 NAMESPACE = "bench"
 HOSTS = (10, 100, 1_000)
@@ -98,17 +98,17 @@ class Clock:
         return result, median(taken)
 
 
-def applied(state: ReplicatedState, command: Command) -> ReplicatedState:
+def apply_checked(state: ReplicatedState, command: Command) -> ReplicatedState:
     """The state after a command. Raises RuntimeError if it is refused."""
-    state, answer = apply(state, state.applied_index + 1, Request(command))
-    if not answer.succeeded:
-        raise RuntimeError(f"the benchmark's {type(command).__name__} was refused: {answer}")
+    state, result = apply(state, state.applied_index + 1, Request(command))
+    if not result.succeeded:
+        raise RuntimeError(f"the benchmark's {type(command).__name__} was refused: {result}")
     return state
 
 
-def leads() -> ReplicatedState:
+def make_empty_state() -> ReplicatedState:
     """A cluster without namespaces."""
-    return applied(ReplicatedState(), StartEpoch("bench", "0"))
+    return apply_checked(ReplicatedState(), StartEpoch("bench", "0"))
 
 
 def type_names(types: int) -> tuple[str, ...]:
@@ -124,24 +124,24 @@ def slot_bits(hosts: int) -> int:
     return max(SLOT_BITS_DEFAULT, (SLOTS_PER_HOST * (hosts + 1) - 1).bit_length())
 
 
-def native_host(number: int, kinds: Sequence[str]) -> NativeHostRecord:
+def make_host(number: int, kinds: Sequence[str]) -> HostRecord:
     """One host's report of itself."""
-    return NativeHostRecord(f"host-{number}", f"10.1.{number // 250}.{number % 250 + 1}:7301", tuple(kinds), "process")
+    return HostRecord(f"host-{number}", f"10.1.{number // 250}.{number % 250 + 1}:7301", tuple(kinds), "process")
 
 
-def native_batch(state: ReplicatedState, *hosts: NativeHostRecord, leaves: Sequence[int] = ()) -> CommitNativeBatch:
+def make_host_batch(state: ReplicatedState, *hosts: HostRecord, leaves: Sequence[int] = ()) -> CommitNativeBatch:
     """Joins, and leaves of hosts by their numbers."""
     members = state.native[NAMESPACE].members
     removals = tuple(Removal(f"host-{number}", members[f"host-{number}"].incarnation) for number in leaves)
     return CommitNativeBatch(state.epoch, NAMESPACE, hosts, removals)
 
 
-def native_state(hosts: int, types: int, *, shared: bool) -> ReplicatedState:
+def make_host_state(hosts: int, types: int, *, shared: bool) -> ReplicatedState:
     """A namespace in which every host has every type."""
     create = CreateNativeNamespace(NAMESPACE, Policy.EXCLUSIVE, slot_bits(hosts), HandoffSettings())
-    state, kinds = applied(leads(), create), type_names(types)
+    state, kinds = apply_checked(make_empty_state(), create), type_names(types)
     if shared:
-        return applied(state, native_batch(state, *(native_host(number, kinds) for number in range(hosts))))
+        return apply_checked(state, make_host_batch(state, *(make_host(number, kinds) for number in range(hosts))))
     known: dict[int, list[str]] = {number: [] for number in range(hosts)}
     for position, kind in enumerate(kinds):
         # Each type begins at other hosts, and the others follow: no two tables are alike.
@@ -149,31 +149,31 @@ def native_state(hosts: int, types: int, *, shared: bool) -> ReplicatedState:
         for batch in (first, [number for number in range(hosts) if number not in set(first)]):
             for number in batch:
                 known[number].append(kind)
-            records = (native_host(number, sorted(known[number])) for number in batch)
-            state = applied(state, native_batch(state, *records))
+            records = (make_host(number, sorted(known[number])) for number in batch)
+            state = apply_checked(state, make_host_batch(state, *records))
     return state
 
 
-def measure_native(state: ReplicatedState, what: str, command: Command, tables: str, clock: Clock) -> Change:
+def measure_hosts(state: ReplicatedState, what: str, command: Command, tables: str, clock: Clock) -> Change:
     """One change of a native namespace."""
     before = state.native[NAMESPACE]
-    after_state, apply_ms = clock.median_ms(lambda: applied(state, command))
+    after_state, apply_ms = clock.median_ms(lambda: apply_checked(state, command))
     after = after_state.native[NAMESPACE]
-    earlier = view_of(before)
+    earlier = build_view(before)
 
     def lead() -> tuple[TableView, bytes]:
-        view = view_of(after)
-        return view, encoded(convert.delta_message(diff(earlier, view)))
+        view = build_view(after)
+        return view, encode(convert.encode_delta(diff(earlier, view)))
 
     (view, payload), leader_ms = clock.median_ms(lead)
 
     def follow() -> TableView:
-        return patch(earlier, convert.delta_record(host_pb2.ServerMessage.FromString(payload).table))
+        return patch(earlier, convert.decode_delta(host_pb2.ServerMessage.FromString(payload).table))
 
     result, host_ms = clock.median_ms(follow)
     if result != view:
         raise RuntimeError(f"{what}: the host's table is not the leader's")
-    snapshot = encoded(convert.delta_message(diff(None, view)))
+    snapshot = encode(convert.encode_delta(diff(None, view)))
     kind = next(iter(after.tables))
     moved = sum(old != new for old, new in zip(before.tables[kind].owners, after.tables[kind].owners, strict=True))
     return Change(
@@ -191,21 +191,21 @@ def measure_native(state: ReplicatedState, what: str, command: Command, tables: 
     )
 
 
-def encoded(delta: host_pb2.TableDelta) -> bytes:
+def encode(delta: host_pb2.TableDelta) -> bytes:
     """As it is sent."""
     return host_pb2.ServerMessage(table=delta).SerializeToString()
 
 
-def native_changes(hosts: int, types: int, *, shared: bool, clock: Clock) -> list[Change]:
+def measure_delta_changes(hosts: int, types: int, *, shared: bool, clock: Clock) -> list[Change]:
     """A join and a leave."""
-    state, tables = native_state(hosts, types, shared=shared), SHARED if shared else SEPARATE
+    state, tables = make_host_state(hosts, types, shared=shared), SHARED if shared else SEPARATE
     check_distinct(state.native[NAMESPACE], shared=shared)
-    join = native_batch(state, native_host(hosts, type_names(types)))
-    leave = native_batch(state, leaves=[hosts // 2])
-    return [measure_native(state, what, command, tables, clock) for what, command in (("join", join), ("leave", leave))]
+    join = make_host_batch(state, make_host(hosts, type_names(types)))
+    leave = make_host_batch(state, leaves=[hosts // 2])
+    return [measure_hosts(state, what, command, tables, clock) for what, command in (("join", join), ("leave", leave))]
 
 
-def check_distinct(namespace: NativeNamespace, *, shared: bool) -> None:
+def check_distinct(namespace: HostNamespace, *, shared: bool) -> None:
     """That the namespace is what its name says. Raises RuntimeError."""
     distinct = len({id(table) for table in namespace.tables.values()})
     if distinct != (1 if shared else len(namespace.tables)):
@@ -215,25 +215,25 @@ def check_distinct(namespace: NativeNamespace, *, shared: bool) -> None:
 # -- full tables -----------------------------------------------------------------------------------------
 
 
-def sidecar(number: int, kinds: Sequence[str]) -> SidecarRecord:
+def make_sidecar(number: int, kinds: Sequence[str]) -> SidecarRecord:
     """One sidecar's report of itself."""
     return SidecarRecord(
         name=f"10.1.{number // 250}.{number % 250 + 1}:50002", app_id=f"app-{number}", actor_types=tuple(kinds)
     )
 
 
-def full_changes(hosts: int, types: int, clock: Clock) -> list[Change]:
+def measure_full_changes(hosts: int, types: int, clock: Clock) -> list[Change]:
     """A join and a leave by the barrier protocol: lock, update, unlock."""
     kinds = type_names(types)
-    state = applied(leads(), CreateNamespace(NAMESPACE))
-    records = tuple(sidecar(number, kinds) for number in range(hosts))
-    state = applied(state, CommitBatch(state.epoch, NAMESPACE, records, ()))
-    leaver = state.namespaces[NAMESPACE].members[sidecar(hosts // 2, kinds).name]
-    join = CommitBatch(state.epoch, NAMESPACE, (sidecar(hosts, kinds),), ())
+    state = apply_checked(make_empty_state(), CreateNamespace(NAMESPACE))
+    records = tuple(make_sidecar(number, kinds) for number in range(hosts))
+    state = apply_checked(state, CommitBatch(state.epoch, NAMESPACE, records, ()))
+    leaver = state.namespaces[NAMESPACE].members[make_sidecar(hosts // 2, kinds).name]
+    join = CommitBatch(state.epoch, NAMESPACE, (make_sidecar(hosts, kinds),), ())
     leave = CommitBatch(state.epoch, NAMESPACE, (), (Removal(leaver.name, leaver.incarnation),))
     changes = []
     for what, command in (("join", join), ("leave", leave)):
-        after_state, apply_ms = clock.median_ms(lambda command=command: applied(state, command))  # type: ignore[misc]
+        after_state, apply_ms = clock.median_ms(lambda command=command: apply_checked(state, command))  # type: ignore[misc]
         after = after_state.namespaces[NAMESPACE]
         version, members = after.version.wire, after.members
         payload, leader_ms = clock.median_ms(
@@ -254,15 +254,15 @@ def measure(hosts: Sequence[int], types: Sequence[int], clock: Clock, progress: 
     task = progress.add_task("changes of slot tables", total=len(hosts) * len(types))
     for host_count in hosts:
         for type_count in types:
-            changes += native_changes(host_count, type_count, shared=True, clock=clock)
+            changes += measure_delta_changes(host_count, type_count, shared=True, clock=clock)
             if type_count > 1:
-                changes += native_changes(host_count, type_count, shared=False, clock=clock)
-            changes += full_changes(host_count, type_count, clock)
+                changes += measure_delta_changes(host_count, type_count, shared=False, clock=clock)
+            changes += measure_full_changes(host_count, type_count, clock)
             progress.advance(task)
     return changes
 
 
-def table_of(changes: Sequence[Change]) -> Table:
+def render_table(changes: Sequence[Change]) -> Table:
     """Render the figures as a table, with their meaning below it."""
     headings = ("hosts", "types", "", "tables", "moved", "B to\neach", "B to a\nnewcomer", "apply", "leader", "host")
     rows = (
@@ -273,7 +273,7 @@ def table_of(changes: Sequence[Change]) -> Table:
         )
         for change in changes
     )
-    table = terminal_table("one change: bytes, and ms of processor time", headings, rows, words=4)
+    table = make_terminal_table("one change: bytes, and ms of processor time", headings, rows, words=4)
     table.caption = (
         f"aim: at {AIM_HOSTS:,} hosts x {AIM_TYPES} types a join sends each host under {AIM_BYTES:,} B. tables: slot "
         "tables that all types share, or one for each; or full tables of the barrier protocol. moved: slots of each "
@@ -291,7 +291,7 @@ def main(hosts: Sequence[int], types: Sequence[int], repeated: int) -> None:
     """Measure, and print the table."""
     with Progress(console=Console(stderr=True), transient=True) as progress:
         changes = measure(hosts, types, Clock(repeated), progress)
-    Console().print(table_of(changes))
+    Console().print(render_table(changes))
 
 
 if __name__ == "__main__":

@@ -20,21 +20,21 @@ from rich.console import Console
 from callboard.host import Actor, method, persistent
 from callboard.host.serialization.encoding import encode
 from callboard.testing import ActorTestCluster, run
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 
 TURNS = 15
 Said = TypeVar("Said")
 
 
 @dataclass
-class InDataclass:
+class DataclassMessage:
     """One message."""
 
     who: str
     text: str
 
 
-class InStruct(msgspec.Struct):
+class StructMessage(msgspec.Struct):
     """One message."""
 
     who: str
@@ -63,7 +63,7 @@ class Room(Actor, Generic[Said]):
         self.said[len(self.said) // 2] = self.make(who="ann", text=str(time.monotonic()))
 
 
-async def least_ms(work: Callable[[], Awaitable[object]]) -> str:
+async def measure_min_ms(work: Callable[[], Awaitable[object]]) -> str:
     """The least processor time that the work takes."""
     times = []
     for _ in range(TURNS):
@@ -73,7 +73,7 @@ async def least_ms(work: Callable[[], Awaitable[object]]) -> str:
     return f"{1000 * min(times):.1f}"
 
 
-async def measured(kind: Any, messages: int) -> list[str]:
+async def measure_state(kind: Any, messages: int) -> list[str]:
     """The size of the state in MB, and the times of one encoding of it and of each kind of turn."""
 
     class OfKind(Room[kind]):
@@ -87,7 +87,7 @@ async def measured(kind: Any, messages: int) -> list[str]:
     async with ActorTestCluster(actors=[OfKind]) as cluster:
         room = cluster.client.actor(OfKind, "a")
         await room.add(messages)
-        times = [await least_ms(work) for work in (encode_once, room.last, lambda: room.add(1), room.edit)]
+        times = [await measure_min_ms(work) for work in (encode_once, room.last, lambda: room.add(1), room.edit)]
     return [f"{len(encode(history)) / 1e6:.1f}", *times]
 
 
@@ -95,14 +95,14 @@ async def measured(kind: Any, messages: int) -> list[str]:
 @click.option("--messages", type=click.IntRange(1, 250_000), default=18_000, show_default=True, help="In the history.")
 def main(messages: int) -> None:
     """See the module's description."""
-    kinds: dict[str, Any] = {"msgspec Struct": InStruct, "dataclass": InDataclass}
+    kinds: dict[str, Any] = {"msgspec Struct": StructMessage, "dataclass": DataclassMessage}
     if importlib.util.find_spec("pydantic"):
         import pydantic
 
         kinds["pydantic model"] = pydantic.create_model("InModel", who=(str, ...), text=(str, ...))
-    rows = [(name, *run(measured(kind, messages))) for name, kind in kinds.items()]
+    rows = [(name, *run(measure_state(kind, messages))) for name, kind in kinds.items()]
     headings = ("messages as", "MB", "one encoding", "read", "append", "change one")
-    Console().print(terminal_table("Processor time of a turn, in ms", headings, rows))
+    Console().print(make_terminal_table("Processor time of a turn, in ms", headings, rows))
 
 
 if __name__ == "__main__":

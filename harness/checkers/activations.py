@@ -15,7 +15,7 @@ from attrs import evolve, frozen
 from msgspec import convert
 
 from harness.checkers.history import History, Operation, Outcome
-from harness.checkers.verdict import CheckResult, Verdict, looked_at
+from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 TURN = "turn"
 """Note of one turn: host, incarnation, actor, fence, begun_ns, ended_ns, chain (of calls, if reentrant)."""
@@ -50,10 +50,10 @@ class Turn:
         )
 
 
-def turns_of(history: History) -> dict[str, list[Turn]]:
+def group_turns(history: History) -> dict[str, list[Turn]]:
     """Turns by actor, in the order in which they began."""
     by_actor: dict[str, list[Turn]] = {}
-    for note in history.notes_of(TURN):
+    for note in history.iter_notes(TURN):
         turn = convert(note.fields, Turn)
         by_actor.setdefault(turn.actor, []).append(turn)
     for turns in by_actor.values():
@@ -64,9 +64,9 @@ def turns_of(history: History) -> dict[str, list[Turn]]:
 def check_single_activation(history: History) -> CheckResult:
     """No two incarnations run turns of one actor at once, and no turn begins under a fence after a turn under a higher
     fence of the same actor began: a zombie that acts late, which intervals that do not overlap cannot show."""
-    by_actor = turns_of(history)
-    overlaps, stale = list(_overlaps(by_actor, same_place=False)), list(_stale(by_actor))
-    figures = _figures(by_actor) | {"duplicates": len(overlaps) + len(stale)}
+    by_actor = group_turns(history)
+    overlaps, stale = list(_find_overlaps(by_actor, same_place=False)), list(_find_stale(by_actor))
+    stats = _compute_stats(by_actor) | {"duplicates": len(overlaps) + len(stale)}
     for what, pairs in (
         ("two incarnations run one actor at once", overlaps),
         ("a turn under an older fence after one under a newer", stale),
@@ -74,11 +74,11 @@ def check_single_activation(history: History) -> CheckResult:
         if pairs:
             first, second = pairs[0]
             lines = (what, f"  {first}", f"  {second}")
-            return CheckResult("single_activation", Verdict.INVALID, lines, figures)
-    return looked_at("single_activation", "turns", figures, NO_TURNS)
+            return CheckResult("single_activation", Verdict.INVALID, lines, stats)
+    return pass_if_exercised("single_activation", "turns", stats, NO_TURNS)
 
 
-def _stale(by_actor: Mapping[str, Sequence[Turn]]) -> Iterable[tuple[Turn, Turn]]:
+def _find_stale(by_actor: Mapping[str, Sequence[Turn]]) -> Iterable[tuple[Turn, Turn]]:
     """Turns that began after a turn under a higher fence, each after that one."""
     for turns in by_actor.values():
         highest: Turn | None = None
@@ -94,7 +94,7 @@ def check_definite(history: History) -> CheckResult:
     failed: dict[str, Operation] = {
         str(operation.number): operation for operation in history.operations if operation.outcome is Outcome.FAIL
     }
-    for note in history.notes_of(TURN):
+    for note in history.iter_notes(TURN):
         operation = failed.get(note.fields.get("token", ""))
         if operation is not None:
             host = note.fields["host"]
@@ -106,44 +106,44 @@ def check_definite(history: History) -> CheckResult:
 def check_one_turn(history: History) -> CheckResult:
     """`DefiniteOrUnknown`: no client repeats a call whose method has begun, or reports a definite error for that call,
     even if the turn saved nothing."""
-    turns = Counter(note.fields["token"] for note in history.notes_of(TURN) if note.fields.get("token"))
-    figures = {"calls": len(turns)}
+    turns = Counter(note.fields["token"] for note in history.iter_notes(TURN) if note.fields.get("token"))
+    stats = {"calls": len(turns)}
     definite = tuple(each for each in history.operations if each.error.startswith(DEFINITE))
     problems = [f"operation {token} had {count} turns" for token, count in turns.items() if count > 1]
     problems += check_definite(evolve(history, operations=definite)).explanation
     if problems:
-        return CheckResult("one_turn", Verdict.INVALID, tuple(problems[:20]), figures)
-    return looked_at("one_turn", "calls", figures, NO_TURNS)
+        return CheckResult("one_turn", Verdict.INVALID, tuple(problems[:20]), stats)
+    return pass_if_exercised("one_turn", "calls", stats, NO_TURNS)
 
 
 def check_turn_based(history: History) -> CheckResult:
     """Within one incarnation turns of one actor follow each other, except along one chain of calls."""
-    by_actor = turns_of(history)
-    figures = _figures(by_actor)
-    for first, second in _overlaps(by_actor, same_place=True):
+    by_actor = group_turns(history)
+    stats = _compute_stats(by_actor)
+    for first, second in _find_overlaps(by_actor, same_place=True):
         if not first.chain or first.chain != second.chain:
             lines = ("two turns of one actor at once in one host", f"  {first}", f"  {second}")
-            return CheckResult("turn_based", Verdict.INVALID, lines, figures)
-    return looked_at("turn_based", "turns", figures, NO_TURNS)
+            return CheckResult("turn_based", Verdict.INVALID, lines, stats)
+    return pass_if_exercised("turn_based", "turns", stats, NO_TURNS)
 
 
 def check_exactly_one(history: History) -> CheckResult:
     """After everything has settled, each actor that is called then runs, and in one place only."""
-    by_actor, figures = turns_of(history), {"actors": 0}
-    for settled in history.notes_of("settled"):
+    by_actor, stats = group_turns(history), {"actors": 0}
+    for settled in history.iter_notes("settled"):
         for actor in settled.fields["actors"]:
-            figures["actors"] += 1
+            stats["actors"] += 1
             places = {turn.place: turn for turn in by_actor.get(actor, ()) if turn.begun_ns >= settled.at_ns}
             if len(places) != 1:
                 what = "nowhere" if not places else f"in {len(places)} places"
                 text = f"actor {actor} runs {what} after everything had settled"
                 return CheckResult(
-                    "exactly_one", Verdict.INVALID, (text, *(f"  {turn}" for turn in places.values())), figures
+                    "exactly_one", Verdict.INVALID, (text, *(f"  {turn}" for turn in places.values())), stats
                 )
-    return looked_at("exactly_one", "actors", figures, "the run did not get that far")
+    return pass_if_exercised("exactly_one", "actors", stats, "the run did not get that far")
 
 
-def _overlaps(by_actor: Mapping[str, Sequence[Turn]], *, same_place: bool) -> Iterable[tuple[Turn, Turn]]:
+def _find_overlaps(by_actor: Mapping[str, Sequence[Turn]], *, same_place: bool) -> Iterable[tuple[Turn, Turn]]:
     """Sweep along time: each turn against those that are still open."""
     for turns in by_actor.values():
         still_open: list[Turn] = []
@@ -155,6 +155,6 @@ def _overlaps(by_actor: Mapping[str, Sequence[Turn]], *, same_place: bool) -> It
             still_open.append(turn)
 
 
-def _figures(by_actor: Mapping[str, Sequence[Turn]]) -> dict[str, int]:
+def _compute_stats(by_actor: Mapping[str, Sequence[Turn]]) -> dict[str, int]:
     moves = sum(before.place != after.place for turns in by_actor.values() for before, after in pairwise(turns))
     return {"actors": len(by_actor), "turns": sum(map(len, by_actor.values())), "moves": moves}

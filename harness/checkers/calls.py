@@ -9,7 +9,7 @@ from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult
 
 
-def judge_calls(history: History, functions: list[str], search_s: float) -> Iterator[CheckResult]:
+def check_calls(history: History, functions: list[str], search_s: float) -> Iterator[CheckResult]:
     """Yield the verdicts on what callers saw.
 
     Args:
@@ -18,9 +18,9 @@ def judge_calls(history: History, functions: list[str], search_s: float) -> Iter
         search_s: the limit of each search for an order. Beyond it the verdict is unknown.
     """
     yield activations.check_turn_based(history)
-    marks, lists = history.by_key(["write", "read"], "mark/"), history.by_key(functions, "list/")
+    marks, lists = history.group_by_key(["write", "read"], "mark/"), history.group_by_key(functions, "list/")
     yield linearizability.check(marks, models.Register(), time_limit_s=search_s, checker="linearizability_mark")
     yield linearizability.check(lists, models.AppendList(), time_limit_s=search_s, checker="linearizability_list")
-    final = {note.fields["key"]: note.fields["value"] for note in history.notes_of("final")}
-    appended = history.by_key(["append"], "list/")
+    final = {note.fields["key"]: note.fields["value"] for note in history.iter_notes("final")}
+    appended = history.group_by_key(["append"], "list/")
     yield effects.check_acknowledged_once({key: each for key, each in appended.items() if key in final}, final)

@@ -7,9 +7,9 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from harness.checkers.activations import turns_of
+from harness.checkers.activations import group_turns
 from harness.checkers.history import History, Note, Operation, Outcome
-from harness.checkers.verdict import CheckResult, Verdict, looked_at
+from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 STORE = "store"
 """Note of one write at a store, in the order of the store: actor, fence, accepted (true or false), host."""
@@ -22,27 +22,27 @@ def check_fences(history: History) -> CheckResult:
     Turns count as well: each has read its actor's state under its fence, and nothing older is accepted after that."""
     ended = _turns_by_end(history)
     accepted: dict[str, int] = {}
-    figures = {"accesses": 0, "refused": 0}
-    for note in history.notes_of(STORE):
+    stats = {"accesses": 0, "refused": 0}
+    for note in history.iter_notes(STORE):
         actor, fence = note.fields["actor"], note.fields["fence"]
         newest = accepted.get(actor, 0)
-        figures["accesses"] += 1
+        stats["accesses"] += 1
         if note.fields["accepted"]:
             since = _newest_turn(ended.get(actor, []), _earliest_ns(history, note.at_ns) - STORE_TIMES_NS)
             if fence < max(newest, since):
                 after = f"one under {newest}" if fence < newest else f"a turn under {since} had ended"
-                text = f"{_access(note)} was accepted after {after}"
-                return CheckResult("fence_monotonic", Verdict.INVALID, (text,), figures)
+                text = f"{_describe_access(note)} was accepted after {after}"
+                return CheckResult("fence_monotonic", Verdict.INVALID, (text,), stats)
             accepted[actor] = fence
         else:
-            figures["refused"] += 1
+            stats["refused"] += 1
             if fence >= newest:
-                text = f"{_access(note)} was refused although none above {newest} was accepted"
-                return CheckResult("fence_monotonic", Verdict.INVALID, (text,), figures)
-    return looked_at("fence_monotonic", "accesses", figures, "no accesses at the store")
+                text = f"{_describe_access(note)} was refused although none above {newest} was accepted"
+                return CheckResult("fence_monotonic", Verdict.INVALID, (text,), stats)
+    return pass_if_exercised("fence_monotonic", "accesses", stats, "no accesses at the store")
 
 
-def _access(note: Note) -> str:
+def _describe_access(note: Note) -> str:
     """Describe an access to the store. The store's log does not name the host of a load."""
     fields = note.fields
     by = f" by {fields['host']}/{fields['incarnation']}" if fields.get("host") else ""
@@ -58,7 +58,7 @@ def _earliest_ns(history: History, at_ns: int) -> int:
 def _turns_by_end(history: History) -> dict[str, list[tuple[int, int]]]:
     """By actor (end, highest fence up to then), in order."""
     found: dict[str, list[tuple[int, int]]] = {}
-    for actor, turns in turns_of(history).items():
+    for actor, turns in group_turns(history).items():
         highest = 0
         for turn in sorted(turns, key=lambda turn: turn.ended_ns):
             highest = max(highest, turn.fence)
@@ -75,7 +75,7 @@ def _newest_turn(ended: Sequence[tuple[int, int]], before_ns: int) -> int:
 def check_saves(history: History) -> CheckResult:
     """Each acknowledged append has a save of its own in the store's log, before its answer. A later save of the whole
     list does not count."""
-    saves = (note for note in history.notes_of(STORE) if note.fields.get("appended") is not None)
+    saves = (note for note in history.iter_notes(STORE) if note.fields.get("appended") is not None)
     saved_ns = {note.fields["appended"]: note.at_ns for note in saves}
     appends = [each for each in history.operations if each.function == "append" and each.outcome is Outcome.OK]
     problems = []
@@ -84,10 +84,10 @@ def check_saves(history: History) -> CheckResult:
         if at_ns is None or _earliest_ns(history, at_ns) > answered_ns + STORE_TIMES_NS:
             saved = "has no save" if at_ns is None else f"was saved only at {at_ns / 1e6:.3f} ms"
             problems.append(f"value {each.argument} of {each.key}, answered at {answered_ns / 1e6:.3f} ms, {saved}")
-    figures = {"acknowledged": len(appends), "unsaved": len(problems)}
+    stats = {"acknowledged": len(appends), "unsaved": len(problems)}
     if problems:
-        return CheckResult("saves", Verdict.INVALID, tuple(problems[:20]), figures)
-    return looked_at("saves", "acknowledged", figures, "nothing was acknowledged")
+        return CheckResult("saves", Verdict.INVALID, tuple(problems[:20]), stats)
+    return pass_if_exercised("saves", "acknowledged", stats, "nothing was acknowledged")
 
 
 def check_acknowledged_once(
@@ -100,7 +100,7 @@ def check_acknowledged_once(
         appended: operations `append(value)` by key; values are distinct within a key.
         final: the list of each key, read after everything was healed.
     """
-    figures = {"keys": len(appended), "acknowledged": 0, "lost": 0, "unknown": 0, "unknown_present": 0}
+    stats = {"keys": len(appended), "acknowledged": 0, "lost": 0, "unknown": 0, "unknown_present": 0}
     problems: list[str] = []
     for key, operations in sorted(appended.items()):
         found = Counter(final.get(key, ()))
@@ -109,19 +109,19 @@ def check_acknowledged_once(
             value = f"value {operation.argument!r} of {key}"
             match operation.outcome:
                 case Outcome.OK:
-                    figures["acknowledged"] += 1
-                    figures["lost"] += count == 0
+                    stats["acknowledged"] += 1
+                    stats["lost"] += count == 0
                     if count != 1:
                         problems.append(f"acknowledged {value} is there {count} times")
                 case Outcome.FAIL:
                     if count:
                         problems.append(f"{value} surely failed ({operation.error}), but is there {count} times")
                 case Outcome.INFO:
-                    figures["unknown"] += 1
-                    figures["unknown_present"] += count > 0
+                    stats["unknown"] += 1
+                    stats["unknown_present"] += count > 0
                     if count > 1:
                         problems.append(f"{value} of unknown outcome is there {count} times")
         problems += [f"value {value!r} of {key} was never appended" for value in found]
     if problems:
-        return CheckResult("acknowledged_once", Verdict.INVALID, tuple(problems[:20]), figures)
-    return looked_at("acknowledged_once", "acknowledged", figures, "no acknowledged append has a final read")
+        return CheckResult("acknowledged_once", Verdict.INVALID, tuple(problems[:20]), stats)
+    return pass_if_exercised("acknowledged_once", "acknowledged", stats, "no acknowledged append has a final read")

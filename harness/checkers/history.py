@@ -100,11 +100,11 @@ class History:
             times += [operation.called_ns, operation.returned_ns or operation.called_ns]
         return (min(times), max(times)) if times else (0, 0)
 
-    def notes_of(self, kind: str) -> Iterator[Note]:
+    def iter_notes(self, kind: str) -> Iterator[Note]:
         """Notes of one kind, in their order."""
         return (note for note in self.notes if note.kind == kind)
 
-    def by_key(self, functions: Iterable[str], kind: str = "") -> dict[str, list[Operation]]:
+    def group_by_key(self, functions: Iterable[str], kind: str = "") -> dict[str, list[Operation]]:
         """Operations of these functions by key, in the order of their calls. `kind`: the beginning of the keys."""
         wanted, found = frozenset(functions), dict[str, list[Operation]]()
         for operation in self.operations:
@@ -126,7 +126,7 @@ class Recorder:
     _notes: list[Note] = Factory(list)
     _processes: int = 0
 
-    def process(self) -> int:
+    def new_process(self) -> int:
         """Return a new process number."""
         self._processes += 1
         return self._processes
@@ -137,7 +137,7 @@ class Recorder:
         now_ns = self.now_ns()
         called = Operation(number, process, function, key, argument, Outcome.INFO, None, now_ns, None, self.phase)
         self.operations.append(called)
-        self._tell("calls", number, function, key, argument)
+        self._notify("calls", number, function, key, argument)
         return number
 
     def complete(self, number: int, outcome: Outcome, result: Any = None, *, error: str = "") -> None:
@@ -145,14 +145,14 @@ class Recorder:
         returned_ns = None if outcome is Outcome.INFO else self.now_ns()
         called = self.operations[number]
         self.operations[number] = evolve(called, outcome=outcome, result=result, returned_ns=returned_ns, error=error)
-        self._tell(outcome.value, number, result, error)
+        self._notify(outcome.value, number, result, error)
 
     def note(self, kind: str, *, at_ns: Any = None, **fields: Any) -> None:
         """Record anything else. `at_ns`: when it happened, if not now."""
         self._notes.append(Note(kind, self.now_ns() if at_ns is None else at_ns, fields))
-        self._tell(kind, *(f"{name}={value}" for name, value in fields.items()))
+        self._notify(kind, *(f"{name}={value}" for name, value in fields.items()))
 
-    def _tell(self, kind: str, *what: object) -> None:
+    def _notify(self, kind: str, *what: object) -> None:
         if self.listener is not None:
             self.listener(f"{kind} {' '.join(map(str, what))}")
 

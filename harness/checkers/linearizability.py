@@ -15,7 +15,7 @@ from attrs import define, field
 
 from harness.checkers.history import Operation, Outcome
 from harness.checkers.models import ILLEGAL, Model, State
-from harness.checkers.verdict import CheckResult, Verdict, looked_at
+from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 STEPS_PER_TURN = 20_000
 EXCERPT_MAX = 12
@@ -52,8 +52,8 @@ class Search:
     _path: list[tuple[_Entry, State]] = field(init=False, factory=list)
 
     def __attrs_post_init__(self) -> None:
-        self.operations = relevant(self.operations, self.model)
-        self._head = _linked(self.operations)
+        self.operations = filter_relevant(self.operations, self.model)
+        self._head = _link_entries(self.operations)
         self._entry = self._head.next
         self._state = self.model.initial
         self._open = sum(operation.returned_ns is not None for operation in self.operations)
@@ -104,7 +104,7 @@ class Search:
         if len(self._path) > len(self.longest):
             self.longest = tuple(entry.operation for entry, _ in self._path)
 
-    def explanation(self) -> tuple[str, ...]:
+    def explain(self) -> tuple[str, ...]:
         """Say where the longest order that was found ends, and what could not follow it."""
         ordered = set(self.longest)
         after = [self.operations[number] for number in self.longest][-EXCERPT_MAX // 2 :]
@@ -115,12 +115,12 @@ class Search:
         return (
             f"the longest order that fits has {len(self.longest)} of {len(self.operations)} operations; it ends with",
             *(f"  {describe(operation)}" for operation in after),
-            f"and leaves the state {shortened(state)}; none of these can follow:",
+            f"and leaves the state {abbreviate(state)}; none of these can follow:",
             *(f"  {describe(operation)}" for operation in rest[: EXCERPT_MAX // 2]),
         )
 
 
-def relevant(operations: Sequence[Operation], model: Model) -> list[Operation]:
+def filter_relevant(operations: Sequence[Operation], model: Model) -> list[Operation]:
     """Without those that surely had no effect, and without reads that nobody saw the answer of."""
     return [
         operation
@@ -133,14 +133,14 @@ def describe(operation: Operation) -> str:
     """One line for people."""
     returned = "no answer" if operation.returned_ns is None else f"{operation.returned_ns / 1e6:.3f}"
     argument = "" if operation.argument is None else f"{operation.argument!r}"
-    ended = f"{operation.outcome.value} {shortened(operation.result)}"
+    ended = f"{operation.outcome.value} {abbreviate(operation.result)}"
     return (
         f"[{operation.called_ns / 1e6:.3f}, {returned}] ms process {operation.process}: "
         f"{operation.function}({argument}) on {operation.key} -> {ended}"
     )
 
 
-def shortened(value: object) -> str:
+def abbreviate(value: object) -> str:
     """Of long lists the length and the end, where histories differ."""
     if isinstance(value, list | tuple) and len(value) > SHOWN_MAX:
         end = ", ".join(map(repr, value[-SHOWN_MAX:]))
@@ -153,7 +153,7 @@ def check(
 ) -> CheckResult:
     """Search an order for each key. `time_limit_s` is for all keys together; beyond it the verdict is unknown."""
     searches = {key: Search(operations, model) for key, operations in by_key.items()}
-    figures = {"keys": len(searches), "operations": sum(len(search.operations) for search in searches.values())}
+    stats = {"keys": len(searches), "operations": sum(len(search.operations) for search in searches.values())}
     deadline = time.monotonic() + time_limit_s
     undecided, budget = sorted(searches.items(), key=lambda item: len(item[1].operations)), STEPS_PER_TURN
     while undecided:
@@ -161,18 +161,18 @@ def check(
         for key, search in undecided:
             verdict = search.run(budget)
             if verdict is Verdict.INVALID:
-                lines = (f"key {key} is not linearizable", *search.explanation())
-                return CheckResult(checker, verdict, lines, figures)
+                lines = (f"key {key} is not linearizable", *search.explain())
+                return CheckResult(checker, verdict, lines, stats)
             if verdict is None:
                 left.append((key, search))
                 if time.monotonic() > deadline:
                     text = f"not decided within {time_limit_s} s: {len(left)} keys at least, {key} among them"
-                    return CheckResult(checker, Verdict.UNKNOWN, (text,), {**figures, "undecided": len(left)})
+                    return CheckResult(checker, Verdict.UNKNOWN, (text,), {**stats, "undecided": len(left)})
         undecided, budget = left, budget * 2
-    return looked_at(checker, "operations", figures, "there is no operation to order")
+    return pass_if_exercised(checker, "operations", stats, "there is no operation to order")
 
 
-def _linked(operations: Sequence[Operation]) -> _Entry:
+def _link_entries(operations: Sequence[Operation]) -> _Entry:
     """Calls before returns at the same instant: intervals are closed, which only makes more orders possible."""
     entries: list[tuple[int, int, _Entry]] = []
     for number, operation in enumerate(operations):

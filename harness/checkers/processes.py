@@ -11,7 +11,7 @@ from typing import Any
 
 from harness.checkers.activations import TURN
 from harness.checkers.history import NOBODY, Fault, History, Operation, Outcome
-from harness.checkers.verdict import CheckResult, Verdict, looked_at
+from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 LEAKS = re.compile(
     r"Traceback|AssertionError|was never awaited|was never retrieved|was destroyed but it is pending|"
@@ -31,15 +31,15 @@ def check_replicas(history: History) -> CheckResult:
     digests: dict[tuple[int, int], tuple[str, str]] = {}
     holders: dict[int, str] = {}
     votes: dict[str, tuple[int, str]] = {}
-    figures = {"states": 0, "compared": 0, "votes": 0}
-    for note in history.notes_of("replica"):
+    stats = {"states": 0, "compared": 0, "votes": 0}
+    for note in history.iter_notes("replica"):
         fields = note.fields
         if not fields["alive"]:
             continue
-        figures["states"] += 1
+        stats["states"] += 1
         place = (fields["generation"], fields["applied_index"])
         digest, replica = digests.setdefault(place, (fields["state_digest"], fields["replica"]))
-        figures["compared"] += replica != fields["replica"]
+        stats["compared"] += replica != fields["replica"]
         problem = ""
         if digest != fields["state_digest"]:
             other = f"{fields['state_digest']} at {fields['replica']}"
@@ -47,14 +47,14 @@ def check_replicas(history: History) -> CheckResult:
         elif fields["leads"] and holders.setdefault(fields["epoch"], fields["replica"]) != fields["replica"]:
             problem = f"epoch {fields['epoch']} is held by {holders[fields['epoch']]} and by {fields['replica']}"
         elif "vote_term" in fields:
-            figures["votes"] += 1
-            problem = _forgotten_vote(fields, votes)
+            stats["votes"] += 1
+            problem = _find_forgotten_vote(fields, votes)
         if problem:
-            return CheckResult("replicas", Verdict.INVALID, (problem,), figures)
-    return looked_at("replicas", "states", figures, "no replica was asked")
+            return CheckResult("replicas", Verdict.INVALID, (problem,), stats)
+    return pass_if_exercised("replicas", "states", stats, "no replica was asked")
 
 
-def _forgotten_vote(fields: Mapping[str, Any], votes: dict[str, tuple[int, str]]) -> str:
+def _find_forgotten_vote(fields: Mapping[str, Any], votes: dict[str, tuple[int, str]]) -> str:
     """Compare a durable vote with the earlier ones of the same directory. Returns what is wrong, or nothing."""
     present = (int(fields["vote_term"]), str(fields["voted_for"]))
     term, voted_for = votes.get(fields["directory"], (0, NO_VOTE))
@@ -67,27 +67,27 @@ def _forgotten_vote(fields: Mapping[str, Any], votes: dict[str, tuple[int, str]]
 
 def check_logs(history: History) -> CheckResult:
     """No process of the run wrote of a bug in itself."""
-    lines = [note for note in history.notes_of("log") if LEAKS.search(note.fields["line"])]
-    figures = {"lines_with_errors": sum(1 for _ in history.notes_of("log")), "bad": len(lines)}
+    lines = [note for note in history.iter_notes("log") if LEAKS.search(note.fields["line"])]
+    stats = {"lines_with_errors": sum(1 for _ in history.iter_notes("log")), "bad": len(lines)}
     if lines:
         shown = tuple(f"  {note.fields['process']}: {note.fields['line'][:300]}" for note in lines[:5])
-        return CheckResult("logs", Verdict.INVALID, ("a process wrote of a bug in itself", *shown), figures)
-    return CheckResult("logs", Verdict.VALID, (), figures)
+        return CheckResult("logs", Verdict.INVALID, ("a process wrote of a bug in itself", *shown), stats)
+    return CheckResult("logs", Verdict.VALID, (), stats)
 
 
 def check_processes(history: History) -> CheckResult:
     """No process ends by itself, but where a fault is there to make it end: exit codes and logs need not say more."""
-    watched = [name for note in history.notes_of("watched") for name in note.fields["processes"]]
-    ends = [note for note in history.notes_of("process") if "code" in note.fields]
+    watched = [name for note in history.iter_notes("watched") for name in note.fields["processes"]]
+    ends = [note for note in history.iter_notes("process") if "code" in note.fields]
     unexpected = [note for note in ends if not note.fields["expected"]]
-    figures = {"watched": len(watched), "ended_by_fault": len(ends) - len(unexpected), "unexpected": len(unexpected)}
+    stats = {"watched": len(watched), "ended_by_fault": len(ends) - len(unexpected), "unexpected": len(unexpected)}
     if unexpected:
         lines = [
             f"{note.fields['name']} ended by itself at {note.at_ns / MS:.3f} ms, exit code {note.fields['code']}"
             for note in unexpected[:5]
         ]
-        return CheckResult("processes", Verdict.INVALID, tuple(lines), figures)
-    return looked_at("processes", "watched", figures, "no process was watched")
+        return CheckResult("processes", Verdict.INVALID, tuple(lines), stats)
+    return pass_if_exercised("processes", "watched", stats, "no process was watched")
 
 
 def check_recovery(history: History) -> CheckResult:
@@ -98,36 +98,36 @@ def check_recovery(history: History) -> CheckResult:
 
     The time for which the computer did not run the harness lengthens the bound.
     """
-    figures = {"settled": sum(1 for _ in history.notes_of("settled"))}
-    problems = [note.fields["text"] for note in history.notes_of(FAILURE) if note.fields["unsettled"]]
+    stats = {"settled": sum(1 for _ in history.iter_notes("settled"))}
+    problems = [note.fields["text"] for note in history.iter_notes(FAILURE) if note.fields["unsettled"]]
     writes = [each for each in history.operations if each.function == "write" and each.outcome is Outcome.OK]
-    for whole in history.notes_of("whole"):
+    for whole in history.iter_notes("whole"):
         answered = (each.returned_ns or 0 for each in writes)
         end_ns = min((at_ns for at_ns in answered if at_ns > whole.at_ns), default=history.span_ns()[1])
         waited_ms, bound_ms = (end_ns - whole.at_ns) // MS, whole.fields["writes_within_ms"]
         if waited_ms > bound_ms + _stalled_ms(history, whole.at_ns, end_ns):
             problems.append(f"no mark was written for {waited_ms} ms by a whole cluster; the bound is {bound_ms} ms")
-    failovers, minorities = list(_failovers(history, writes)), list(_lost_minorities(history, writes))
+    failovers, minorities = list(_find_failovers(history, writes)), list(_find_lost_minorities(history, writes))
     # These kinds start their replicas again at once, so their success shows no failover.
     stayed_away = sum(fault.kind not in {"restart", "tail_loss"} for fault, _ in minorities)
-    figures |= {"failovers": len(failovers), "lost_minorities": stayed_away}
+    stats |= {"failovers": len(failovers), "lost_minorities": stayed_away}
     problems += [
         f"{problem} during its {fault.kind} at {fault.begun_ns / MS:.3f} ms"
         for fault, problem in failovers + minorities
         if problem
     ]
     if problems:
-        return CheckResult("recovery", Verdict.INVALID, tuple(problems), figures)
-    return looked_at("recovery", "settled", figures, "the run did not get that far")
+        return CheckResult("recovery", Verdict.INVALID, tuple(problems), stats)
+    return pass_if_exercised("recovery", "settled", stats, "the run did not get that far")
 
 
 def _stalled_ms(history: History, since_ns: int, until_ns: int) -> int:
     """Return for how much of this time the computer did not run the harness. A stall is noted at its end."""
-    stalls = ((note.at_ns - int(note.fields["late_ms"]) * MS, note.at_ns) for note in history.notes_of("stall"))
+    stalls = ((note.at_ns - int(note.fields["late_ms"]) * MS, note.at_ns) for note in history.iter_notes("stall"))
     return sum(max(0, min(end_ns, until_ns) - max(begun_ns, since_ns)) for begun_ns, end_ns in stalls) // MS
 
 
-def _alone(history: History, fault: Fault) -> Iterator[tuple[int, int]]:
+def _find_isolated_spans(history: History, fault: Fault) -> Iterator[tuple[int, int]]:
     """Yield the stretches without another fault that reach into this fault. Each lasts from the end of another fault
     (0 if there is none) until the next fault begins or this one ends. Faults that hit nobody do not count."""
     others = ((each.begun_ns, each.ended_ns) for each in history.faults if each is not fault and each.target != NOBODY)
@@ -138,18 +138,21 @@ def _alone(history: History, fault: Fault) -> Iterator[tuple[int, int]]:
         calm_ns = max(calm_ns, ended_ns)
 
 
-def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
+def _find_lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
     """Yield each fault that alone hit a minority of the replicas, or of etcd's members, for longer than the bound, and
     what then paused for too long ("" if nothing): the writes of marks, or the answers of actors."""
     calls = [each for each in history.operations if each.key.startswith("list/") and each.outcome is Outcome.OK]
-    for group, fault in product(history.notes_of("group"), history.faults):
+    for group, fault in product(history.iter_notes("group"), history.faults):
         hit, members = set(fault.target.partition(" ")[0].split(",")), set(group.fields["members"])
         demanded = {"no actor answered": calls, "no mark was written": writes}
         if hosts := {name for name in hit if re.fullmatch(r"h\d+", name)}:  # their actors have to wait for a failover
             hit -= hosts
             del demanded["no actor answered"]
         bound_ms, recovers_ns = group.fields["serves_within_ms"], group.fields["recovers_within_ms"] * MS
-        alone = ((max(fault.begun_ns, calm_ns + recovers_ns), end_ns) for calm_ns, end_ns in _alone(history, fault))
+        alone = (
+            (max(fault.begun_ns, calm_ns + recovers_ns), end_ns)
+            for calm_ns, end_ns in _find_isolated_spans(history, fault)
+        )
         long = [(alone_ns, end_ns) for alone_ns, end_ns in alone if (end_ns - alone_ns) // MS > bound_ms]
         # The resets of a leader's links can hit each of its requests without deposing it.
         if not (fault.effect and long and hit <= members and 0 < 2 * len(hit) < len(members)) or fault.kind == "resets":
@@ -169,22 +172,22 @@ def _lost_minorities(history: History, writes: Sequence[Operation]) -> Iterator[
             yield fault, problem
 
 
-def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
+def _find_failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[Fault, str]]:
     """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
     what the failover lacked ("" if nothing). Another host has to get its slots within the bound. A successor also
     has to answer a call, but only if a call began after the bound: callers give up on some actors."""
-    bound_ms = next((note.fields["within_ms"] for note in history.notes_of("failover")), math.inf)
-    replicas = next((set(note.fields["members"]) for note in history.notes_of("group")), set())
-    leading = [note for note in history.notes_of("replica") if note.fields.get("leads")]
+    bound_ms = next((note.fields["within_ms"] for note in history.iter_notes("failover")), math.inf)
+    replicas = next((set(note.fields["members"]) for note in history.iter_notes("group")), set())
+    leading = [note for note in history.iter_notes("replica") if note.fields.get("leads")]
     for fault in history.faults:
         # A fault that also hits callers or a minority of the replicas, as "replica-1,h1,c2", silences only one host.
         hit = set(fault.target.split(","))
         lost = hit & replicas if 2 * len(hit & replicas) < len(replicas) else set()
         host = ",".join(name for name in hit - lost if not re.fullmatch(r"c\d+", name))
-        calm_ns, end_ns = next(_alone(history, fault), (fault.ended_ns, fault.ended_ns))
+        calm_ns, end_ns = next(_find_isolated_spans(history, fault), (fault.ended_ns, fault.ended_ns))
         keys = {
             f"list/{note.fields['actor'].partition('/')[2]}"
-            for note in history.notes_of(TURN)
+            for note in history.iter_notes(TURN)
             if note.fields["host"] == host and calm_ns < note.fields["begun_ns"] < fault.begun_ns
         }
         if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not keys:
@@ -199,7 +202,7 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
         is_led = written_ns > 0 and _keeps_its_leader(history, written_ns, end_ns)
         led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
-        for stall in sorted(history.notes_of("stall"), key=lambda note: note.at_ns):
+        for stall in sorted(history.iter_notes("stall"), key=lambda note: note.at_ns):
             begun_ns = stall.at_ns - stall.fields["late_ms"] * MS
             if since_ns < stall.at_ns and begun_ns <= led_ns + bound_ms * MS:  # a leader that stood still waits anew
                 since_ns = stall.at_ns
@@ -211,7 +214,7 @@ def _failovers(history: History, writes: Sequence[Operation]) -> Iterator[tuple[
         late = (each for each in calls if (each.called_ns - led_ns) // MS > bound_ms)
         is_overdue = any(not _stalled_ms(history, each.called_ns, each.returned_ns or 0) for each in late)
         # A host that is cut off goes on answering until its lease ends.
-        its_own = {note.fields.get("token") for note in history.notes_of(TURN) if note.fields["host"] == host}
+        its_own = {note.fields.get("token") for note in history.iter_notes(TURN) if note.fields["host"] == host}
         is_answered = any(each.outcome is Outcome.OK and str(each.number) not in its_own for each in calls)
         if not any(fault.begun_ns < at_ns <= led_ns + bound_ms * MS for at_ns in _takeovers_ns(history, host)):
             yield fault, f"no other host took over from {fault.target} within {bound_ms} ms"
@@ -226,7 +229,7 @@ def _takeovers_ns(history: History, host: str) -> Iterator[int]:
     """Yield when another host was granted slots that `host` had last. A host whose lease has run out is also granted
     its own slots again, which is no failover."""
     held = set[int]()
-    for note in sorted(history.notes_of("granted"), key=lambda note: note.at_ns):
+    for note in sorted(history.iter_notes("granted"), key=lambda note: note.at_ns):
         slots = set(range(note.fields["first"], note.fields["first"] + note.fields["count"]))
         if note.fields["host"] == host:
             held |= slots
@@ -238,7 +241,7 @@ def _takeovers_ns(history: History, host: str) -> Iterator[int]:
 def _silence_ns(history: History, fault: Fault) -> tuple[int, int]:
     """Return from when until when a fault silenced its process. A pause or a full disk takes effect only when the
     process stops, and a process can take part as soon as it is started again."""
-    during = (note for note in history.notes_of("process") if fault.begun_ns <= note.at_ns <= fault.ended_ns)
+    during = (note for note in history.iter_notes("process") if fault.begun_ns <= note.at_ns <= fault.ended_ns)
     names = fault.target.partition(" ")[0].split(",")
     at_ns = {note.fields["what"]: note.at_ns for note in during if note.fields["name"] in names}
     bounds = {"pause": ("stopped", ""), "kill": ("", "started"), "full_disk": ("exited", "started")}
@@ -253,7 +256,7 @@ def _next_write_ns(writes: Sequence[Operation], since_ns: int, default_ns: int) 
 
 def _keeps_its_leader(history: History, since_ns: int, until_ns: int) -> bool:
     """Whether one replica led in one epoch at each of its polls in this time, and no other replica led."""
-    polls = [note.fields for note in history.notes_of("replica") if since_ns < note.at_ns < until_ns]
+    polls = [note.fields for note in history.iter_notes("replica") if since_ns < note.at_ns < until_ns]
     leaders = {poll["replica"] for poll in polls if poll.get("leads")}
     states = {(poll["replica"], poll.get("leads"), poll.get("epoch")) for poll in polls if poll["replica"] in leaders}
     return len(states) == 1

@@ -13,7 +13,7 @@ Sent = tuple[Phase, int]
 
 
 @define(eq=False)
-class StreamBook:
+class StreamRecord:
     """One sidecar's stream. `owed`: the messages that it has not acknowledged, and whether each was written to it."""
 
     name: str
@@ -23,7 +23,7 @@ class StreamBook:
 
 
 @define(eq=False)
-class RoundBook:
+class RoundChecker:
     """The rounds of one namespace while one replica leads. Raises PropertyViolation at the first wrong step.
 
     `saw` gets the name of each rare situation that occurs.
@@ -31,88 +31,88 @@ class RoundBook:
 
     settings: BarrierSettings
     saw: Callable[[str], None]
-    streams: dict[int, StreamBook] = field(init=False, factory=dict)
+    streams: dict[int, StreamRecord] = field(init=False, factory=dict)
     round_version: int | None = field(init=False, default=None)
-    _members: dict[int, StreamBook] = field(init=False, factory=dict)
+    _members: dict[int, StreamRecord] = field(init=False, factory=dict)
     _waiting_from_ms: int = field(init=False, default=0)
 
-    def opened(self, stream_id: int, name: str) -> None:
+    def on_opened(self, stream_id: int, name: str) -> None:
         """A sidecar opened a stream."""
-        self.streams[stream_id] = StreamBook(name)
+        self.streams[stream_id] = StreamRecord(name)
         if self.round_version is not None:
             self.saw("a sidecar comes during a round")
 
-    def closed(self, stream_id: int) -> None:
+    def on_closed(self, stream_id: int) -> None:
         """A stream ended."""
         self.streams.pop(stream_id, None)
         self._members.pop(stream_id, None)
 
-    def written(self, stream_id: int, phase: Phase, version: int) -> None:
+    def on_written(self, stream_id: int, phase: Phase, version: int) -> None:
         """The leader has written a message to a stream."""
-        book = self.streams.get(stream_id)
-        if book is not None and (phase, version) in book.owed:
-            book.owed[phase, version] = True
+        record = self.streams.get(stream_id)
+        if record is not None and (phase, version) in record.owed:
+            record.owed[phase, version] = True
 
-    def heard(self, stream_id: int, report: SidecarReport) -> None:
+    def on_report(self, stream_id: int, report: SidecarReport) -> None:
         """The leader has read a report of a sidecar."""
-        book = self.streams[stream_id]
+        record = self.streams[stream_id]
         phase = ACKNOWLEDGED_PHASE.get(report.operation)
         if report.operation is HostOperation.UNKNOWN:
-            book.owed = {sent: written for sent, written in book.owed.items() if not written}
-        elif phase is not None and book.newest is not None and report.version == book.newest[1]:
-            book.owed = {sent: written for sent, written in book.owed.items() if sent[0].rank > phase.rank}
+            record.owed = {sent: written for sent, written in record.owed.items() if not written}
+        elif phase is not None and record.newest is not None and report.version == record.newest[1]:
+            record.owed = {sent: written for sent, written in record.owed.items() if sent[0].rank > phase.rank}
         elif phase is not None:
             self.saw("an acknowledgement of an older round comes late")
 
-    def sends(self, stream_id: int, phase: Phase, version: int, now_ms: int) -> None:
+    def on_send(self, stream_id: int, phase: Phase, version: int, now_ms: int) -> None:
         """The leader sends a message, which must be the next one of its round."""
-        book = self.streams[stream_id]
-        self._check(stream_id, book, phase, version, now_ms)
-        book.newest = phase, version
-        book.owed = {sent: written for sent, written in book.owed.items() if sent[1] == version}
-        book.owed[phase, version] = False
-        book.owed_since_ms = now_ms
+        record = self.streams[stream_id]
+        self._check(stream_id, record, phase, version, now_ms)
+        record.newest = phase, version
+        record.owed = {sent: written for sent, written in record.owed.items() if sent[1] == version}
+        record.owed[phase, version] = False
+        record.owed_since_ms = now_ms
 
-    def _check(self, stream_id: int, book: StreamBook, phase: Phase, version: int, now_ms: int) -> None:
-        newest = book.newest
+    def _check(self, stream_id: int, record: StreamRecord, phase: Phase, version: int, now_ms: int) -> None:
+        newest = record.newest
         if phase is Phase.LOCK:
             if newest is not None and newest[0] is not Phase.UNLOCK:
-                raise PropertyViolation("BarrierOrder", f"{book.name} gets lock {version} after {newest}")
+                raise PropertyViolation("BarrierOrder", f"{record.name} gets lock {version} after {newest}")
             again = self.settings.repeat_push_ms > 0  # old sidecars get a push a second time
             if newest is not None and (version < newest[1] or (version == newest[1] and not again)):
-                raise PropertyViolation("TableMonotonic", f"{book.name} gets lock {version} after {newest}")
+                raise PropertyViolation("TableMonotonic", f"{record.name} gets lock {version} after {newest}")
             if self.round_version not in {None, version}:
                 raise PropertyViolation("BarrierOrder", f"lock {version} during round {self.round_version}")
             if self.round_version is None:
                 self._waiting_from_ms = now_ms
             self.round_version = version
-            self._members[stream_id] = book
+            self._members[stream_id] = record
             return
         if newest is None or newest[1] != version or newest[0].rank != phase.rank - 1:
-            raise PropertyViolation("BarrierOrder", f"{book.name} gets {phase} {version} after {newest}")
-        if (Phase.LOCK, version) in book.owed:
+            raise PropertyViolation("BarrierOrder", f"{record.name} gets {phase} {version} after {newest}")
+        if (Phase.LOCK, version) in record.owed:
             self._was_a_push(stream_id)
         elif stream_id in self._members:
             self._require(Phase.LOCK if phase is Phase.UPDATE else Phase.UPDATE, version)
 
     def _was_a_push(self, stream_id: int) -> None:
         """The leader sends lock, update and unlock at once, which it may do only while no round runs."""
-        book = self._members.pop(stream_id, None)
-        if book is None:
+        record = self._members.pop(stream_id, None)
+        if record is None:
             return
         self.saw("a sidecar is brought up to date by a push")
         if self._members:
-            text = f"{book.name} gets table {self.round_version} before all have acknowledged the lock"
+            text = f"{record.name} gets table {self.round_version} before all have acknowledged the lock"
             raise PropertyViolation("BarrierOrder", text)
         self.round_version = None
 
     def _require(self, phase: Phase, version: int) -> None:
-        for book in self._members.values():
-            if (phase, version) in book.owed:
-                text = f"round {version} goes on, but {book.name} has not acknowledged {phase}"
+        for record in self._members.values():
+            if (phase, version) in record.owed:
+                text = f"round {version} goes on, but {record.name} has not acknowledged {phase}"
                 raise PropertyViolation("BarrierOrder", text)
 
-    def finished(self, version: int) -> None:
+    def on_finished(self, version: int) -> None:
         """The leader ends a round, for which every member must have acknowledged its last message."""
         if self.round_version is not None:
             self._require(Phase.UNLOCK, version)
@@ -120,26 +120,26 @@ class RoundBook:
 
     def cut(self, stream_id: int, now_ms: int) -> None:
         """The leader ends a silent stream, which must owe an acknowledgement and have had its time for it."""
-        book = self.streams.get(stream_id)
+        record = self.streams.get(stream_id)
         self._waiting_from_ms = now_ms
-        if book is None:
+        if record is None:
             return
-        if not book.owed:
-            text = f"{book.name} is cut although it acknowledged everything"
+        if not record.owed:
+            text = f"{record.name} is cut although it acknowledged everything"
             raise PropertyViolation("SlowHostIsolation", text)
-        patience_ms = min(self.settings.phase_ms_min, self.settings.round_timeout_ms)
-        if now_ms - book.owed_since_ms < patience_ms:
-            text = f"{book.name} is cut after {now_ms - book.owed_since_ms} ms, before {patience_ms} ms"
+        timeout_ms = min(self.settings.phase_ms_min, self.settings.round_timeout_ms)
+        if now_ms - record.owed_since_ms < timeout_ms:
+            text = f"{record.name} is cut after {now_ms - record.owed_since_ms} ms, before {timeout_ms} ms"
             raise PropertyViolation("SlowHostIsolation", text)
 
-    def look(self) -> None:
+    def check_progress(self) -> None:
         """Check, after every event, that a running round waits for some sidecar."""
         if self.round_version is None:
             return
-        if not any(book.owed for book in self._members.values()):
+        if not any(record.owed for record in self._members.values()):
             raise PropertyViolation("SlowHostIsolation", f"round {self.round_version} waits for nobody")
 
-    def ticked(self, now_ms: int, resumed_ms: int) -> None:
+    def on_tick(self, now_ms: int, resumed_ms: int) -> None:
         """After a timer: a round that waits beyond its bound has lost those that it waits for. A replica that stood
         still until `resumed_ms` could not know."""
         if self.round_version is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from harness.checkers.history import History
-from harness.checkers.verdict import CheckResult, Verdict, looked_at
+from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 
 def check_tables(history: History) -> CheckResult:
@@ -11,9 +11,9 @@ def check_tables(history: History) -> CheckResult:
     the replicas, on the suite's own watches and at hosts."""
     newest: dict[tuple[str, int], int] = {}
     digests: dict[int, tuple[str, str]] = {}
-    figures = {"installed": 0}
-    for note in history.notes_of("table"):
-        figures["installed"] += 1
+    stats = {"installed": 0}
+    for note in history.iter_notes("table"):
+        stats["installed"] += 1
         host, version, digest = note.fields["host"], note.fields["version"], note.fields["digest"]
         who = (host, note.fields["incarnation"])
         first, at = digests.setdefault(version, (digest, host))
@@ -23,6 +23,6 @@ def check_tables(history: History) -> CheckResult:
         elif digest != first:
             problem = f"version {version} has digest {first} at {at} and {digest} at {host}"
         if problem:
-            return CheckResult("tables", Verdict.INVALID, (problem,), figures)
+            return CheckResult("tables", Verdict.INVALID, (problem,), stats)
         newest[who] = version
-    return looked_at("tables", "installed", figures, "no table was installed")
+    return pass_if_exercised("tables", "installed", stats, "no table was installed")

@@ -20,19 +20,19 @@ class Verdict(StrEnum):
 class CheckResult:
     """The verdict on one property over one history.
 
-    `explanation`: for a failure the shortest excerpt that shows it, one line each. `figures`: what was looked at, so
+    `explanation`: for a failure the shortest excerpt that shows it, one line each. `stats`: what was looked at, so
     that a check of nothing is seen to be one.
     """
 
     checker: str
     verdict: Verdict
     explanation: tuple[str, ...] = ()
-    figures: Mapping[str, int] = Factory(dict)
+    stats: Mapping[str, int] = Factory(dict)
 
 
-def looked_at(checker: str, count: str, figures: Mapping[str, int], nothing: str) -> CheckResult:
+def pass_if_exercised(checker: str, count: str, stats: Mapping[str, int], nothing: str) -> CheckResult:
     """The verdict of a checker that found nothing: valid, but unknown (because of `nothing`) if the figure `count` says
     that there was nothing to look at."""
-    if figures[count]:
-        return CheckResult(checker, Verdict.VALID, (), figures)
-    return CheckResult(checker, Verdict.UNKNOWN, (nothing,), figures)
+    if stats[count]:
+        return CheckResult(checker, Verdict.VALID, (), stats)
+    return CheckResult(checker, Verdict.UNKNOWN, (nothing,), stats)

@@ -19,13 +19,13 @@ from attrs import define, field, frozen
 from prometheus_client.parser import text_string_to_metric_families
 
 from harness.cluster.processes import HOST, REPOSITORY, ServerProcess
-from harness.cluster.programs import program
+from harness.cluster.programs import find_program
 
 RULES = REPOSITORY / "impl" / "deploy" / "prometheus-rules.yml"
 REPLICAS, HOSTS = "callboard", "callboard-hosts"
 """The jobs that the rules expect."""
 LASTING_MIN = 90
-"""How long `firing` takes metrics to stay as they are."""
+"""How long `find_firing` takes metrics to stay as they are."""
 SCRAPE_TIMEOUT_S = 10.0
 """Prometheus's default."""
 
@@ -42,7 +42,7 @@ class Target:
     port: int
 
     @classmethod
-    def of(cls, server: ServerProcess, instance: str = "") -> Target:
+    def for_replica(cls, server: ServerProcess, instance: str = "") -> Target:
         """The target of a replica. `instance`: if replicas of two groups have one name."""
         return cls(REPLICAS, instance or server.name, server.ports.metrics)
 
@@ -62,7 +62,8 @@ class Alert:
 
 @define(eq=False)
 class Scraper:
-    """Scrapes the `targets()` of each moment every `interval_s`, while `running`. `tls`: of a client that may read."""
+    """Scrapes the `targets()` of each moment every `interval_s`, while `run_in_background`. `tls`: of a client that may
+    read."""
 
     targets: Callable[[], Iterable[Target]]
     tls: ssl.SSLContext | None = None
@@ -70,7 +71,7 @@ class Scraper:
     scrapes: list[dict[str, float]] = field(init=False, factory=list)
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[Scraper]:
+    async def run_in_background(self) -> AsyncIterator[Scraper]:
         """Scrape in the background while the body runs."""
         scraping = asyncio.ensure_future(self._scrape())
         try:
@@ -86,7 +87,7 @@ class Scraper:
         asked: dict[Target, asyncio.Task[None]] = {}
 
         async def ask(target: Target) -> None:
-            latest[target] = scrape({target.instance: await fetched(target, self.tls)}, target.job)
+            latest[target] = scrape({target.instance: await fetch_metrics(target, self.tls)}, target.job)
 
         began_s = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
@@ -100,15 +101,15 @@ class Scraper:
 
     async def alerts(self) -> list[Alert]:
         """The alerts that are pending or fire now."""
-        return list(await asyncio.to_thread(_evaluated, "ALERTS", list(self.scrapes), self.interval_s))
+        return list(await asyncio.to_thread(_evaluate, "ALERTS", list(self.scrapes), self.interval_s))
 
-    async def fired(self) -> dict[Alert, int]:
+    async def list_fired(self) -> dict[Alert, int]:
         """The alerts that have fired since the first scrape, and how many seconds after it each began to."""
         first = f'min_over_time(timestamp(ALERTS{{alertstate="firing"}})[1d:{self.interval_s}s])'
-        return await asyncio.to_thread(_evaluated, first, list(self.scrapes), self.interval_s)
+        return await asyncio.to_thread(_evaluate, first, list(self.scrapes), self.interval_s)
 
 
-async def fetched(target: Target, tls: ssl.SSLContext | None = None) -> str:
+async def fetch_metrics(target: Target, tls: ssl.SSLContext | None = None) -> str:
     """The metrics that a process serves now; empty if it does not answer."""
     url = f"{'https' if tls else 'http'}://{HOST}:{target.port}/metrics"
     with suppress(aiohttp.ClientError, OSError):
@@ -125,31 +126,31 @@ def scrape(texts: Mapping[str, str], job: str = REPLICAS) -> dict[str, float]:
     asked, found = set(re.findall(r"\w+", RULES.read_text())), {}
     for instance, text in texts.items():
         labels = {"job": job, "instance": instance}
-        found[_name("up", labels)] = float(bool(text))
+        found[_format_name("up", labels)] = float(bool(text))
         wanted = "".join(line for line, name in re.findall(r"^((\w+).*\n)", text, re.MULTILINE) if name in asked)
         for family in text_string_to_metric_families(wanted):
             for sample in family.samples:
-                found[_name(sample.name, sample.labels | labels)] = sample.value
+                found[_format_name(sample.name, sample.labels | labels)] = sample.value
     return found
 
 
-async def firing(servers: Iterable[ServerProcess]) -> set[str]:
+async def find_firing(servers: Iterable[ServerProcess]) -> set[str]:
     """The alerts that fire when the metrics of `servers` stay as they are now."""
-    texts = {each.name: "" if each.frozen else await fetched(Target.of(each)) for each in servers}
-    return await asyncio.to_thread(firing_after, [scrape(texts)] * (LASTING_MIN + 1))
+    texts = {each.name: "" if each.frozen else await fetch_metrics(Target.for_replica(each)) for each in servers}
+    return await asyncio.to_thread(find_firing_after, [scrape(texts)] * (LASTING_MIN + 1))
 
 
-def firing_after(scrapes: Sequence[Scrape]) -> set[str]:
+def find_firing_after(scrapes: Sequence[Scrape]) -> set[str]:
     """The alerts that fire when Prometheus has scraped this, once a minute."""
-    return {each.name for each in _evaluated("ALERTS", scrapes, 60) if each.fires}
+    return {each.name for each in _evaluate("ALERTS", scrapes, 60) if each.fires}
 
 
-def ever_firing(scrapes: Sequence[Scrape]) -> set[str]:
+def find_ever_firing(scrapes: Sequence[Scrape]) -> set[str]:
     """The alerts that fire at any time while Prometheus scrapes this, once a minute."""
-    return {each.name for each in _evaluated("max_over_time(ALERTS[1d])", scrapes, 60) if each.fires}
+    return {each.name for each in _evaluate("max_over_time(ALERTS[1d])", scrapes, 60) if each.fires}
 
 
-def _evaluated(expression: str, scrapes: Sequence[Scrape], interval_s: int) -> dict[Alert, int]:
+def _evaluate(expression: str, scrapes: Sequence[Scrape], interval_s: int) -> dict[Alert, int]:
     """Evaluate an expression over alerts at the last scrape. promtool has no queries, only tests: this one expects no
     result, and promtool's complaint has the result."""
     inputs = []
@@ -164,7 +165,7 @@ def _evaluated(expression: str, scrapes: Sequence[Scrape], interval_s: int) -> d
         )
     query = {"expr": expression, "eval_time": f"{max(0, len(scrapes) - 1) * interval_s}s"}
     tests = [{"interval": f"{interval_s}s", "input_series": inputs, "promql_expr_test": [query]}]
-    promtool = program("promtool", "put one from Prometheus into PATH")
+    promtool = find_program("promtool", "put one from Prometheus into PATH")
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
         json.dump({"rule_files": [str(RULES)], "evaluation_interval": f"{interval_s}s", "tests": tests}, file)
         file.flush()  # JSON is YAML
@@ -179,5 +180,5 @@ def _evaluated(expression: str, scrapes: Sequence[Scrape], interval_s: int) -> d
     return found
 
 
-def _name(name: str, labels: Mapping[str, str]) -> str:
+def _format_name(name: str, labels: Mapping[str, str]) -> str:
     return f"{name}{{{','.join(f'{key}={json.dumps(value)}' for key, value in sorted(labels.items()))}}}"

@@ -32,7 +32,7 @@ Name: TypeAlias = str | Identity
 """A DNS name, IP address or URI; or somebody, for whose names it stands."""
 
 
-def replica(*ids: str) -> ReplicaIdentity:
+def replica_identity(*ids: str) -> ReplicaIdentity:
     """Whom the certificate of these replicas speaks for."""
     return ReplicaIdentity(frozenset(ids))
 
@@ -53,7 +53,7 @@ def _general_name(name: str) -> x509.GeneralName:
         return x509.DNSName(name)
 
 
-class Authority:
+class CertificateAuthority:
     """Issues certificates that are valid for a day.
 
     `issuer`: the authority above this one. `names`: in its own certificate. `signs`: whether that has the key usage of
@@ -63,7 +63,7 @@ class Authority:
     def __init__(
         self,
         *names: Name,
-        issuer: Authority | None = None,
+        issuer: CertificateAuthority | None = None,
         signs: bool = True,
         usage: x509.ObjectIdentifier | None = None,
     ) -> None:
@@ -104,21 +104,21 @@ class Authority:
             builder = builder.add_extension(x509.ExtendedKeyUsage([self.usage]), critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM) + self._chain_pem
 
-    def write(self, folder: Path, *names: Name, kind: str = "ECDSA", valid: dt.timedelta = DAY) -> HostTls:
-        """Write authority, certificate and key files into `folder`, which need not exist."""
-        folder.mkdir(parents=True, exist_ok=True)
-        files = HostTls(folder / "ca.pem", folder / "certificate.pem", folder / "key.pem")
+    def write(self, directory: Path, *names: Name, kind: str = "ECDSA", valid: dt.timedelta = DAY) -> HostTls:
+        """Write authority, certificate and key files into `directory`, which need not exist."""
+        directory.mkdir(parents=True, exist_ok=True)
+        files = HostTls(directory / "ca.pem", directory / "certificate.pem", directory / "key.pem")
         files.ca.write_bytes(self.certificate_pem)
         certificate, key = self.issue(*names, kind=kind, valid=valid)
         files.certificate.write_bytes(certificate)
         files.key.write_bytes(key)
         return files
 
-    def context(self, folder: Path, *names: Name, kind: str = "ECDSA") -> ssl.SSLContext:
+    def context(self, directory: Path, *names: Name, kind: str = "ECDSA") -> ssl.SSLContext:
         """A client that trusts this authority, and has a certificate of it; none if there are no names."""
         context = ssl.create_default_context(cadata=self.certificate_pem.decode())
         if names:
-            files = self.write(folder, *names, kind=kind)
+            files = self.write(directory, *names, kind=kind)
             context.load_cert_chain(files.certificate, files.key)
         return context
 

@@ -18,7 +18,7 @@ from attrs import define, field
 
 from callboard.transport.tls import ClientTlsFiles
 from harness.cluster.processes import DEADLINE_S, HOST, PortLease, Process, kill_all
-from harness.cluster.programs import program
+from harness.cluster.programs import find_program
 
 
 class EtcdMember(Process):
@@ -47,7 +47,7 @@ class EtcdCluster:
     _lease: PortLease = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        etcd = program("etcd", "sudo apt-get install etcd-server")
+        etcd = find_program("etcd", "sudo apt-get install etcd-server")
         self.directory.mkdir(parents=True, exist_ok=True)
         self._lease = PortLease(2 * self.size)
         names = [f"etcd-{number}" for number in range(1, self.size + 1)]
@@ -118,12 +118,12 @@ class EtcdCluster:
     def leader(self) -> int:
         """Number of the member that leads etcd itself."""
         for number in range(self.size):
-            status = self.gateway("/v3/maintenance/status", {}, member=number)
+            status = self.call_gateway("/v3/maintenance/status", {}, member=number)
             if status["header"]["member_id"] == status["leader"]:
                 return number
         raise AssertionError("no member leads")
 
-    def gateway(self, path: str, body: dict[str, Any], *, member: int = 0) -> Any:
+    def call_gateway(self, path: str, body: dict[str, Any], *, member: int = 0) -> Any:
         """POST to etcd's JSON gateway and return what it answers."""
         headers = {"Content-Type": "application/json"}
         url = f"{self._scheme}://{self.members[member].endpoint}{path}"
@@ -131,27 +131,27 @@ class EtcdCluster:
         opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self._ssl_context())
         )
-        with opener.open(request, timeout=5) as answer:
-            return json.load(answer)
+        with opener.open(request, timeout=5) as reply:
+            return json.load(reply)
 
     def add_user(self, user: str, password: str, *, prefix: str, root_password: str) -> None:
         """Turn authentication on, with `user` allowed to read and write the keys that start with `prefix` only."""
-        self.gateway("/v3/auth/user/add", {"name": "root", "password": root_password})
-        self.gateway("/v3/auth/role/add", {"name": "root"})
-        self.gateway("/v3/auth/user/grant", {"user": "root", "role": "root"})
-        self.gateway("/v3/auth/user/add", {"name": user, "password": password})
-        self.gateway("/v3/auth/role/add", {"name": "keeper"})
+        self.call_gateway("/v3/auth/user/add", {"name": "root", "password": root_password})
+        self.call_gateway("/v3/auth/role/add", {"name": "root"})
+        self.call_gateway("/v3/auth/user/grant", {"user": "root", "role": "root"})
+        self.call_gateway("/v3/auth/user/add", {"name": user, "password": password})
+        self.call_gateway("/v3/auth/role/add", {"name": "keeper"})
         start, end = prefix.encode(), prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
         permission = {"permType": "READWRITE", "key": _base64(start), "range_end": _base64(end)}
-        self.gateway("/v3/auth/role/grant", {"name": "keeper", "perm": permission})
-        self.gateway("/v3/auth/user/grant", {"user": user, "role": "keeper"})
-        self.gateway("/v3/auth/enable", {})
+        self.call_gateway("/v3/auth/role/grant", {"name": "keeper", "perm": permission})
+        self.call_gateway("/v3/auth/user/grant", {"user": user, "role": "keeper"})
+        self.call_gateway("/v3/auth/enable", {})
 
     def compact(self) -> None:
         """Forget all history, as an operator or another program may do at any time."""
-        revision = self.gateway("/v3/kv/range", {"key": _base64(b"none")})["header"]["revision"]
+        revision = self.call_gateway("/v3/kv/range", {"key": _base64(b"none")})["header"]["revision"]
         try:
-            self.gateway("/v3/kv/compaction", {"revision": revision})
+            self.call_gateway("/v3/kv/compaction", {"revision": revision})
         except urllib.error.HTTPError as error:
             with error:
                 if b"has been compacted" not in error.read():
@@ -159,23 +159,23 @@ class EtcdCluster:
 
     def put(self, key: bytes, value: bytes) -> None:
         """Write a key, past the client under test."""
-        self.gateway("/v3/kv/put", {"key": _base64(key), "value": _base64(value)})
+        self.call_gateway("/v3/kv/put", {"key": _base64(key), "value": _base64(value)})
 
-    def keys(self, prefix: bytes) -> int:
+    def count_keys(self, prefix: bytes) -> int:
         """How many keys start with `prefix`."""
         end = prefix[:-1] + bytes([prefix[-1] + 1])
         body = {"key": _base64(prefix), "range_end": _base64(end), "count_only": True}
-        return int(self.gateway("/v3/kv/range", body).get("count", 0))
+        return int(self.call_gateway("/v3/kv/range", body).get("count", 0))
 
     def delete(self, prefix: bytes) -> None:
         """Delete all keys that start with `prefix`."""
         end = prefix[:-1] + bytes([prefix[-1] + 1])
-        self.gateway("/v3/kv/deleterange", {"key": _base64(prefix), "range_end": _base64(end)})
+        self.call_gateway("/v3/kv/deleterange", {"key": _base64(prefix), "range_end": _base64(end)})
 
     def is_healthy(self, number: int) -> bool:
         """Whether a member answers with a quorum."""
         try:
-            self.gateway("/v3/kv/range", {"key": _base64(b"none")}, member=number)
+            self.call_gateway("/v3/kv/range", {"key": _base64(b"none")}, member=number)
         except urllib.error.HTTPError as error:
             error.close()
             # 400 and 401: authentication is on and we have no token, so it does answer.

@@ -1,4 +1,4 @@
-"""`LeanWire`: a client's side of gRPC for thousands of hosts in one process.
+"""`LoadTransport`: a client's side of gRPC for thousands of hosts in one process.
 
 gRPC's library takes several times the processor time of a host's whole protocol, which hosts on computers of their own
 do not take from the replicas. So this module writes and reads HTTP/2 itself, as far as replicas without TLS need it.
@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 from callboard.transport import Code, StatusError
-from callboard.transport.over_grpc import GrpcChannel, GrpcServer
+from callboard.transport.grpc_transport import GrpcChannel, GrpcServer
 from callboard.util.addresses import parse_host_port
 
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -28,12 +28,12 @@ WINDOW_BYTES = 2**31 - 1
 """What a replica may send in one call, since this client opens no window again: years of renewals."""
 
 
-def frame(kind: int, payload: bytes, flags: int = 0, stream: int = 0) -> bytes:
+def encode_frame(kind: int, payload: bytes, flags: int = 0, stream: int = 0) -> bytes:
     """One frame of HTTP/2."""
     return b"%b%c%c%b%b" % (len(payload).to_bytes(3, "big"), kind, flags, stream.to_bytes(4, "big"), payload)
 
 
-def opening(method: str) -> bytes:
+def encode_preface(method: str) -> bytes:
     """What a client sends first: settings, windows, and the headers of its call, none of them compressed."""
     headers = [(":method", "POST"), (":scheme", "http"), (":path", method), (":authority", "replica")]
     headers += [("te", "trailers"), ("content-type", "application/grpc")]
@@ -42,9 +42,9 @@ def opening(method: str) -> bytes:
     return b"".join(
         (
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-            frame(SETTINGS, initial_window),
-            frame(WINDOW_UPDATE, (WINDOW_BYTES - 65_535).to_bytes(4, "big")),
-            frame(HEADERS, encoded, END_HEADERS, 1),
+            encode_frame(SETTINGS, initial_window),
+            encode_frame(WINDOW_UPDATE, (WINDOW_BYTES - 65_535).to_bytes(4, "big")),
+            encode_frame(HEADERS, encoded, END_HEADERS, 1),
         )
     )
 
@@ -60,7 +60,7 @@ def complete(received: bytearray, header_bytes: int, length: slice) -> Iterator[
         del received[:end]
 
 
-class LeanCall(asyncio.Protocol):
+class LoadCall(asyncio.Protocol):
     """See `callboard.transport.StreamCall`. `counts`: gets the bytes of messages, as `sent` and `received`."""
 
     def __init__(self, address: str, method: str, counts: Counter[str]) -> None:
@@ -81,7 +81,7 @@ class LeanCall(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See `asyncio.Protocol`."""
         self._transport = cast("asyncio.Transport", transport)
-        self._transport.write(opening(self._method))
+        self._transport.write(encode_preface(self._method))
 
     def connection_lost(self, error: Exception | None) -> None:
         """See `asyncio.Protocol`."""
@@ -98,7 +98,7 @@ class LeanCall(asyncio.Protocol):
             if kind == DATA:
                 self._take(payload)
             elif kind in {SETTINGS, PING} and not flags & ACK and self._transport is not None:
-                self._transport.write(frame(kind, payload if kind == PING else b"", ACK))
+                self._transport.write(encode_frame(kind, payload if kind == PING else b"", ACK))
             elif kind in {RESET, GO_AWAY} or (kind == HEADERS and flags & END_STREAM):
                 self._end(f"the replica ended the call: {payload!r}")  # a status is legible there, though compressed
 
@@ -120,13 +120,13 @@ class LeanCall(asyncio.Protocol):
         if self._transport is None:
             await asyncio.shield(self._connecting)
         if self._transport is not None:
-            self._transport.write(frame(DATA, b"\0%b%b" % (len(message).to_bytes(4, "big"), message), 0, 1))
+            self._transport.write(encode_frame(DATA, b"\0%b%b" % (len(message).to_bytes(4, "big"), message), 0, 1))
             self._counts["sent"] += len(message)
 
     async def end_writing(self) -> None:
         """See `StreamCall`."""
         if self._transport is not None:
-            self._transport.write(frame(DATA, b"", END_STREAM, 1))
+            self._transport.write(encode_frame(DATA, b"", END_STREAM, 1))
 
     def close(self) -> None:
         """See `StreamCall`."""
@@ -135,7 +135,7 @@ class LeanCall(asyncio.Protocol):
             self._transport.abort()
 
 
-class LeanWire:
+class LoadTransport:
     """gRPC, but for streams of clients."""
 
     bind = GrpcServer
@@ -144,7 +144,7 @@ class LeanWire:
         self._counts = counts
 
     def dial(self, address: str, **options: Any) -> GrpcChannel:
-        """See `Wire`."""
+        """See `Transport`."""
         channel = GrpcChannel(address, **options)
-        channel.stream = lambda method: LeanCall(address, method, self._counts)  # type: ignore[method-assign]
+        channel.stream = lambda method: LoadCall(address, method, self._counts)  # type: ignore[method-assign]
         return channel

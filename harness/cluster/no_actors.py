@@ -12,7 +12,7 @@ class NoActors:
 
     runner: HostRunner
 
-    def carry_out(self, effect: ConnectionEffect) -> None:
+    def apply_effect(self, effect: ConnectionEffect) -> None:
         """Report that no turn runs in slots that move."""
         if isinstance(effect, StopAdmitting):
             for span in effect.spans:

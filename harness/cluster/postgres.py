@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from harness.cluster.processes import DEADLINE_S, HOST, PortLease, Process, ProcessError
-from harness.cluster.programs import MissingError, program
+from harness.cluster.programs import MissingProgramError, find_program
 
 INSTALLED = Path("/usr/lib/postgresql")
 UNPRIVILEGED = ("postgres", "nobody")
@@ -27,7 +27,7 @@ def find_postgres() -> Path:
     """The directory of PostgreSQL's programs.
 
     Raises:
-        MissingError: there is none.
+        MissingProgramError: there is none.
     """
     on_path = shutil.which("postgres")
     places = [Path(on_path).resolve().parent] if on_path is not None else []
@@ -35,7 +35,7 @@ def find_postgres() -> Path:
     for place in places:
         if (place / "postgres").exists() and (place / "initdb").exists():
             return place
-    raise MissingError("no postgres: sudo apt-get install postgresql")
+    raise MissingProgramError("no postgres: sudo apt-get install postgresql")
 
 
 class PostgresServer:
@@ -48,7 +48,7 @@ class PostgresServer:
         self._directory = Path(tempfile.mkdtemp(prefix="callboard-postgres-"))
         data = str(self._directory / "data")
         options = [word for name, value in SETTINGS.items() for word in ("-c", f"{name}={value}")]
-        command = self._command("postgres", "-D", data, "-p", str(self.port), *options)
+        command = self._build_command("postgres", "-D", data, "-p", str(self.port), *options)
         self._process = Process("PostgreSQL", command, self._directory / "log")
         self._make = ("-D", data, "-A", "trust", "-U", "callboard", "-E", "UTF8", "--locale=C", "--no-sync")
         self._connect = ("-h", HOST, "-p", str(self.port), "-U", "callboard")
@@ -57,7 +57,7 @@ class PostgresServer:
     def __enter__(self) -> Self:
         try:
             if os.geteuid() == 0:
-                user = _unprivileged()
+                user = _find_unprivileged_user()
                 os.chown(self._directory, user.pw_uid, user.pw_gid)
             self._make_data()
             self.start()
@@ -85,23 +85,23 @@ class PostgresServer:
         """Of one database."""
         return f"postgresql://callboard@{HOST}:{self.port}/{database}"
 
-    def sql(self, *statements: str) -> str:
+    def run_sql(self, *statements: str) -> str:
         """Run statements in the database `postgres`, each in a transaction of its own. Returns what they print."""
         return self._run("psql", *self._connect, "-XAtq", *(f"--command={each}" for each in statements), "postgres")
 
     def await_true(self, query: str) -> None:
         """Wait until a query yields true."""
         deadline = time.monotonic() + DEADLINE_S
-        while self.sql(query) != "t":
+        while self.run_sql(query) != "t":
             assert time.monotonic() < deadline, f"never true: {query}"
             time.sleep(0.02)
 
     def start(self) -> None:
         """Start on the data of before, and wait until the server answers."""
         self._process.start()
-        self.await_answer(self._process, self.port)
+        self.await_reply(self._process, self.port)
 
-    def await_answer(self, process: Process, port: int) -> None:
+    def await_reply(self, process: Process, port: int) -> None:
         """Wait until a process answers as PostgreSQL does."""
         deadline = time.monotonic() + DEADLINE_S
         ready = [str(self._programs / "pg_isready"), "-h", HOST, "-p", str(port), "-U", "callboard", "-d", "postgres"]
@@ -113,11 +113,13 @@ class PostgresServer:
         """Stop at once, without a checkpoint: connections end, what was committed stays."""
         self._process.kill(signal.SIGQUIT)
 
-    def _command(self, program: str, *arguments: str) -> list[str]:
+    def _build_command(self, program: str, *arguments: str) -> list[str]:
         return _unprivileged_command(self._programs / program, *arguments)
 
     def _run(self, program: str, *arguments: str) -> str:
-        done = subprocess.run(self._command(program, *arguments), capture_output=True, text=True, check=False, cwd="/")
+        done = subprocess.run(
+            self._build_command(program, *arguments), capture_output=True, text=True, check=False, cwd="/"
+        )
         assert done.returncode == 0, f"{program}: {done.stderr.strip()}"
         return done.stdout.strip()
 
@@ -135,14 +137,14 @@ class Standby(PostgresServer):
 
     def cut_off(self) -> None:
         """Receive what the primary has committed until now, and then nothing more."""
-        self.await_true(f"SELECT pg_last_wal_replay_lsn() >= '{self._primary.sql('SELECT pg_current_wal_lsn()')}'")
-        self.sql("ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
+        self.await_true(f"SELECT pg_last_wal_replay_lsn() >= '{self._primary.run_sql('SELECT pg_current_wal_lsn()')}'")
+        self.run_sql("ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
         self.await_true("SELECT count(*) = 0 FROM pg_stat_wal_receiver")
 
     def take_over(self) -> None:
         """Stop the primary, and take its place, on a new timeline."""
         self._primary.stop()
-        assert self.sql("SELECT pg_promote()") == "t", "the standby was not promoted"
+        assert self.run_sql("SELECT pg_promote()") == "t", "the standby was not promoted"
 
 
 class PgBouncer:
@@ -150,7 +152,7 @@ class PgBouncer:
     settings. Three connections to the server are for all clients."""
 
     def __init__(self, server: PostgresServer, *options: str) -> None:
-        pooler = program("pgbouncer", "sudo apt-get install pgbouncer")
+        pooler = find_program("pgbouncer", "sudo apt-get install pgbouncer")
         self._server = server
         self._lease = PortLease(1)
         self._directory = Path(tempfile.mkdtemp(prefix="callboard-pgbouncer-"))
@@ -171,7 +173,7 @@ class PgBouncer:
 
     def __enter__(self) -> Self:
         self._process.start()
-        self._server.await_answer(self._process, self._lease.ports[0])
+        self._server.await_reply(self._process, self._lease.ports[0])
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -180,7 +182,7 @@ class PgBouncer:
         shutil.rmtree(self._directory, ignore_errors=True)
 
 
-def _unprivileged() -> pwd.struct_passwd:
+def _find_unprivileged_user() -> pwd.struct_passwd:
     for name in UNPRIVILEGED:
         try:
             return pwd.getpwnam(name)
@@ -195,6 +197,6 @@ def _unprivileged_command(program: Path, *arguments: str) -> list[str]:
     command = [str(program), *arguments]
     if os.geteuid() != 0:
         return command
-    user = _unprivileged()
+    user = _find_unprivileged_user()
     changed = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups", "--pdeathsig", "KILL"]
     return [shutil.which("setpriv") or "setpriv", *changed, *command]

@@ -28,8 +28,8 @@ from callboard.cli.dependent import wrap_command
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.transport import Channel, StatusError
-from callboard.transport.over_grpc import GrpcWire
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.grpc_transport import GrpcTransport
+from callboard.transport.tls import CertificateReloader
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
@@ -61,7 +61,7 @@ class ProcessError(RuntimeError):
     """A process did not do what it was started for; the message has the end of its log."""
 
 
-async def command(*arguments: str, program: Sequence[str] = CALLBOARD) -> subprocess.CompletedProcess[str]:
+async def run_command(*arguments: str, program: Sequence[str] = CALLBOARD) -> subprocess.CompletedProcess[str]:
     """Run a command of callboard as a process."""
     line = [sys.executable, "-m", *program, *arguments]
     return await asyncio.to_thread(
@@ -74,8 +74,8 @@ async def wait_until(condition: Condition, *, deadline_s: float = DEADLINE_S, wh
     loop = asyncio.get_running_loop()
     start = loop.time()
     while True:
-        answer = condition()
-        if answer if isinstance(answer, bool) else await answer:
+        reply = condition()
+        if reply if isinstance(reply, bool) else await reply:
             return loop.time() - start
         if loop.time() - start > deadline_s:
             raise TimeoutError(f"{what}: not within {deadline_s} s")
@@ -92,7 +92,7 @@ def is_frozen(pid: int) -> bool:
 
 
 @frozen
-class Ended:
+class UnexpectedExit:
     """A process that ended although nobody had told it to. `expected`: a fault was there to make it end."""
 
     code: int
@@ -122,7 +122,7 @@ class Process:
         self.listener: Callable[[str], None] = lambda _what: None
         """Is told what is done to the program: it is started, stopped, continued, leaving or killed."""
         self._process: subprocess.Popen[bytes] | None = None
-        self._unasked: list[Ended] = []
+        self._unasked: list[UnexpectedExit] = []
 
     @property
     def pid(self) -> int:
@@ -220,7 +220,7 @@ class Process:
             os.kill(self.pid, signal.SIGCONT)
             self.listener("continued")
 
-    def take_unasked(self) -> list[Ended]:
+    def take_unasked(self) -> list[UnexpectedExit]:
         """Return the ends that nobody asked for, each once."""
         self._note_end()
         found, self._unasked = self._unasked, []
@@ -230,7 +230,7 @@ class Process:
         """Note whether the program has ended without having been told to. Called before what would hide that."""
         if self.wanted and self.exit_code is not None:
             self.wanted = False
-            self._unasked.append(Ended(self.exit_code, self.may_end))
+            self._unasked.append(UnexpectedExit(self.exit_code, self.may_end))
 
     def cpu_seconds(self) -> float:
         """Processor time that the process has used, of user and system together."""
@@ -249,11 +249,11 @@ class Process:
         return f"  {self.name}| (no log)"
 
 
-def measured(measure: Callable[[Path], Coroutine[Any, Any, Measured]]) -> Measured:
+def run_benchmark(measure: Callable[[Path], Coroutine[Any, Any, Measured]]) -> Measured:
     """Run a benchmark in a folder of its own. Raises ClickException if it could not be finished."""
-    with tempfile.TemporaryDirectory(prefix="callboard-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="callboard-bench-") as directory:
         try:
-            return asyncio.run(measure(Path(folder)))
+            return asyncio.run(measure(Path(directory)))
         except (TimeoutError, ProcessError) as error:
             raise click.ClickException(f"the benchmark could not be finished: {error}") from None
 
@@ -273,12 +273,12 @@ class PortLease:
     def __init__(self, count: int) -> None:
         self._files: list[IO[bytes]] = []
         self.ports: list[int] = []
-        folder = Path(tempfile.gettempdir()) / f"callboard-ports-{os.getuid()}"
-        folder.mkdir(exist_ok=True)
+        directory = Path(tempfile.gettempdir()) / f"callboard-ports-{os.getuid()}"
+        directory.mkdir(exist_ok=True)
         for port in random.sample(PORTS, len(PORTS)):
             if len(self.ports) == count:
                 return
-            if self._take(folder / str(port)):
+            if self._take(directory / str(port)):
                 if _is_free(port):
                     self.ports.append(port)
                 else:
@@ -313,9 +313,9 @@ def _is_free(port: int) -> bool:
 
 
 @asynccontextmanager
-async def dialled(address: str, certificates: RenewedCertificates | None = None) -> AsyncIterator[Channel]:
+async def open_channel(address: str, certificates: CertificateReloader | None = None) -> AsyncIterator[Channel]:
     """Give the body a channel to a server, and close it after that."""
-    channel = GrpcWire().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
+    channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
     try:
         yield channel
     finally:
@@ -361,7 +361,7 @@ class ServerProcess(Process):
         """Of its gRPC services."""
         return f"{HOST}:{self.ports.grpc}"
 
-    async def http(self, path: str, tls: ssl.SSLContext | None = None) -> tuple[int, str]:
+    async def http_get(self, path: str, tls: ssl.SSLContext | None = None) -> tuple[int, str]:
         """GET on the healthz port: status and body. Raises aiohttp.ClientError or TimeoutError."""
         timeout = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S)
         url = f"{'https' if tls else 'http'}://{HOST}:{self.ports.healthz}{path}"
@@ -372,7 +372,7 @@ class ServerProcess(Process):
         """Return whether /readyz says yes. Raises ProcessError if the process has ended."""
         _ = self.pid
         with suppress(aiohttp.ClientError, TimeoutError):
-            status, _text = await self.http("/readyz", tls)
+            status, _text = await self.http_get("/readyz", tls)
             return status == 200
         return False
 
@@ -383,7 +383,7 @@ class ServerProcess(Process):
         """
         samples: dict[tuple[str, str], float] = {}
         with suppress(aiohttp.ClientError, TimeoutError):
-            _status, text = await self.http("/metrics")
+            _status, text = await self.http_get("/metrics")
             for family in text_string_to_metric_families(text):
                 for sample in family.samples:
                     if not sample.name.endswith("_bucket"):
@@ -395,23 +395,23 @@ class ServerProcess(Process):
     async def status(self, *, linearizable: bool = False) -> admin_pb2.StatusReply:
         """Ask for what `callboard status` shows. Raises StatusError."""
         request = admin_pb2.StatusRequest(linearizable=linearizable)
-        return admin_pb2.StatusReply.FromString(await self.admin("Status", request.SerializeToString()))
+        return admin_pb2.StatusReply.FromString(await self.call_admin("Status", request.SerializeToString()))
 
     async def members(self, namespace: str = "") -> list[admin_pb2.Member]:
         """Ask for what `callboard members` shows. Raises StatusError."""
         request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=True)
-        answer = await self.admin("ListMembers", request.SerializeToString())
-        return list(admin_pb2.ListMembersReply.FromString(answer).members)
+        reply = await self.call_admin("ListMembers", request.SerializeToString())
+        return list(admin_pb2.ListMembersReply.FromString(reply).members)
 
     async def owner(self, namespace: str, actor_type: str, actor_id: str) -> str:
         """Ask for what `callboard lookup` shows. Raises StatusError."""
         request = admin_pb2.LookupRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
-        answer = await self.admin("Lookup", request.SerializeToString())
-        return admin_pb2.LookupReply.FromString(answer).host
+        reply = await self.call_admin("Lookup", request.SerializeToString())
+        return admin_pb2.LookupReply.FromString(reply).host
 
-    async def admin(self, method: str, request: bytes) -> bytes:
+    async def call_admin(self, method: str, request: bytes) -> bytes:
         """One call of the admin service. Raises StatusError."""
-        async with dialled(self.address) as channel:
+        async with open_channel(self.address) as channel:
             return await channel.unary(ADMIN + method, request, timeout_ms=ADMIN_TIMEOUT_MS)
 
 
@@ -494,7 +494,7 @@ class Cluster:
         async def all_ready() -> bool:
             return all([await server.ready() for server in self.servers if server.wanted])
 
-        with self._explained():
+        with self._attach_logs():
             return await wait_until(all_ready, what="replicas are ready")
 
     async def leader(self, *, deadline_s: float = DEADLINE_S) -> ServerProcess:
@@ -505,7 +505,7 @@ class Cluster:
             found[:] = [await find_leader(self.servers)]
             return found[0] is not None
 
-        with self._explained():
+        with self._attach_logs():
             await wait_until(known, deadline_s=deadline_s, what="a leading replica")
         assert found[0] is not None
         return found[0]
@@ -518,7 +518,7 @@ class Cluster:
             shutil.rmtree(self.directory, ignore_errors=True)
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _attach_logs(self) -> Iterator[None]:
         """Add the ends of all logs to an error."""
         try:
             yield

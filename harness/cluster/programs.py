@@ -12,16 +12,16 @@ PLACES = ("/usr/sbin", str(Path(__file__).resolve().parents[2] / ".tools"))
 """Where programs are besides PATH."""
 
 
-class MissingError(click.ClickException):
+class MissingProgramError(click.ClickException):
     """This computer lacks a program, a library or a right. The text names it, and says how to get it.
 
     A test that raises this is not run, and the summary of the tests names it; where CI is set it has failed.
     """
 
 
-def program(name: str, how: str) -> str:
-    """Return the path of a program. Raises MissingError, with `how` to get it."""
+def find_program(name: str, how: str) -> str:
+    """Return the path of a program. Raises MissingProgramError, with `how` to get it."""
     found = shutil.which(name, path=os.pathsep.join([os.environ["PATH"], *PLACES]))
     if found is None:
-        raise MissingError(f"no {name}: {how}")
+        raise MissingProgramError(f"no {name}: {how}")
     return found

@@ -21,10 +21,10 @@ Took(ms) == ms # {} /\ msgs' \cap ms = {}
 Has(i, v, d) == installed'[i] = v /\ d \in 1..version /\ table'[i] = At(d)
 
 Server ==
-    \/ By("RefuseGone") /\ RefuseGone(Line.i) /\ Took(Said(Line.i, Line.k, Line.v))
+    \/ By("RejectGone") /\ RejectGone(Line.i) /\ Took(Said(Line.i, Line.k, Line.v))
     \/ By("Join") /\ Join(Line.i) /\ history'[Len(history')][Line.i] = Line.k /\ Len(history') = Line.v
     \/ By("RecvReport") /\ RecvReport(Line.i) /\ Took(Said(Line.i, Line.k, Line.v))
-    \/ By("AnswerRenewal") /\ Said(Line.i, Line.k, Line.v) # {} /\ AnswerRenewal(Line.i) /\ members[Line.i] = Line.k
+    \/ By("ReplyToRenewal") /\ Said(Line.i, Line.k, Line.v) # {} /\ ReplyToRenewal(Line.i) /\ members[Line.i] = Line.k
     \/ By("SendDelta") /\ known[Line.i] = Line.f /\ SendDelta(Line.i) /\ known'[Line.i] = Line.v
     \/ /\ By("SendSnapshot")
        /\ Line.q \/ known[Line.i] = 0 \/ known[Line.i] < base

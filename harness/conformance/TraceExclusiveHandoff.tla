@@ -29,7 +29,7 @@ TraceInit ==
     /\ process = [i \in Incarnations |-> "unborn"]
     /\ table = [i \in Incarnations |->
                   [version |-> 0, owner |-> [s \in Slots |-> Nobody], since |-> [s \in Slots |-> 0]]]
-    /\ right = [i \in Incarnations |-> [s \in Slots |-> NoRight]]
+    /\ grant = [i \in Incarnations |-> [s \in Slots |-> NoGrant]]
     /\ turn = [i \in Incarnations |-> [s \in Slots |-> 0]]
     /\ lease = [i \in Incarnations |-> FALSE]
     /\ heard = [i \in Incarnations |-> 0]
@@ -64,13 +64,13 @@ Host ==
     \/ By("Install") /\ Install(Line.i) /\ TableIs(Line.i)
     \/ By("LearnGone") /\ LearnGone(Line.i)
     \/ By("Leave") /\ Leave(Line.i)
-    \/ By("LetGo") /\ LetGo(Line.i, S)
+    \/ By("Release") /\ Release(Line.i, S)
     \/ /\ By("Accept")
        /\ Accept(Line.i, S)
-       /\ right'[Line.i][S] = [live |-> TRUE, since |-> Line.n, fence |-> Line.f]
+       /\ grant'[Line.i][S] = [live |-> TRUE, since |-> Line.n, fence |-> Line.f]
        /\ heard'[Line.i] = Line.e
-    \/ By("HearEpoch") /\ HearEpoch(Line.i) /\ heard'[Line.i] = Line.e
-    \/ By("SayFarewell") /\ SayFarewell(Line.i)
+    \/ By("RecvEpoch") /\ RecvEpoch(Line.i) /\ heard'[Line.i] = Line.e
+    \/ By("Deregister") /\ Deregister(Line.i)
 
 Around ==
     \/ By("LeaseStarts") /\ LeaseStarts(Line.i)
@@ -83,8 +83,8 @@ Turns ==
     \/ By("Effect") /\ turn[Line.i][S] = Line.f /\ Effect(Line.i, S)
     \/ By("EndTurn") /\ EndTurn(Line.i, S)
     \/ By("StoreAccepts") /\ StoreAccepts /\ stored'[S] = Line.f
-    \/ /\ By("StoreRefuses")
-       /\ StoreRefuses
+    \/ /\ By("StoreRejects")
+       /\ StoreRejects
        /\ writes' = writes \ {[from |-> Line.i, slot |-> S, fence |-> Line.f]}
 
 \* What is said must be what may be said: no step of the protocol, only a look at it.

@@ -26,9 +26,9 @@ TraceInit ==
     /\ leads = [r \in Replicas |-> 0]
     /\ epochBegan = [r \in Replicas |-> 0]
     /\ round = [r \in Replicas |-> NoRound]
-    /\ lastAnswer = [r \in Replicas |-> [h \in Hosts |-> None]]
+    /\ lastReply = [r \in Replicas |-> [h \in Hosts |-> None]]
     /\ removed = [r \in Replicas |-> {}]
-    /\ farewells = [r \in Replicas |-> {}]
+    /\ deregistrations = [r \in Replicas |-> {}]
     /\ epoch = 0
     /\ out = {}
     /\ declaredGone = {}
@@ -49,31 +49,31 @@ Ticks(n) ==
                     \/ paused[h]
                     \/ /\ turn[h].state = "running"
                        /\ Reading(hostClock[h] + (n - 1) * HostRate) - base[h] >= Lease - Margin]
-    /\ UNCHANGED <<sentAt, base, stopped, turn, leads, epochBegan, round, lastAnswer, removed,
-                   farewells, logVars, msgs>>
+    /\ UNCHANGED <<sentAt, base, stopped, turn, leads, epochBegan, round, lastReply, removed,
+                   deregistrations, logVars, msgs>>
 
 HostReads == HostNow(H) = Line.now
 ReplicaReads(r) == ReplicaNow(r) = Line.now
 
 Host ==
     \/ Is("SendRenewal") /\ SendRenewal(H) /\ HostReads /\ Len(sentAt'[H]) = Line.k
-    \/ /\ Is("HearAnswer") /\ Line.k \in DOMAIN sentAt[H]
-       /\ HearAnswer(H) /\ HostReads /\ base'[H] = sentAt[H][Line.k] /\ base'[H] = Line.b
+    \/ /\ Is("RecvReply") /\ Line.k \in DOMAIN sentAt[H]
+       /\ RecvReply(H) /\ HostReads /\ base'[H] = sentAt[H][Line.k] /\ base'[H] = Line.b
     \/ Is("Admit") /\ Admit(H) /\ HostReads
     \/ Is("Cancel") /\ Cancel(H) /\ HostReads /\ HostNow(H) - turn[H].since > Drain
     \/ Is("Effect") /\ Effect(H) /\ HostReads
     \/ Is("EndTurn") /\ EndTurn(H)
-    \/ Is("SayFarewell") /\ SayFarewell(H)
+    \/ Is("Deregister") /\ Deregister(H)
 
 Replica ==
     \/ By("StartEpoch") /\ StartEpoch(Line.r) /\ ReplicaReads(Line.r) /\ epoch' = Line.e
     \/ By("ProposeRound") /\ <<H, Line.k>> \in Renewals /\ ProposeRoundOf(Line.r, {<<H, Line.k>>})
     \/ By("ConfirmRound") /\ ConfirmRound(Line.r)
-    \/ By("SendAnswer") /\ SendAnswer(Line.r, H) /\ ReplicaReads(Line.r) /\ Answer(H, Line.k) \in msgs'
+    \/ By("SendReply") /\ SendReply(Line.r, H) /\ ReplicaReads(Line.r) /\ Reply(H, Line.k) \in msgs'
     \/ By("EndRound") /\ EndRound(Line.r)
     \/ By("StepDown") /\ StepDown(Line.r)
     \/ By("CommitRemoval") /\ CommitRemoval(Line.r, H)
-    \/ By("HearFarewell") /\ HearFarewell(Line.r, H)
+    \/ By("RecvDeregistration") /\ RecvDeregistration(Line.r, H)
     \/ By("RemoveTombstone") /\ RemoveTombstone(Line.r, H) /\ ReplicaReads(Line.r)
     \/ By("SaysGone") /\ Gone(Line.r, H) /\ ReplicaReads(Line.r) /\ UNCHANGED vars
 

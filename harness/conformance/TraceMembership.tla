@@ -23,9 +23,9 @@ TableIs == table'.gen = Line.g /\ table'.version = Line.v /\ table'.issued = Lin
 
 Clients ==
     \/ Is("Call") /\ Line.c \in Commands /\ Call(Line.c)
-    \/ Is("Answer") /\ Answer(Line.c)
+    \/ Is("Reply") /\ Reply(Line.c)
     \/ Is("ReadCall") /\ Line.r \in Reads /\ ReadCall(Line.r)
-    \/ Is("ReadAnswer") /\ ReadAnswer(Line.r) /\ got'[Line.r].gen = Line.g /\ got'[Line.r].version = Line.v
+    \/ Is("ReadReply") /\ ReadReply(Line.r) /\ got'[Line.r].gen = Line.g /\ got'[Line.r].version = Line.v
        /\ got'[Line.r].members = Line.m
        /\ Cardinality(got'[Line.r].applied) = Line.a /\ Cardinality(got'[Line.r].expired) = Line.x
 

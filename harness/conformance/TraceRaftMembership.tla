@@ -28,7 +28,7 @@ Confirms ==
 Replica ==
     \/ By("Timeout") /\ Timeout(Me) /\ term'[Me] = Line.e
     \/ By("GrantVote") /\ Line.c \in Replicas /\ GrantVote(Me, Line.c) /\ term'[Me] = Line.e
-    \/ By("RefuseVote") /\ (\E c \in Replicas : RefuseVote(Me, c)) /\ term'[Me] = Line.e
+    \/ By("RejectVote") /\ (\E c \in Replicas : RejectVote(Me, c)) /\ term'[Me] = Line.e
     \/ By("BecomeLeader") /\ BecomeLeader(Me) /\ term[Me] = Line.e /\ Len(log'[Me]) = Line.n
     \/ /\ By("RecvAppend")
        /\ RecvAppend(Me, Line.n)
@@ -39,7 +39,7 @@ Replica ==
     \/ By("Apply") /\ Apply(Me) /\ applied'[Me] = Line.n /\ log[Me][Line.n].what = Line.w
     \/ By("AppendBarrier") /\ Line.w \in Reads /\ AppendBarrier(Me, Line.w) /\ Len(log'[Me]) = Line.n
                            /\ term[Me] = Line.e
-    \/ By("ReadAnswer") /\ Line.w \in Reads /\ ReadAnswer(Me, Line.w)
+    \/ By("ReadReply") /\ Line.w \in Reads /\ ReadReply(Me, Line.w)
 
 Around ==
     \/ Is("ReadCall") /\ Line.w \in Reads /\ ReadCall(Line.w)

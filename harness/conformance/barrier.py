@@ -18,7 +18,7 @@ HOSTS = ("s0:80", "s1:80", "s2:80")
 
 def project(records: list[Record], label: str) -> Trace:
     """The trace of one namespace. Raises NotProjectableError."""
-    view = _Projection(_streams(records))
+    view = _Projection(_map_streams(records))
     for at, record in enumerate(records):
         view.following = records[at + 1] if at + 1 < len(records) else {}
         view.take(record)
@@ -29,7 +29,7 @@ Stream = tuple[int, int]
 """Epoch, and the leader's number."""
 
 
-def _streams(records: list[Record]) -> dict[Stream, int]:
+def _map_streams(records: list[Record]) -> dict[Stream, int]:
     """Map each attempt to connect, by its place in the records, to the stream that it became."""
     waiting: dict[tuple[str, str], list[int]] = {}
     found = {}
@@ -79,104 +79,104 @@ class _Projection(Projection):
         self.at += 1
         if record["process"].startswith("replica"):
             if record.get("epoch", 0) >= self.epoch:
-                self.tell("leader", record)
+                self.dispatch("leader", record)
             elif record["event"] in {"StartRound", "Advance", "Push"}:
                 self.ordered_late.add(record["epoch"])
         elif "host" in record:
-            self.tell("host", record, HOSTS.index(record["host"]) + 1)
+            self.dispatch("host", record, HOSTS.index(record["host"]) + 1)
 
-    def _numbers(self, names: Iterable[str]) -> set[int]:
+    def _to_numbers(self, names: Iterable[str]) -> set[int]:
         return {HOSTS.index(name) + 1 for name in names}
 
     # ---- sessions
 
-    def _session(self, attempt: int) -> _Session:
+    def _get_session(self, attempt: int) -> _Session:
         """A host counts as connecting when its hello is heard, or when it learns that the stream has ended."""
         if attempt not in self.sessions:
             host = HOSTS.index(self.connects[attempt]["host"]) + 1
             self.counts[host] = self.counts.get(host, 0) + 1
             self.sessions[attempt] = _Session(host, self.counts[host])
-            self._line("Connect", i=host, s=self.counts[host])
+            self._emit_line("Connect", i=host, s=self.counts[host])
         return self.sessions[attempt]
 
-    def _of_stream(self, record: Record) -> _Session:
-        return self._session(self.attempts[record["epoch"], record["stream"]])
+    def _find_stream_session(self, record: Record) -> _Session:
+        return self._get_session(self.attempts[record["epoch"], record["stream"]])
 
     def _break(self, session: _Session) -> None:
         """The first end to learn of it shows that the network broke the stream."""
         if session.open:
             session.open = False
-            self._line("Break", i=session.host, s=session.number)
+            self._emit_line("Break", i=session.host, s=session.number)
 
     # ---- the leader
 
     def _leader_NewLeader(self, record: Record) -> None:
         if self.epoch:
-            self._line("NewLeader", v=_count(record), m=self._numbers(record["members"]))
+            self._emit_line("NewLeader", v=_count(record), m=self._to_numbers(record["members"]))
         self.epoch, self.leaving = record["epoch"], set()
         for session in self.sessions.values():
             session.open = False
 
     def _leader_Attach(self, record: Record) -> None:
-        session = self._of_stream(record)
+        session = self._find_stream_session(record)
         if any(each.host == session.host and each.number > session.number for each in self.sessions.values()):
             raise NotProjectableError("a hello is heard after that of a younger stream")
         for each in self.sessions.values():
             if each.host == session.host and each is not session:
                 each.open = False
         self.leaving.discard(session.host)
-        self._line("Attach", i=session.host, s=session.number)
+        self._emit_line("Attach", i=session.host, s=session.number)
 
     def _leader_StreamEnds(self, record: Record) -> None:
-        session = self._of_stream(record)
+        session = self._find_stream_session(record)
         if record["stream"] in self.cut:
             self.cut.discard(record["stream"])
             session.open = False
         elif not (self.following.get("event") == "Attach" and self.following["host"] == record["host"]):
             # A push that stays unanswered ends its stream. In the module that is a stream that breaks.
             self._break(session)
-            self._line("StreamEnds", i=session.host, s=session.number)
+            self._emit_line("StreamEnds", i=session.host, s=session.number)
 
     def _leader_GraceEnds(self, record: Record) -> None:
         if record["hosts"]:
-            self._line("GraceEnds", m=self._numbers(record["hosts"]))
+            self._emit_line("GraceEnds", m=self._to_numbers(record["hosts"]))
 
     def _leader_ProposeBatch(self, record: Record) -> None:
-        joins, leaves = self._numbers(record["joins"]), self._numbers(record["leaves"])
+        joins, leaves = self._to_numbers(record["joins"]), self._to_numbers(record["leaves"])
         for host in sorted(leaves - self.leaving):
-            self._line("GiveUp", i=host)
+            self._emit_line("GiveUp", i=host)
         self.leaving |= leaves
         self.proposed_leaves = leaves
-        self._line("ProposeBatch", j=joins, d=leaves)
+        self._emit_line("ProposeBatch", j=joins, d=leaves)
 
     def _leader_BatchFails(self, _record: Record) -> None:
-        self._line("BatchFails")
+        self._emit_line("BatchFails")
 
     def _leader_StartRound(self, record: Record) -> None:
         self.leaving -= self.proposed_leaves
-        table = {"v": _count(record), "m": self._numbers(record["members"])}
-        self._line("StartRound", **table, p=self._numbers(record["hosts"]))
+        table = {"v": _count(record), "m": self._to_numbers(record["members"])}
+        self._emit_line("StartRound", **table, p=self._to_numbers(record["hosts"]))
 
     def _leader_Push(self, record: Record) -> None:
         host = HOSTS.index(record["host"]) + 1
-        self._line("Push", i=host, v=_count(record), m=self._numbers(record["members"]))
+        self._emit_line("Push", i=host, v=_count(record), m=self._to_numbers(record["members"]))
 
     def _leader_RecvAck(self, record: Record) -> None:
         host = HOSTS.index(record["host"]) + 1
-        self._line("RecvAck", i=host, op=record["operation"], v=_count(record))
+        self._emit_line("RecvAck", i=host, op=record["operation"], v=_count(record))
 
     def _leader_Advance(self, record: Record) -> None:
-        self._line("Advance", op=record["phase"], v=_count(record))
+        self._emit_line("Advance", op=record["phase"], v=_count(record))
 
     def _leader_RoundTimeout(self, record: Record) -> None:
         self.cut = set(record["streams"])
-        hosts = {self._of_stream({**record, "stream": each}).host for each in self.cut}
-        self._line("RoundTimeout", v=_count(record), c=hosts)
+        hosts = {self._find_stream_session({**record, "stream": each}).host for each in self.cut}
+        self._emit_line("RoundTimeout", v=_count(record), c=hosts)
 
     # ---- sidecars
 
     def _host_SidecarStarts(self, _record: Record, host: int) -> None:
-        self._line("Start", i=host)
+        self._emit_line("Start", i=host)
 
     def _host_Connect(self, record: Record, _host: int) -> None:
         self.present[record["host"]] = self.at
@@ -186,26 +186,26 @@ class _Projection(Projection):
         attempt = self.present.pop(record["host"], None)
         if attempt in self.attempts.values():
             assert attempt is not None
-            session = self._session(attempt)
+            session = self._get_session(attempt)
             self._break(session)
-            self._line("SessionEnds", i=host, s=session.number)
+            self._emit_line("SessionEnds", i=host, s=session.number)
 
     def _host_TakeOrder(self, record: Record, host: int) -> None:
         attempt = self.present[record["host"]]
         if any(stream[0] in self.ordered_late and at == attempt for stream, at in self.attempts.items()):
             raise NotProjectableError("a sidecar follows a leader that does not know yet that it is deposed")
-        took = {"i": host, "s": self._session(attempt).number, "v": _count(record)}
+        took = {"i": host, "s": self._get_session(attempt).number, "v": _count(record)}
         if record["operation"] == "update":
             installed = Version.from_wire(record["installed"]).counter
-            self._line("RecvUpdate", **took, n=installed, m=self._numbers(record["members"]))
+            self._emit_line("RecvUpdate", **took, n=installed, m=self._to_numbers(record["members"]))
         else:
-            self._line("RecvLock" if record["operation"] == "lock" else "RecvUnlock", **took, b=record["locked"])
+            self._emit_line("RecvLock" if record["operation"] == "lock" else "RecvUnlock", **took, b=record["locked"])
 
     def _host_Crash(self, record: Record, host: int) -> None:
         self.present.pop(record["host"], None)
         for session in self.sessions.values():
             session.open = session.open and session.host != host
-        self._line("Crash", i=host)
+        self._emit_line("Crash", i=host)
 
 
 def _count(record: Record) -> int:

@@ -16,7 +16,7 @@ from callboard.consensus.interface import ProposalError, ReadFailed
 from callboard.core.state.commands import CommitBatch, CreateNamespace, RaiseGeneration, Removal
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.tracing import TraceSink, table_of_sidecars
+from callboard.core.state.tracing import TraceSink, describe_sidecar_table
 from callboard.server.leader.proposer import ProposalLimits, Proposer
 from harness.conformance.simulation import TracedWorld
 from harness.simulation.world import ReplicaProcess
@@ -53,7 +53,7 @@ class _Client:
                 await proposer.open()
                 await proposer.propose_unprotected(CreateNamespace(NAMESPACE))
                 while self.random.random() < 0.9:
-                    await self._do_something(proposer)
+                    await self._run_random_operation(proposer)
                     await self._think()
             except (ProposalError, ReadFailed):
                 pass
@@ -61,7 +61,7 @@ class _Client:
     async def _think(self) -> None:
         await asyncio.sleep(self.random.uniform(0, 2 * self.mean_s))
 
-    async def _do_something(self, proposer: Proposer) -> None:
+    async def _run_random_operation(self, proposer: Proposer) -> None:
         what = self.random.random()
         if what < 0.3:
             await self._read()
@@ -70,11 +70,11 @@ class _Client:
         else:
             try:
                 async with asyncio.timeout(GIVEN_UP_S if self.random.random() < 0.2 else None):
-                    await proposer.propose(self._batch())
+                    await proposer.propose(self._make_batch())
             except TimeoutError:
                 pass
 
-    def _batch(self) -> CommitBatch:
+    def _make_batch(self) -> CommitBatch:
         random, members = self.random, self.state.namespaces[NAMESPACE].members
         name, other = random.sample(HOSTS, 2)
         present = members.get(other)
@@ -88,12 +88,12 @@ class _Client:
         """Read the members as `callboard members` does: linearizably."""
         read = self.random.getrandbits(64)
         self.trace("ReadCall", {"read": read})
-        await self.process.replica.engine.confirm_read(timeout_ms=500)
-        has = table_of_sidecars(self.state.namespaces[NAMESPACE])
-        self.trace("ReadAnswer", {"read": read, "applied_index": self.state.applied_index, **has})
+        await self.process.replica.engine.read_barrier(timeout_ms=500)
+        has = describe_sidecar_table(self.state.namespaces[NAMESPACE])
+        self.trace("ReadReply", {"read": read, "applied_index": self.state.applied_index, **has})
 
 
-async def clients(world: TracedWorld, process: ReplicaProcess, mean_ms: float = 40, count: int = CLIENTS) -> None:
+async def run_clients(world: TracedWorld, process: ReplicaProcess, mean_ms: float = 40, count: int = CLIENTS) -> None:
     """All clients of one life of a replica."""
     async with asyncio.TaskGroup() as group:
         for number in range(count):

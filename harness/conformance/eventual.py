@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from attrs import Factory, define
 
-from harness.conformance.exclusive import with_lapses
+from harness.conformance.exclusive import insert_lapses
 from harness.conformance.tracelines import UNKNOWN, NotProjectableError, Projection, Record
 from harness.modelcheck.traces import Trace
 
@@ -20,7 +20,7 @@ Life = tuple[int, int]
 def project(records: list[Record], label: str) -> Trace:
     """The trace of one namespace. Raises NotProjectableError."""
     view = _Projection()
-    for record in with_lapses(records):
+    for record in insert_lapses(records):
         view.take(record)
     return Trace(label, tuple(view.lines))
 
@@ -65,7 +65,7 @@ class _Projection(Projection):
     isolation: bool = False
     said: set[tuple[int, int, int]] = Factory(set)
     """Reports on their way: host, life, version."""
-    refused: set[Life] = Factory(set)
+    rejected: set[Life] = Factory(set)
     renewed: dict[tuple[int, int], int] = Factory(dict)
     """The version that a renewal told, by incarnation and number."""
     asked: int = 0
@@ -75,25 +75,25 @@ class _Projection(Projection):
         """Turn one record into lines."""
         event, who = record["event"], record.get("incarnation")
         if "index" in record:
-            self.tell("applied", record)
+            self.dispatch("applied", record)
         elif record["process"].startswith("replica"):
-            self.tell("leader", self._of_newest(record))
+            self.dispatch("leader", self._require_newest_leader(record))
         elif who in self.lives and who not in self.over:
             host, life = self.lives[who]
             if self.hosts[host].life != life:
                 raise NotProjectableError("two processes have one name")
-            self.tell("host", record, host, self.hosts[host])
-            if event in {"LearnGone", "SayFarewell", "Crash"}:
+            self.dispatch("host", record, host, self.hosts[host])
+            if event in {"LearnGone", "Deregister", "Crash"}:
                 self.over.add(who)
 
-    def _of_newest(self, record: Record) -> Record:
+    def _require_newest_leader(self, record: Record) -> Record:
         """Return a leader's record. Raises NotProjectableError if a later leader has sent something already."""
-        says = record["event"] in {"SendTable", "SendAnswer", "RefuseGone"}
+        says = record["event"] in {"SendTable", "SendReply", "RejectGone"}
         if says and record["epoch"] < self.epoch:
             raise NotProjectableError("a deposed leader speaks")
         return record
 
-    def _version(self, wire: int) -> int:
+    def _map_version(self, wire: int) -> int:
         return self.versions.get(wire, UNKNOWN)
 
     # ---- the log, as the leader follows it
@@ -115,37 +115,37 @@ class _Projection(Projection):
             for incarnation in record["left"]:
                 host, life = self.lives[incarnation]
                 if host not in joined:
-                    self._changes("Remove", host, life)
+                    self._emit_change("Remove", host, life)
             for host, incarnation in sorted(joined.items()):
-                self._joins(host, incarnation)
+                self._emit_join(host, incarnation)
             self.versions[record["version"]] = self.version
 
-    def _changes(self, name: str, host: int, life: int) -> None:
+    def _emit_change(self, name: str, host: int, life: int) -> None:
         self.version += 1
-        self._line(name, i=host, k=life, v=self.version)
+        self._emit_line(name, i=host, k=life, v=self.version)
 
-    def _joins(self, host: int, incarnation: int) -> None:
-        books = self.hosts[host]
-        if books.life in {life for who, life in self.lives.values() if who == host} or not books.up:
-            self._dies(host)
-            self._begins(host, "Start")
+    def _emit_join(self, host: int, incarnation: int) -> None:
+        state = self.hosts[host]
+        if state.life in {life for who, life in self.lives.values() if who == host} or not state.up:
+            self._emit_death(host)
+            self._emit_start(host, "Start")
         self.lives[incarnation] = host, self.hosts[host].life
         self._report(host, 0)
-        self._changes("Join", *self.lives[incarnation])
+        self._emit_change("Join", *self.lives[incarnation])
         self.said.discard((*self.lives[incarnation], 0))
         self.hosts[host].known = 0
 
-    def _begins(self, host: int, name: str) -> None:
-        books = self.hosts[host]
-        self.hosts[host] = _Host(up=True, life=books.life + 1, known=books.known)
-        self._line(name, i=host, k=books.life + 1)
+    def _emit_start(self, host: int, name: str) -> None:
+        state = self.hosts[host]
+        self.hosts[host] = _Host(up=True, life=state.life + 1, known=state.known)
+        self._emit_line(name, i=host, k=state.life + 1)
 
-    def _dies(self, host: int) -> None:
-        books = self.hosts[host]
-        if books.up:
-            self._line("Crash", i=host, k=books.life)
-            self.hosts[host] = _Host(life=books.life, known=books.known)
-            self.refused = {each for each in self.refused if each[0] != host}
+    def _emit_death(self, host: int) -> None:
+        state = self.hosts[host]
+        if state.up:
+            self._emit_line("Crash", i=host, k=state.life)
+            self.hosts[host] = _Host(life=state.life, known=state.known)
+            self.rejected = {each for each in self.rejected if each[0] != host}
 
     # ---- leaders
 
@@ -154,19 +154,19 @@ class _Projection(Projection):
         self.epoch, self.leaders = record["epoch"], self.leaders + 1
         self._follow(record["version"])
         if self.leaders > 1:
-            self._line("NewLeader", v=self.version, e=self.leaders)
-            for books in self.hosts.values():
-                books.known = self.version
+            self._emit_line("NewLeader", v=self.version, e=self.leaders)
+            for state in self.hosts.values():
+                state.known = self.version
             if self.base < self.version:
                 self.base = self.version
-                self._line("Compact", v=self.base)
+                self._emit_line("Compact", v=self.base)
 
     def _leader_FollowLog(self, record: Record) -> None:
         if record["epoch"] == self.epoch:
             self._follow(record["version"])
 
     def _leader_RecvReport(self, record: Record) -> None:
-        version, who = self._version(record["version"]), record["incarnation"]
+        version, who = self._map_version(record["version"]), record["incarnation"]
         if record["by"] == "renewal":
             self.renewed[who, record["number"]] = version
             return
@@ -177,32 +177,32 @@ class _Projection(Projection):
             raise NotProjectableError("a report that was said once is heard twice")
         self.said.discard((host, life, version))
         self.hosts[host].known = version if version >= self.base else 0
-        self._line("RecvReport", i=host, k=life, v=version)
+        self._emit_line("RecvReport", i=host, k=life, v=version)
 
     def _leader_SendTable(self, record: Record) -> None:
         host, _ = self.lives[record["incarnation"]]
-        books = self.hosts[host]
+        state = self.hosts[host]
         for from_wire, to_wire in record["path"]:
-            start, to = self._version(from_wire), self._version(to_wire)
-            if from_wire == 0 and books.known < to:
-                self._line("SendSnapshot", i=host, v=to, q=self.asked == record["incarnation"])
-                books.known = to
+            start, to = self._map_version(from_wire), self._map_version(to_wire)
+            if from_wire == 0 and state.known < to:
+                self._emit_line("SendSnapshot", i=host, v=to, q=self.asked == record["incarnation"])
+                state.known = to
             elif from_wire != 0 and start != to:
-                self._line("SendDelta", i=host, f=start, v=to)
-                books.known = to
+                self._emit_line("SendDelta", i=host, f=start, v=to)
+                state.known = to
         self.asked = 0
 
-    def _leader_SendAnswer(self, record: Record) -> None:
+    def _leader_SendReply(self, record: Record) -> None:
         """The leader answers a host, which ends its isolation whatever table it has."""
         host, life = self.lives[record["incarnation"]]
-        books, version = self.hosts[host], self.renewed[record["incarnation"], record["number"]]
-        if self.isolation and books.up and books.life == life:
+        state, version = self.hosts[host], self.renewed[record["incarnation"], record["number"]]
+        if self.isolation and state.up and state.life == life:
             self._report(host, version)
             if (host, life, version) in self.said:
-                self._line("AnswerRenewal", i=host, k=life, v=version)
-                books.same = True
+                self._emit_line("ReplyToRenewal", i=host, k=life, v=version)
+                state.same = True
 
-    def _leader_RefuseGone(self, record: Record) -> None:
+    def _leader_RejectGone(self, record: Record) -> None:
         """The leader refuses a removed incarnation. If its process has ended, nobody hears the answer."""
         if record["incarnation"] not in self.lives:
             return
@@ -212,75 +212,75 @@ class _Projection(Projection):
         versions = sorted(version for who, its, version in self.said if (who, its) == (host, life))
         if versions:
             self.said.discard((host, life, versions[0]))
-            self.refused.add((host, life))
-            self._line("RefuseGone", i=host, k=life, v=versions[0])
+            self.rejected.add((host, life))
+            self._emit_line("RejectGone", i=host, k=life, v=versions[0])
 
     # ---- hosts
 
     def _report(self, host: int, version: int) -> None:
         """Hosts say the same again and again: once more, if it is still so and no such report is on its way."""
-        books = self.hosts[host]
-        if books.up and books.installed == version and (host, books.life, version) not in self.said:
-            self.said.add((host, books.life, version))
-            self._line("SendReport", i=host, k=books.life, v=version)
+        state = self.hosts[host]
+        if state.up and state.installed == version and (host, state.life, version) not in self.said:
+            self.said.add((host, state.life, version))
+            self._emit_line("SendReport", i=host, k=state.life, v=version)
 
-    def _host_SendReport(self, record: Record, host: int, _books: _Host) -> None:
-        self._report(host, self._version(record["version"]))
+    def _host_SendReport(self, record: Record, host: int, _states: _Host) -> None:
+        self._report(host, self._map_version(record["version"]))
 
-    def _host_SendRenewal(self, record: Record, host: int, _books: _Host) -> None:
+    def _host_SendRenewal(self, record: Record, host: int, _states: _Host) -> None:
         if self.isolation:
-            self._report(host, self._version(record["version"]))
+            self._report(host, self._map_version(record["version"]))
 
-    def _host_Install(self, record: Record, host: int, books: _Host) -> None:
-        version = self._version(record["version"])
-        digest = self._version(self.digests.get(record["digest"], -1))
-        table = {"v": version, "d": digest, "s": books.isolated}
-        if books.installed != version:
+    def _host_Install(self, record: Record, host: int, state: _Host) -> None:
+        version = self._map_version(record["version"])
+        digest = self._map_version(self.digests.get(record["digest"], -1))
+        table = {"v": version, "d": digest, "s": state.isolated}
+        if state.installed != version:
             if record["from_version"] == 0:
-                self._line("RecvSnapshot", i=host, **table)
+                self._emit_line("RecvSnapshot", i=host, **table)
             else:
-                self._line("RecvDelta", i=host, f=self._version(record["from_version"]), **table)
-            books.isolated = books.serves = False
-        books.installed = version
-        self._isolates(host, books)
+                self._emit_line("RecvDelta", i=host, f=self._map_version(record["from_version"]), **table)
+            state.isolated = state.serves = False
+        state.installed = version
+        self._emit_isolation(host, state)
 
     _host_Start = _host_Install
 
-    def _isolates(self, host: int, books: _Host) -> None:
+    def _emit_isolation(self, host: int, state: _Host) -> None:
         """Trace that an isolated host stops its turns. A host without a table has none."""
-        if self.isolation and books.up and books.installed and not books.isolated and not books.connected:
-            books.isolated, books.serves = True, False
-            self._line("Isolate", i=host, k=books.life)
+        if self.isolation and state.up and state.installed and not state.isolated and not state.connected:
+            state.isolated, state.serves = True, False
+            self._emit_line("Isolate", i=host, k=state.life)
 
-    def _host_LeaseRunsOut(self, _record: Record, host: int, books: _Host) -> None:
-        books.connected = False
-        self._isolates(host, books)
+    def _host_LeaseRunsOut(self, _record: Record, host: int, state: _Host) -> None:
+        state.connected = False
+        self._emit_isolation(host, state)
 
-    def _host_HearAnswer(self, record: Record, host: int, books: _Host) -> None:
-        books.connected = record["gate_until_ms"] > record["now_ms"]
-        if not books.isolated or not books.connected:
+    def _host_RecvReply(self, record: Record, host: int, state: _Host) -> None:
+        state.connected = record["serve_until_ms"] > record["now_ms"]
+        if not state.isolated or not state.connected:
             return
-        if not books.same:
+        if not state.same:
             raise NotProjectableError("two answers that were on their way together both end an isolation")
-        books.isolated = books.same = books.serves = False
-        self._line("RecvSame", i=host, k=books.life)
+        state.isolated = state.same = state.serves = False
+        self._emit_line("RecvSame", i=host, k=state.life)
 
-    def _host_Admit(self, _record: Record, host: int, books: _Host) -> None:
-        if not books.serves:
-            books.serves = True
-            self._line("Serves", i=host, k=books.life)
+    def _host_Admit(self, _record: Record, host: int, state: _Host) -> None:
+        if not state.serves:
+            state.serves = True
+            self._emit_line("Serves", i=host, k=state.life)
 
     _host_Effect = _host_Admit
 
-    def _host_LearnGone(self, _record: Record, host: int, books: _Host) -> None:
+    def _host_LearnGone(self, _record: Record, host: int, state: _Host) -> None:
         """A removed host joins again. If it learnt of its removal from a table, it counts as a new process."""
-        if (host, books.life) in self.refused:
-            self.refused.discard((host, books.life))
-            self._begins(host, "RecvGone")
+        if (host, state.life) in self.rejected:
+            self.rejected.discard((host, state.life))
+            self._emit_start(host, "RecvGone")
         else:
-            self._dies(host)
+            self._emit_death(host)
 
-    def _host_Crash(self, _record: Record, host: int, _books: _Host) -> None:
-        self._dies(host)
+    def _host_Crash(self, _record: Record, host: int, _states: _Host) -> None:
+        self._emit_death(host)
 
-    _host_SayFarewell = _host_Crash
+    _host_Deregister = _host_Crash

@@ -15,10 +15,10 @@ from attrs import Factory, define, field
 from harness.conformance.tracelines import UNKNOWN, NotProjectableError, Projection, Record
 from harness.modelcheck.traces import Trace
 
-TURN_EVENTS = {"Admit", "Effect", "StoreAccepts", "StoreRefuses"}
+TURN_EVENTS = {"Admit", "Effect", "StoreAccepts", "StoreRejects"}
 
 
-def projections(records: list[Record], namespace: str) -> list[tuple[str, int]]:
+def list_projections(records: list[Record], namespace: str) -> list[tuple[str, int]]:
     """Slots of a namespace that had an owner, those with the most to tell first."""
     changes: dict[tuple[str, int], int] = {}
     for record in records:
@@ -34,7 +34,7 @@ def project(records: list[Record], namespace: str, kind: str, slot: int, label: 
     """The trace of one slot. Raises NotProjectableError."""
     view = _Projection(namespace, kind, slot)
     view.look_ahead(records)
-    for record in with_lapses(records):
+    for record in insert_lapses(records):
         view.take(record)
     lives: dict[int, tuple[int, int]] = {}
     names = sorted({view.names[i] for i in view.relevant})
@@ -44,7 +44,7 @@ def project(records: list[Record], namespace: str, kind: str, slot: int, label: 
     return Trace(f"{label} {kind}/{slot}", tuple(view.lines), {"lives": lives, "names": len(names)})
 
 
-def with_lapses(records: list[Record]) -> Iterator[Record]:
+def insert_lapses(records: list[Record]) -> Iterator[Record]:
     """The records, and among them where each incarnation's lease ran out in real time.
 
     A host's decision that was made before that, on its own clock, may have been written down after it: then the lease
@@ -52,16 +52,16 @@ def with_lapses(records: list[Record]) -> Iterator[Record]:
     """
     ends: dict[int, tuple[float, int]] = {}
     for record in records:
-        yield from _lapsed(ends, record)
+        yield from _iter_lapses(ends, record)
         who = record.get("incarnation")
-        if record["event"] == "HearAnswer" and isinstance(who, int):
-            ends[who] = (record["ends_at"], record["gate_until_ms"])
-        elif record["event"] in {"Crash", "SayFarewell"}:
+        if record["event"] == "RecvReply" and isinstance(who, int):
+            ends[who] = (record["ends_at"], record["serve_until_ms"])
+        elif record["event"] in {"Crash", "Deregister"}:
             ends.pop(who or 0, None)
         yield record
 
 
-def _lapsed(ends: dict[int, tuple[float, int]], record: Record) -> Iterator[Record]:
+def _iter_lapses(ends: dict[int, tuple[float, int]], record: Record) -> Iterator[Record]:
     own, reading = record.get("incarnation"), record.get("now_ms")
     by_host = str(record["process"]).startswith("host")
     for who, (ends_at, until_ms) in sorted(ends.items(), key=lambda item: item[1]):
@@ -138,28 +138,30 @@ class _Projection(Projection):
                     if (kind, slot) == (self.kind, self.slot):
                         self.relevant |= {owner} - {0}
                         fences.add(fence)
-            elif (event in TURN_EVENTS and self._mine(record)) or (event == "Accept" and self._spans(record["rights"])):
+            elif (event in TURN_EVENTS and self._is_own_slot(record)) or (
+                event == "Accept" and self._filter_spans(record["grants"])
+            ):
                 self.relevant.add(record["incarnation"])
-            if event in {"StoreAccepts", "StoreRefuses"} and self._mine(record):
+            if event in {"StoreAccepts", "StoreRejects"} and self._is_own_slot(record):
                 accesses[record["actor"]] += 1 if event == "StoreAccepts" else 1000
         self.relevant &= self.names.keys()
         self.stored = max(accesses, key=lambda actor: accesses[actor], default="")
         self.fences = sorted(fences)
 
-    def _mine(self, record: Record) -> bool:
+    def _is_own_slot(self, record: Record) -> bool:
         return (record["actor_type"], record["slot"]) == (self.kind, self.slot)
 
-    def _spans(self, spans: Iterable[list[Any]]) -> list[list[Any]]:
+    def _filter_spans(self, spans: Iterable[list[Any]]) -> list[list[Any]]:
         """Those of [actor type, first, count, ...] that hold the slot."""
         return [each for each in spans if each[0] == self.kind and each[1] <= self.slot < each[1] + each[2]]
 
-    def _fence(self, fence: int) -> int:
+    def _map_fence(self, fence: int) -> int:
         return self.fences.index(fence) + 1 if fence in self.fences else UNKNOWN
 
-    def _since(self, since: int) -> int:
+    def _map_since(self, since: int) -> int:
         return self.sinces.get(since, UNKNOWN)
 
-    def _epoch(self, epoch: int) -> int:
+    def _map_epoch(self, epoch: int) -> int:
         return self.epochs.get(epoch, UNKNOWN)
 
     # ---- records
@@ -177,12 +179,12 @@ class _Projection(Projection):
         elif not self.begun or record.get("namespace", self.namespace) != self.namespace:
             pass
         elif "index" in record:
-            self.tell("applied", record)
+            self.dispatch("applied", record)
         elif record["process"].startswith("replica"):
-            self.tell("leader", record)
+            self.dispatch("leader", record)
         elif record.get("incarnation") in self.relevant:
             host = self.hosts.setdefault(record["incarnation"], _Host())
-            self.tell("host", record, record["incarnation"], host)
+            self.dispatch("host", record, record["incarnation"], host)
 
     # ---- the log
 
@@ -192,7 +194,7 @@ class _Projection(Projection):
             self.epochs = {record["epoch"]: 1}
             return
         self.waited.clear()
-        self._line("StartEpoch", e=self.epochs[record["epoch"]])
+        self._emit_line("StartEpoch", e=self.epochs[record["epoch"]])
 
     def _applied_Commit(self, record: Record) -> None:
         if set(record["tombstones"]) - self.names.keys():
@@ -206,7 +208,7 @@ class _Projection(Projection):
         self.issued |= joiners
         self.tombs |= leavers & set(record["tombstones"])
         moves = since != self.since
-        steps = self._batch(joiners, leavers, moves, owner)
+        steps = self._split_batch(joiners, leavers, moves, owner)
         if not steps and moves:
             steps = [("Rebalance", 0, set(self.members))]
         first = self.owner == 0
@@ -218,7 +220,7 @@ class _Projection(Projection):
             if moves and at == (0 if first else len(steps) - 1):
                 self.owner, self.since, self.fence, self.pending = owner, since, fence, pending
                 self.sinces[since] = self.version
-            self._server_line(name, who, members, tombs)
+            self._emit_server_line(name, who, members, tombs)
         self.members, self.tombs = hosting, tombs
         self.versions[record["version"]] = self.version
 
@@ -228,7 +230,9 @@ class _Projection(Projection):
                 return owner, since, fence, set(pending)
         return self.owner, self.since, self.fence, self.pending
 
-    def _batch(self, joiners: set[int], leavers: set[int], moves: bool, owner: int) -> list[tuple[str, int, set[int]]]:
+    def _split_batch(
+        self, joiners: set[int], leavers: set[int], moves: bool, owner: int
+    ) -> list[tuple[str, int, set[int]]]:
         """Upserts and removals one by one, with the members after each: the step that ends the owner comes last."""
         by_name = {self.names[who]: who for who in self.members}
         replaced = {by_name[self.names[who]]: who for who in joiners if self.names[who] in by_name}
@@ -247,33 +251,33 @@ class _Projection(Projection):
             steps.append((name, who, members))
         return steps
 
-    def _server_line(self, name: str, who: int, members: set[int], tombs: set[int]) -> None:
-        state = {"v": self.version, "o": self.owner, "n": self._since(self.since), "f": self._fence(self.fence)}
-        self._line(name, i=who, **state, p=set(self.pending), m=set(members), t=set(tombs))
+    def _emit_server_line(self, name: str, who: int, members: set[int], tombs: set[int]) -> None:
+        state = {"v": self.version, "o": self.owner, "n": self._map_since(self.since), "f": self._map_fence(self.fence)}
+        self._emit_line(name, i=who, **state, p=set(self.pending), m=set(members), t=set(tombs))
 
     def _applied_ApplyConfirm(self, record: Record) -> None:
         pending = self._slot_after(record)[3]
         if pending != self.pending:
             self.pending = pending
-            self._line("ApplyConfirm", p=set(pending))
+            self._emit_line("ApplyConfirm", p=set(pending))
 
     def _applied_RaiseFence(self, record: Record) -> None:
         fence = self._slot_after(record)[2]
         if fence != self.fence:
             self.fence = fence
-            self._line("RaiseFence", f=self._fence(fence))
+            self._emit_line("RaiseFence", f=self._map_fence(fence))
 
     def _applied_RemoveTombstone(self, record: Record) -> None:
         pending = self._slot_after(record)[3]
         for who in record["incarnations"]:
             if who in self.tombs:
-                if self.gone_by.get(who) != "farewell":
+                if self.gone_by.get(who) != "deregistration":
                     self._wait_over(who)
                 self.tombs.discard(who)
                 self.waited.discard(who)
                 self.pending = self.pending - {who}
                 last = who == record["incarnations"][-1]
-                self._line("RemoveTombstone", i=who, p=set(pending if last else self.pending))
+                self._emit_line("RemoveTombstone", i=who, p=set(pending if last else self.pending))
         self.pending = pending
 
     # ---- leaders
@@ -282,7 +286,7 @@ class _Projection(Projection):
         if who in self.tombs and who not in self.waited:
             self.waited.add(who)
             self.over.add(who)
-            self._line("WaitRunsOut", i=who)
+            self._emit_line("WaitRunsOut", i=who)
 
     def _leader_Gone(self, record: Record) -> None:
         self.gone_by[record["incarnation"]] = record["by"]
@@ -290,57 +294,57 @@ class _Projection(Projection):
             self._wait_over(record["incarnation"])
 
     def _leader_ProposeConfirm(self, record: Record) -> None:
-        for _, _, _, since in self._spans(record["slots"]):
+        for _, _, _, since in self._filter_spans(record["slots"]):
             # A leader that lags behind the log proposes what apply will leave alone.
             if since == self.since and self.pending and since not in self.proposed:
                 self.proposed.add(since)
-                self._line("ProposeConfirm", n=self._since(since))
+                self._emit_line("ProposeConfirm", n=self._map_since(since))
 
     def _leader_SendGrants(self, record: Record) -> None:
-        for _, _, _, since, fence in self._spans(record["grants"]):
+        for _, _, _, since, fence in self._filter_spans(record["grants"]):
             if record["incarnation"] in self.relevant:
-                to = {"n": self._since(since), "f": self._fence(fence), "e": self._epoch(record["epoch"])}
-                self._say("SaysGranted", i=record["incarnation"], **to)
+                to = {"n": self._map_since(since), "f": self._map_fence(fence), "e": self._map_epoch(record["epoch"])}
+                self._emit("SaysGranted", i=record["incarnation"], **to)
 
-    _leader_SendAnswer = _leader_SendGrants
+    _leader_SendReply = _leader_SendGrants
 
-    def _say(self, name: str, **fields: int) -> None:
+    def _emit(self, name: str, **fields: int) -> None:
         key = (name, *fields.items())
         if key not in self.said:
             self.said.add(key)
-            self._line(name, **fields)
+            self._emit_line(name, **fields)
 
     # ---- hosts
 
     def _host_Start(self, record: Record, who: int, host: _Host) -> None:
-        self._start(who, host, record["version"], *self._in_table(record))
+        self._start(who, host, record["version"], *self._find_in_table(record))
 
     def _start(self, who: int, host: _Host, version: int, owner: int, since: int) -> None:
         host.process, host.version = "running", self.versions.get(version, UNKNOWN)
         host.table = (owner, since)
-        self._line("Start", i=who, v=host.version, o=self._owner(owner), n=self._since(since))
+        self._emit_line("Start", i=who, v=host.version, o=self._map_owner(owner), n=self._map_since(since))
         if host.epoch > 1:
             host.heard = host.epoch
-            self._line("HearEpoch", i=who, e=host.epoch)
+            self._emit_line("RecvEpoch", i=who, e=host.epoch)
         if host.lease:
-            self._line("LeaseStarts", i=who)
+            self._emit_line("LeaseStarts", i=who)
 
-    def _in_table(self, record: Record) -> tuple[int, int]:
-        for _, _, _, owner, since in self._spans(record["tables"]):
+    def _find_in_table(self, record: Record) -> tuple[int, int]:
+        for _, _, _, owner, since in self._filter_spans(record["tables"]):
             return owner, since
         return 0, 0
 
-    def _owner(self, owner: int) -> int:
+    def _map_owner(self, owner: int) -> int:
         return owner if owner in self.relevant or owner == 0 else UNKNOWN
 
     def _host_Install(self, record: Record, who: int, host: _Host) -> None:
-        version, table = self.versions.get(record["version"], UNKNOWN), self._in_table(record)
+        version, table = self.versions.get(record["version"], UNKNOWN), self._find_in_table(record)
         if not host.left_early and (version != host.version or table != host.table):
             host.version, host.table = version, table
-            self._line("Install", i=who, v=version, o=self._owner(table[0]), n=self._since(table[1]))
+            self._emit_line("Install", i=who, v=version, o=self._map_owner(table[0]), n=self._map_since(table[1]))
             self._end_lapsed(who, host)
 
-    def _born(self, who: int, host: _Host) -> None:
+    def _emit_start(self, who: int, host: _Host) -> None:
         """One that leaves before its first table counts as one that started from the table that made it a member."""
         if host.process == "unborn":
             version = next(key for key, value in self.versions.items() if value >= self._joined_at(who))
@@ -358,114 +362,114 @@ class _Projection(Projection):
         return state["o"], since
 
     def _host_LearnGone(self, _record: Record, who: int, host: _Host) -> None:
-        self._leaves("LearnGone", who, host)
+        self._emit_leave("LearnGone", who, host)
 
     def _host_Leave(self, _record: Record, who: int, host: _Host) -> None:
-        self._leaves("Leave", who, host)
+        self._emit_leave("Leave", who, host)
 
-    def _leaves(self, name: str, who: int, host: _Host) -> None:
-        self._born(who, host)
+    def _emit_leave(self, name: str, who: int, host: _Host) -> None:
+        self._emit_start(who, host)
         if host.process != "leaving":
             host.process = "leaving"
-            self._line(name, i=who)
+            self._emit_line(name, i=who)
         self._end_lapsed(who, host)
 
     def _end_lapsed(self, who: int, host: _Host) -> None:
         """A right that ended with its lease, where the specification can say so only now."""
         if host.live_in_lines and not host.live and (host.process == "leaving" or host.table[1] != host.since):
             host.live_in_lines = False
-            self._line("LetGo", i=who)
+            self._emit_line("Release", i=who)
 
-    def _host_HearEpoch(self, record: Record, who: int, host: _Host) -> None:
-        host.epoch = self._epoch(record["epoch"])
+    def _host_RecvEpoch(self, record: Record, who: int, host: _Host) -> None:
+        host.epoch = self._map_epoch(record["epoch"])
         if host.process in {"running", "leaving"} and host.epoch > host.heard:
             host.heard = host.epoch
-            self._line("HearEpoch", i=who, e=host.epoch)
+            self._emit_line("RecvEpoch", i=who, e=host.epoch)
 
     def _host_Welcomed(self, record: Record, _who: int, host: _Host) -> None:
-        host.epoch = self._epoch(record["epoch"])
+        host.epoch = self._map_epoch(record["epoch"])
 
-    def _host_HearAnswer(self, record: Record, who: int, host: _Host) -> None:
+    def _host_RecvReply(self, record: Record, who: int, host: _Host) -> None:
         if not host.lease and record["ends_at"] > record["at"]:
             host.lease = True
             if host.process != "unborn":
                 host.live_in_lines = False
-                self._line("LeaseStarts", i=who)
+                self._emit_line("LeaseStarts", i=who)
 
     def _host_LeaseRunsOut(self, _record: Record, who: int, host: _Host) -> None:
         if host.lease:
             host.lease = False
             if host.process in {"running", "leaving"}:
-                self._line("LeaseRunsOut", i=who)
+                self._emit_line("LeaseRunsOut", i=who)
 
     def _host_Accept(self, record: Record, who: int, host: _Host) -> None:
-        for _, _, _, since, fence in self._spans(record["rights"]):
+        for _, _, _, since, fence in self._filter_spans(record["grants"]):
             if host.left_early:
                 raise NotProjectableError("a host takes a slot back that it had let go before its table moved it")
             host.live = host.live_in_lines = True
-            host.since, host.heard = since, self._epoch(record["epoch"])
-            self._line("Accept", i=who, n=self._since(since), f=self._fence(fence), e=host.heard)
+            host.since, host.heard = since, self._map_epoch(record["epoch"])
+            self._emit_line("Accept", i=who, n=self._map_since(since), f=self._map_fence(fence), e=host.heard)
 
-    def _host_LetGo(self, record: Record, who: int, host: _Host) -> None:
-        if not self._spans(record["slots"]) or not host.live:
+    def _host_Release(self, record: Record, who: int, host: _Host) -> None:
+        if not self._filter_spans(record["slots"]) or not host.live:
             return
         host.live = False
         if record["reason"] == "released":
             if host.process == "running" and host.table[1] == host.since:
                 host.process, host.left_early = "leaving", True
-                self._line("Leave", i=who)
+                self._emit_line("Leave", i=who)
             host.live_in_lines = False
-            self._line("LetGo", i=who)
+            self._emit_line("Release", i=who)
         elif not host.lease and (who not in self.over or who in self.members):
             # With its lease; that a lease may start and at once run out again is how the specification says this.
             host.live_in_lines = False
-            self._line("LeaseStarts", i=who)
-            self._line("LeaseRunsOut", i=who)
+            self._emit_line("LeaseStarts", i=who)
+            self._emit_line("LeaseRunsOut", i=who)
         else:
             self._end_lapsed(who, host)
 
     def _host_SendRenewal(self, record: Record, who: int, host: _Host) -> None:
-        if self._spans(record.get("retained", [])):
+        if self._filter_spans(record.get("retained", [])):
             raise NotProjectableError("a host retains actors of the slot, which is what RetainedActors models")
-        taken, dropped = self._spans(record["taken"]), self._spans(record["dropped"])
+        taken, dropped = self._filter_spans(record["taken"]), self._filter_spans(record["dropped"])
         host.holding = bool(taken) or (host.holding and not dropped and record["base_number"] != 0)
         if record["version"] and host.process != "unborn" and not host.holding and who not in self.over:
             version = self.versions.get(record["version"], UNKNOWN)
             if host.left_early and version != host.version:
                 raise NotProjectableError("a host that leaves lets go of a slot first, and installs a table later")
-            self._say("SaysReleased", i=who, v=version)
-        for _, _, _, since, fence in self._spans(record["requests"]):
+            self._emit("SaysReleased", i=who, v=version)
+        for _, _, _, since, fence in self._filter_spans(record["requests"]):
             if who not in self.over:
-                self._say("SaysRequest", i=who, n=self._since(since), f=self._fence(fence))
+                self._emit("SaysRequest", i=who, n=self._map_since(since), f=self._map_fence(fence))
 
-    def _host_SayFarewell(self, _record: Record, who: int, host: _Host) -> None:
-        self._born(who, host)
+    def _host_Deregister(self, _record: Record, who: int, host: _Host) -> None:
+        self._emit_start(who, host)
         self._end_lapsed(who, host)
         host.process, host.lease, host.turn = "stopped", False, 0
-        self._line("SayFarewell", i=who)
+        self._emit_line("Deregister", i=who)
 
     def _host_Crash(self, _record: Record, who: int, host: _Host) -> None:
         if host.process in {"running", "leaving"}:
-            self._line("Crash", i=who)
+            self._emit_line("Crash", i=who)
         host.process, host.lease, host.turn, host.live, host.live_in_lines = "crashed", False, 0, False, False
 
     # ---- turns and the store
 
     def _host_Admit(self, record: Record, who: int, host: _Host) -> None:
         """All turns under one right are one, which ends when the host admits one under another right."""
-        fence = self._fence(record["fence"])
-        if self._mine(record) and host.turn != fence:
+        fence = self._map_fence(record["fence"])
+        if self._is_own_slot(record) and host.turn != fence:
             if host.turn:
-                self._line("EndTurn", i=who)
+                self._emit_line("EndTurn", i=who)
             host.turn = fence
-            self._line("Admit", i=who, f=fence)
+            self._emit_line("Admit", i=who, f=fence)
 
     def _host_Effect(self, record: Record, who: int, _host: _Host) -> None:
         """Equal writes on their way are one in the specification."""
-        if self._mine(record):
+        if self._is_own_slot(record):
             self.writes.add((who, record["fence"]))
             self.passed.add((who, record["fence"]))
-            line = {"name": "Effect", "i": who, "f": self._fence(record["fence"])}
+            line = {"name": "Effect", "i": who, "f": self._map_fence(record["fence"])}
             if self.lines[-1:] != [line]:
                 self.lines.append(line)
 
@@ -474,10 +478,10 @@ class _Projection(Projection):
         Always add an access that has not passed the gate, so that TLC rejects the trace."""
         write = (who, record["fence"])
         is_first = record["actor"] == self.stored and write in self.writes - {self.accepted}
-        if self._mine(record) and (is_first or write not in self.passed):
+        if self._is_own_slot(record) and (is_first or write not in self.passed):
             self.writes.discard(write)
             if record["event"] == "StoreAccepts":
                 self.accepted = write
-            self._line(record["event"], i=who, f=self._fence(record["fence"]))
+            self._emit_line(record["event"], i=who, f=self._map_fence(record["fence"]))
 
-    _host_StoreRefuses = _host_StoreAccepts
+    _host_StoreRejects = _host_StoreAccepts

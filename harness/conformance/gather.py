@@ -18,13 +18,13 @@ PROJECTIONS_PER_RUN = 3
 
 
 @define
-class Gathered:
+class TraceSet:
     """Traces of several runs, and how many projections the specification has no words for, by reason."""
 
     runs: int = 0
     traces: list[Trace] = field(factory=list)
     left_out: Counter[str] = field(factory=Counter)
-    not_judged: int = 0
+    not_checked: int = 0
     """Projections beyond the number that was asked for."""
 
 
@@ -41,9 +41,9 @@ class Subject:
     run: Callable[[int], Recording]
     projections: Callable[[list[Record]], Iterable[Projection]]
 
-    def simulate(self, seeds: Iterable[int], count: int) -> Gathered:
+    def simulate(self, seeds: Iterable[int], count: int) -> TraceSet:
         """Simulate seeds, and project each run to traces. Raises AssertionError if the simulator finds a violation."""
-        found = Gathered()
+        found = TraceSet()
         for seed in seeds:
             recording = self.run(seed)
             if recording.violated:
@@ -51,13 +51,13 @@ class Subject:
             self.project(recording.records, f"seed {seed}", count, found)
         return found
 
-    def project(self, records: list[Record], label: str, count: int, into: Gathered) -> None:
+    def project(self, records: list[Record], label: str, count: int, into: TraceSet) -> None:
         """Project one run to `count` traces of one specification, or to fewer if there are no more."""
         into.runs += 1
         wanted = len(into.traces) + count
         for projection in self.projections(records):
             if len(into.traces) == wanted:
-                into.not_judged += 1
+                into.not_checked += 1
                 continue
             try:
                 trace = projection(label)
@@ -68,34 +68,38 @@ class Subject:
                 into.traces.append(trace)
 
 
-def _slots(records: list[Record]) -> Iterable[Projection]:
+def _project_slots(records: list[Record]) -> Iterable[Projection]:
     for record in records:
         if record["event"] == "CreateNamespace" and record["policy"] == Policy.EXCLUSIVE.value:
             namespace = record["namespace"]
-            for slot in exclusive.projections(records, namespace):
+            for slot in exclusive.list_projections(records, namespace):
                 yield partial(exclusive.project, records, namespace, *slot)
 
 
-def _incarnations(records: list[Record]) -> Iterable[Projection]:
-    return (partial(leases.project, records, who) for who in leases.incarnations(records))
+def _project_incarnations(records: list[Record]) -> Iterable[Projection]:
+    return (partial(leases.project, records, who) for who in leases.list_incarnations(records))
 
 
 SUBJECTS: dict[str, Subject] = {
-    "ExclusiveHandoff": Subject(specs.EXCLUSIVE, runs.exclusive, _slots),
-    "Leases": Subject(specs.LEASES, runs.leases, _incarnations),
+    "ExclusiveHandoff": Subject(specs.EXCLUSIVE, runs.record_exclusive, _project_slots),
+    "Leases": Subject(specs.LEASES, runs.record_leases, _project_incarnations),
     "Membership": Subject(
-        specs.MEMBERSHIP, runs.membership, lambda records: [partial(membership.project, records, clients.NAMESPACE)]
+        specs.MEMBERSHIP,
+        runs.record_membership,
+        lambda records: [partial(membership.project, records, clients.NAMESPACE)],
     ),
     "EventualDissemination": Subject(
-        specs.EVENTUAL, runs.eventual, lambda records: [partial(eventual.project, records)]
+        specs.EVENTUAL, runs.record_eventual, lambda records: [partial(eventual.project, records)]
     ),
-    "BarrierDissemination": Subject(specs.BARRIER, runs.barrier, lambda records: [partial(barrier.project, records)]),
-    "RaftMembership": Subject(specs.RAFT, runs.raft, lambda records: [partial(raft.project, records)]),
+    "BarrierDissemination": Subject(
+        specs.BARRIER, runs.record_barrier, lambda records: [partial(barrier.project, records)]
+    ),
+    "RaftMembership": Subject(specs.RAFT, runs.record_raft, lambda records: [partial(raft.project, records)]),
 }
 OF_PROCESSES = ("ExclusiveHandoff",)
 """Of these real processes give traces too. The others need true time, sidecars, clients of the log, another policy."""
 
 
-def counts(traces: Sequence[Trace]) -> Counter[str]:
+def count_actions(traces: Sequence[Trace]) -> Counter[str]:
     """How often each action is in the traces."""
     return Counter(line["name"] for trace in traces for line in trace.lines)

@@ -17,10 +17,10 @@ UNIT = 100
 PPM_OF_A_PART = 1_000_000 // UNIT
 
 
-def incarnations(records: list[Record]) -> list[int]:
+def list_incarnations(records: list[Record]) -> list[int]:
     """Incarnations that were welcomed, those first of which there is the most to tell."""
     weight: dict[int, int] = {}
-    worth = {"Welcomed": 1, "Gone": 60, "HearAnswer": 1, "Effect": 1, "Cancel": 10, "HearFarewell": 10}
+    worth = {"Welcomed": 1, "Gone": 60, "RecvReply": 1, "Effect": 1, "Cancel": 10, "RecvDeregistration": 10}
     for record in records:
         who = record.get("incarnation")
         if isinstance(who, int) and (who in weight or record["event"] == "Welcomed"):
@@ -57,7 +57,7 @@ class _Projection(Projection):
     """Actor type, slot and fence of the turn that is followed."""
     answered: bool = False
     """No turn has been followed since the last answer."""
-    farewells: set[int] = Factory(set)
+    deregistrations: set[int] = Factory(set)
     tombstone_removed: bool = False
     ended: bool = False
 
@@ -70,7 +70,7 @@ class _Projection(Projection):
                     self.leaders[record["epoch"]] = len(self.leaders) + 1
                     self.starts.append(start)
                     self.rates.append(rate)
-                elif self._by_host(record):
+                elif self._is_by_host(record):
                     self.host_start, self.host_rate = start, rate
         self._place_removal()
 
@@ -94,12 +94,12 @@ class _Projection(Projection):
             if begun is not None:
                 self.removal_at, self.removal_by = begun, self.records[begun]["epoch"]
         else:
-            between = [each for at, each in later if at < seen and self._is(each, "SendAnswer", epoch)]
+            between = [each for at, each in later if at < seen and self._is(each, "SendReply", epoch)]
             if any(each["incarnation"] == self.who for each in between):
                 raise NotProjectableError("a deposed leader answered after a removal that it saw still later")
             self.removal_at, self.removal_by = commit, epoch
 
-    def _by_host(self, record: Record) -> bool:
+    def _is_by_host(self, record: Record) -> bool:
         return record.get("incarnation") == self.who and str(record["process"]).startswith("host")
 
     @staticmethod
@@ -108,11 +108,11 @@ class _Projection(Projection):
 
     # ---- lines
 
-    def _line_at(self, record: Record, name: str, **fields: Any) -> None:
+    def _emit_line_at(self, record: Record, name: str, **fields: Any) -> None:
         if record["at"] > self.last_at:
-            self._line("Tick", n=record["at"] - self.last_at)
+            self._emit_line("Tick", n=record["at"] - self.last_at)
             self.last_at = record["at"]
-        self._line(name, **fields)
+        self._emit_line(name, **fields)
 
     def take(self, at: int, record: Record) -> None:
         """Turn one record into lines."""
@@ -122,59 +122,59 @@ class _Projection(Projection):
             number, state = self.rounds.get(leader, (0, ""))
             if state == "proposed":
                 self.rounds[leader] = (number, "confirmed")
-                self._line_at(record, "ConfirmRound", r=leader)
+                self._emit_line_at(record, "ConfirmRound", r=leader)
         elif "namespace" in record and "index" not in record and record["process"].startswith("replica"):
-            self.tell("leader", record, self.leaders[record["epoch"]])
-        elif self._by_host(record) and not self.ended:
-            self.tell("host", record, at)
+            self.dispatch("leader", record, self.leaders[record["epoch"]])
+        elif self._is_by_host(record) and not self.ended:
+            self.dispatch("host", record, at)
         if at == self.removal_at:
-            self._line_at(record, "CommitRemoval", r=self.leaders[self.removal_by])
+            self._emit_line_at(record, "CommitRemoval", r=self.leaders[self.removal_by])
 
     # ---- the host
 
     def _host_SendRenewal(self, record: Record, _at: int) -> None:
-        self._line_at(record, "SendRenewal", k=record["number"], now=record["now_ms"])
+        self._emit_line_at(record, "SendRenewal", k=record["number"], now=record["now_ms"])
 
-    def _host_HearAnswer(self, record: Record, _at: int) -> None:
+    def _host_RecvReply(self, record: Record, _at: int) -> None:
         self.answered = True
-        self._line_at(record, "HearAnswer", k=record["number"], b=record["base_ms"], now=record["now_ms"])
+        self._emit_line_at(record, "RecvReply", k=record["number"], b=record["base_ms"], now=record["now_ms"])
 
     def _host_Admit(self, record: Record, at: int) -> None:
         """One turn at a time is followed: the first after an answer that has an effect, and each that is cancelled."""
-        key = self._right(record)
+        key = self._grant(record)
         end = self._end_of(key, at) if self.following is None else ""
         if end == "Cancel" or (end == "Effect" and self.answered):
             self.following, self.answered = key, False
-            self._line_at(record, "Admit", now=record["now_ms"])
+            self._emit_line_at(record, "Admit", now=record["now_ms"])
 
     def _end_of(self, key: tuple[str, int, int], at: int) -> str:
         for record in self.records[at + 1 :]:
             if record.get("incarnation") == self.who:
-                if record["event"] in {"Crash", "SayFarewell", "LetGo", "Cancel"}:
+                if record["event"] in {"Crash", "Deregister", "Release", "Cancel"}:
                     return str(record["event"])
-                if record["event"] == "Effect" and self._right(record) == key:
+                if record["event"] == "Effect" and self._grant(record) == key:
                     return "Effect"
         return ""
 
     @staticmethod
-    def _right(record: Record) -> tuple[str, int, int]:
+    def _grant(record: Record) -> tuple[str, int, int]:
         return record["actor_type"], record["slot"], record["fence"]
 
     def _host_Effect(self, record: Record, _at: int) -> None:
-        if self.following == self._right(record):
+        if self.following == self._grant(record):
             self.following = None
-            self._line_at(record, "Effect", now=record["now_ms"])
-            self._line_at(record, "EndTurn")
+            self._emit_line_at(record, "Effect", now=record["now_ms"])
+            self._emit_line_at(record, "EndTurn")
 
     def _host_Cancel(self, record: Record, _at: int) -> None:
         if self.following is not None:
             self.following = None
-            self._line_at(record, "Cancel", now=record["now_ms"])
-            self._line_at(record, "EndTurn")
+            self._emit_line_at(record, "Cancel", now=record["now_ms"])
+            self._emit_line_at(record, "EndTurn")
 
-    def _host_SayFarewell(self, record: Record, _at: int) -> None:
+    def _host_Deregister(self, record: Record, _at: int) -> None:
         self.ended = True
-        self._line_at(record, "SayFarewell")
+        self._emit_line_at(record, "Deregister")
 
     def _host_Crash(self, _record: Record, _at: int) -> None:
         self.ended = True
@@ -182,36 +182,36 @@ class _Projection(Projection):
     # ---- leaders
 
     def _leader_NewLeader(self, record: Record, leader: int) -> None:
-        self._line_at(record, "StartEpoch", r=leader, e=leader, now=record["now_ms"])
+        self._emit_line_at(record, "StartEpoch", r=leader, e=leader, now=record["now_ms"])
 
     def _leader_ProposeRound(self, record: Record, leader: int) -> None:
         for who, number in record["items"]:
             if who == self.who:
                 if leader in self.rounds:
-                    self._line_at(record, "EndRound", r=leader)
+                    self._emit_line_at(record, "EndRound", r=leader)
                 self.rounds[leader] = (record["round"], "proposed")
-                self._line_at(record, "ProposeRound", r=leader, k=number)
+                self._emit_line_at(record, "ProposeRound", r=leader, k=number)
 
-    def _leader_SendAnswer(self, record: Record, leader: int) -> None:
+    def _leader_SendReply(self, record: Record, leader: int) -> None:
         if record["incarnation"] == self.who:
-            self._line_at(record, "SendAnswer", r=leader, k=record["number"], now=record["now_ms"])
+            self._emit_line_at(record, "SendReply", r=leader, k=record["number"], now=record["now_ms"])
 
     def _leader_EndRound(self, record: Record, leader: int) -> None:
         if self.rounds.get(leader, (0, ""))[0] == record["round"]:
             del self.rounds[leader]
-            self._line_at(record, "EndRound", r=leader)
+            self._emit_line_at(record, "EndRound", r=leader)
 
     def _leader_StepDown(self, record: Record, leader: int) -> None:
         self.rounds.pop(leader, None)
-        self._line_at(record, "StepDown", r=leader)
+        self._emit_line_at(record, "StepDown", r=leader)
 
-    def _leader_HearFarewell(self, record: Record, leader: int) -> None:
-        if record["incarnation"] == self.who and leader not in self.farewells:
-            self.farewells.add(leader)
-            self._line_at(record, "HearFarewell", r=leader)
+    def _leader_RecvDeregistration(self, record: Record, leader: int) -> None:
+        if record["incarnation"] == self.who and leader not in self.deregistrations:
+            self.deregistrations.add(leader)
+            self._emit_line_at(record, "RecvDeregistration", r=leader)
 
     def _leader_Gone(self, record: Record, leader: int) -> None:
         if record["incarnation"] == self.who:
             action = "SaysGone" if self.tombstone_removed else "RemoveTombstone"
-            self._line_at(record, action, r=leader, now=record["now_ms"])
+            self._emit_line_at(record, action, r=leader, now=record["now_ms"])
             self.tombstone_removed = True

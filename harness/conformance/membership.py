@@ -24,7 +24,7 @@ def project(records: list[Record], namespace: str, label: str) -> Trace:
     for record in records:
         if len(view.lines) >= LINES_MAX:
             break
-        view.tell("take", record)
+        view.dispatch("take", record)
     kept = {
         "commands": view.commands,
         "sessions": view.sessions,
@@ -55,12 +55,12 @@ class _Projection(Projection):
     sessions: int = 0
     generation: int = 0
     version: Version = Factory(Version)
-    floor: int = 0
+    watermark: int = 0
     """The counter of the version at which the present generation began, less what it counts on from."""
 
-    def _table(self, version: Version, members: dict[str, int]) -> Line:
+    def _describe_table(self, version: Version, members: dict[str, int]) -> Line:
         numbers = [self.joined_in.get(members[name], UNKNOWN) if name in members else 0 for name in HOSTS]
-        return {"g": version.generation + 1, "v": version.counter - self.floor, "m": numbers}
+        return {"g": version.generation + 1, "v": version.counter - self.watermark, "m": numbers}
 
     # ---- clients
 
@@ -68,26 +68,26 @@ class _Projection(Projection):
         if record["command"] == "CommitBatch":
             self.sessions = max(self.sessions, record["session"])
             self.numbers[record["session"], record["sequence"]] = len(self.commands)
-            self._line("Call", c=len(self.commands))
+            self._emit_line("Call", c=len(self.commands))
             self.commands.append([record["session"], record["sequence"], [], []])
 
-    def _take_Answer(self, record: Record) -> None:
+    def _take_Reply(self, record: Record) -> None:
         number = self.numbers.get((record["session"], record["sequence"]))
         if number is not None:
-            self._line("Answer", c=number)
+            self._emit_line("Reply", c=number)
 
     def _take_ReadCall(self, record: Record) -> None:
         self.reads[record["read"]] = len(self.reads)
         self.open.add(record["read"])
-        self._line("ReadCall", r=self.reads[record["read"]])
+        self._emit_line("ReadCall", r=self.reads[record["read"]])
 
-    def _take_ReadAnswer(self, record: Record) -> None:
+    def _take_ReadReply(self, record: Record) -> None:
         if record["read"] in self.open:
-            table = self._table(Version.from_wire(record["version"]), dict(record["members"]))
+            table = self._describe_table(Version.from_wire(record["version"]), dict(record["members"]))
             applied, expired = (
                 sum(index <= record["applied_index"] for index in each) for each in (self.applied, self.expired)
             )
-            self._line("ReadAnswer", r=self.reads[record["read"]], **table, a=applied, x=expired)
+            self._emit_line("ReadReply", r=self.reads[record["read"]], **table, a=applied, x=expired)
 
     # ---- the log
 
@@ -105,21 +105,21 @@ class _Projection(Projection):
             self.joined_in.setdefault(incarnation, self.issued)
         self.members, self.version = members, Version.from_wire(record["version"])
         self.applied.append(record["index"])
-        self._line("Apply", c=number, **self._state())
+        self._emit_line("Apply", c=number, **self._describe_state())
 
-    def _state(self) -> Line:
+    def _describe_state(self) -> Line:
         counts = {"a": len(self.applied), "x": len(self.expired), "n": self.issued}
-        return {**self._table(self.version, self.members), **counts}
+        return {**self._describe_table(self.version, self.members), **counts}
 
     def _take_Expire(self, record: Record) -> None:
         self.sessions = max(self.sessions, record["session"])
         self.expired.append(record["index"])
-        self._line("Expire", s=record["session"])
+        self._emit_line("Expire", s=record["session"])
 
     def _take_Restore(self, record: Record) -> None:
         """All versions begin anew, and reads have to be called again."""
-        count, self.generation = self.version.counter - self.floor, record["generation"]
+        count, self.generation = self.version.counter - self.watermark, record["generation"]
         self.version = Version(self.generation, 1)
-        self.floor = 1 - count
+        self.watermark = 1 - count
         self.open.clear()
-        self._line("Restore", **self._state())
+        self._emit_line("Restore", **self._describe_state())

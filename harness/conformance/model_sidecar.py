@@ -41,15 +41,15 @@ class ModelSidecar(ModernSidecar):
         told: Fields = {"host": self.spec.name, "attempt": self.attempt, **fields}
         self.trace(event, told)
 
-    def _ordered(self, order: Order, now: float) -> list[Effect]:  # noqa: ARG002
-        obeyed = self._obey(order)
+    def _on_order(self, order: Order, now: float) -> list[Effect]:  # noqa: ARG002
+        obeyed = self._apply_order(order)
         members = sorted(self.tables.host_names) if self.tables is not None else []
         has = {"locked": self.is_locked, "installed": self.table_version, "members": members}
         self.tell("TakeOrder", operation=order.operation, version=order.version, **has)
         report = Report(order.operation.upper(), self.spec.namespace, self.spec.app_id, version=order.version)
         return [Send(report)] if obeyed else []
 
-    def _obey(self, order: Order) -> bool:
+    def _apply_order(self, order: Order) -> bool:
         """Carry an order out; False if it is ignored."""
         version = order.version
         if order.operation == "lock":

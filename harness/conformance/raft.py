@@ -31,12 +31,12 @@ def project(records: list[Record], label: str) -> Trace:
             break
         who = REPLICAS.get(record["process"])
         if who is not None:
-            view.tell("take", record, who, view.books.setdefault(who, _Books()))
+            view.dispatch("take", record, who, view.state.setdefault(who, _ReplicaState()))
     return Trace(label, tuple(view.lines), {"reads": view.reads})
 
 
 @define
-class _Books:
+class _ReplicaState:
     """One replica, as the trace describes it so far."""
 
     term: int = 0
@@ -52,107 +52,107 @@ class _Books:
 
 @define
 class _Projection(Projection):
-    books: dict[str, _Books] = Factory(dict)
+    state: dict[str, _ReplicaState] = Factory(dict)
     entries: dict[tuple[int, int, str], str] = Factory(dict)
     """What each entry is: by index, term and content."""
     reads: list[str] = Factory(list)
 
     # ---- now, or when the term that came before it is durable
 
-    def _take_SetTerm(self, record: Record, who: str, books: _Books) -> None:
-        books.holds = True
-        self._hold(record, who, books)
+    def _take_SetTerm(self, record: Record, who: str, state: _ReplicaState) -> None:
+        state.holds = True
+        self._hold(record, who, state)
 
-    def _hold(self, record: Record, who: str, books: _Books) -> None:
-        if books.holds:
-            books.held.append(record)
+    def _hold(self, record: Record, who: str, state: _ReplicaState) -> None:
+        if state.holds:
+            state.held.append(record)
         else:
-            self.tell("on", record, who, books)
+            self.dispatch("on", record, who, state)
 
     _take_AddEntry = _take_ApplyEntry = _hold
 
-    def _take_Sync(self, _record: Record, who: str, books: _Books) -> None:
+    def _take_Sync(self, _record: Record, who: str, state: _ReplicaState) -> None:
         """All that is in the journal is durable now."""
-        held, books.held, books.holds = books.held, [], False
+        held, state.held, state.holds = state.held, [], False
         for record in held:
-            self.tell("on", record, who, books)
-        if books.log != books.synced:
-            books.synced = list(books.log)
-            self._line("Sync", r=who, n=len(books.log))
+            self.dispatch("on", record, who, state)
+        if state.log != state.synced:
+            state.synced = list(state.log)
+            self._emit_line("Sync", r=who, n=len(state.log))
 
-    def _on_SetTerm(self, record: Record, who: str, books: _Books) -> None:
-        term, vote = record["term"], self._voted(record)
-        if (term, vote) == (books.term, books.vote):
+    def _on_SetTerm(self, record: Record, who: str, state: _ReplicaState) -> None:
+        term, vote = record["term"], self._get_vote(record)
+        if (term, vote) == (state.term, state.vote):
             return
         if vote == who:
-            books.role = "candidate"
-            self._line("Timeout", r=who, e=term)
+            state.role = "candidate"
+            self._emit_line("Timeout", r=who, e=term)
         elif vote is not None:
-            books.role = "follower"
-            self._line("GrantVote", r=who, c=vote, e=term)
+            state.role = "follower"
+            self._emit_line("GrantVote", r=who, c=vote, e=term)
         else:
-            books.role = "follower"
-            self._line("RefuseVote", r=who, e=term)
-        books.term, books.vote = term, vote
+            state.role = "follower"
+            self._emit_line("RejectVote", r=who, e=term)
+        state.term, state.vote = term, vote
 
-    def _voted(self, record: Record) -> str | None:
+    def _get_vote(self, record: Record) -> str | None:
         return None if record["vote"] is None else REPLICAS[f"replica {record['vote']}"]
 
-    def _on_AddEntry(self, record: Record, who: str, books: _Books) -> None:
+    def _on_AddEntry(self, record: Record, who: str, state: _ReplicaState) -> None:
         number, term = record["entry_index"] - NOTHING, record["term"]
         entry = (record["entry_index"], term, record["entry"])
-        if record["leads"] and books.role != "leader":
-            books.role = "leader"
+        if record["leads"] and state.role != "leader":
+            state.role = "leader"
             self.entries[entry] = FIRST_OF_LEADER
-            books.log.append((term, FIRST_OF_LEADER))
-            self._line("BecomeLeader", r=who, e=term, n=number)
+            state.log.append((term, FIRST_OF_LEADER))
+            self._emit_line("BecomeLeader", r=who, e=term, n=number)
         elif record["leads"]:
             read = f"d{len(self.reads) + 1}"
             self.reads.append(read)
             self.entries[entry] = read
-            books.log.append((term, read))
-            self._line("ReadCall", w=read)
-            self._line("AppendBarrier", r=who, e=term, n=number, w=read)
+            state.log.append((term, read))
+            self._emit_line("ReadCall", w=read)
+            self._emit_line("AppendBarrier", r=who, e=term, n=number, w=read)
         else:
             what = self.entries.get(entry, UNKNOWN)
-            books.role = "follower"
-            books.log[number - 1 :] = [(term, what)]
-            self._line("RecvAppend", r=who, e=books.term, n=number, t=term, w=what)
+            state.role = "follower"
+            state.log[number - 1 :] = [(term, what)]
+            self._emit_line("RecvAppend", r=who, e=state.term, n=number, t=term, w=what)
 
-    def _on_ApplyEntry(self, record: Record, who: str, books: _Books) -> None:
+    def _on_ApplyEntry(self, record: Record, who: str, state: _ReplicaState) -> None:
         index = record["entry_index"]
         number = index - NOTHING
-        term = books.log[number - 1][0] if 0 < number <= len(books.log) else 0
-        books.applied = number
-        self._line("Apply", r=who, n=number, w=self.entries.get((index, term, record["entry"]), UNKNOWN))
+        term = state.log[number - 1][0] if 0 < number <= len(state.log) else 0
+        state.applied = number
+        self._emit_line("Apply", r=who, n=number, w=self.entries.get((index, term, record["entry"]), UNKNOWN))
 
     # ---- messages to others
 
-    def _take_Acknowledge(self, record: Record, who: str, _books: _Books) -> None:
+    def _take_Acknowledge(self, record: Record, who: str, _states: _ReplicaState) -> None:
         if record["entry_index"] > NOTHING:
-            self._line("Confirms", r=who, e=record["term"], n=record["entry_index"] - NOTHING)
+            self._emit_line("Confirms", r=who, e=record["term"], n=record["entry_index"] - NOTHING)
 
-    def _take_Committed(self, record: Record, who: str, books: _Books) -> None:
+    def _take_Committed(self, record: Record, who: str, state: _ReplicaState) -> None:
         number = record["entry_index"] - NOTHING
-        read = books.log[number - 1][1] if 0 < number <= len(books.log) else UNKNOWN
+        read = state.log[number - 1][1] if 0 < number <= len(state.log) else UNKNOWN
         if read != FIRST_OF_LEADER:
-            self._line("ReadAnswer", r=who, w=read)
+            self._emit_line("ReadReply", r=who, w=read)
 
     # ---- crashes
 
-    def _take_StartReplica(self, record: Record, who: str, books: _Books) -> None:
+    def _take_StartReplica(self, record: Record, who: str, state: _ReplicaState) -> None:
         """A replica starts on what its disk kept, which shows how its last process ended."""
         kept = [(entry[1], self.entries.get(tuple(entry), UNKNOWN)) for entry in record["entries"][NOTHING:]]
-        has = record["term"], self._voted(record), kept
-        if has != (books.term, books.vote, books.synced):
+        has = record["term"], self._get_vote(record), kept
+        if has != (state.term, state.vote, state.synced):
             # The last write was on the disk though its sync had not returned.
-            self._take_Sync(record, who, books)
-        books.held, books.holds = [], False
-        if books.log != books.synced:
-            books.log = list(books.synced)
-            self._line("LosePower", r=who, n=len(books.log))
-        elif books.role != "follower" or books.applied:
-            self._line("Kill", r=who)
-        if has != (books.term, books.vote, books.log):
+            self._take_Sync(record, who, state)
+        state.held, state.holds = [], False
+        if state.log != state.synced:
+            state.log = list(state.synced)
+            self._emit_line("LosePower", r=who, n=len(state.log))
+        elif state.role != "follower" or state.applied:
+            self._emit_line("Kill", r=who)
+        if has != (state.term, state.vote, state.log):
             raise NotProjectableError("a replica starts with something else than it had before a sync or after it")
-        books.role, books.applied = "follower", 0
+        state.role, state.applied = "follower", 0

@@ -10,16 +10,16 @@ from unittest.mock import patch
 
 from attrs import evolve
 
-from callboard.consensus.interface import Applied, QueueFull
+from callboard.consensus.interface import ApplyResult, QueueFull
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host import HostProtocol
 from callboard.core.state import membership as replicated
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
-from harness.conformance.clients import clients
+from harness.conformance.clients import run_clients
 from harness.conformance.simulation import Recording, TracedWorld, record
-from harness.simulation.plan import Fault, Kinds, Plan, draw_faults
+from harness.simulation.plan import Fault, Kinds, Plan, generate_faults
 from harness.simulation.world import ReplicaProcess
 
 RATE_ERROR_PPM = 50_000
@@ -70,12 +70,12 @@ RAFT: Kinds = {
 }
 
 
-def exclusive(seed: int) -> Recording:
+def record_exclusive(seed: int) -> Recording:
     """Three hosts whose slots change hands every second."""
     return _record_exclusive(_plan_exclusive(seed, 4000))
 
 
-def leases(seed: int) -> Recording:
+def record_leases(seed: int) -> Recording:
     """The same for half as long, with turns that outlast leases."""
     return _record_exclusive(evolve(_plan_exclusive(seed, 1500), long_percent=60, long_ms=1500))
 
@@ -84,13 +84,13 @@ def _record_exclusive(plan: Plan) -> Recording:
     """In a quarter of the runs hosts retain no actors: then moves of slots cut accesses to the store off."""
     if plan.seed % 4 != 2:
         return record(plan)
-    with patch.object(NativeHost, "_retains", return_value=False):
+    with patch.object(HostProtocol, "_retains", return_value=False):
         return record(plan)
 
 
 def _plan_exclusive(seed: int, until_ms: int) -> Plan:
     random = Random(f"exclusive {seed}")
-    faults = draw_faults(random, EXCLUSIVE, (4, 10), until_ms)
+    faults = generate_faults(random, EXCLUSIVE, (4, 10), until_ms)
     if seed % 4 == 1:  # all hosts are cordoned, and one of them is removed: nobody owns its slots for a while
         faults += [*(Fault(100 + host, "mark", host, for_ms=1900) for host in range(3)), Fault(700, "remove")]
     if seed % 4 == 2:  # hosts leave or die while accesses of theirs are on the way to a slow store
@@ -116,11 +116,11 @@ def _plan_exclusive(seed: int, until_ms: int) -> Plan:
     )
 
 
-def eventual(seed: int) -> Recording:
+def record_eventual(seed: int) -> Recording:
     """Three hosts that serve without contact."""
     plan = Plan(
         seed=seed,
-        faults=draw_faults(Random(f"eventual {seed}"), EVENTUAL, (4, 10), 5000),
+        faults=generate_faults(Random(f"eventual {seed}"), EVENTUAL, (4, 10), 5000),
         duration_ms=6000,
         policy=Policy.EVENTUAL,
         hosts=3,
@@ -133,49 +133,49 @@ def eventual(seed: int) -> Recording:
     return record(plan)
 
 
-def barrier(seed: int) -> Recording:
+def record_barrier(seed: int) -> Recording:
     """Three sidecars, and no native hosts."""
     random = Random(f"barrier {seed}")
     plan = Plan(
         seed=seed,
-        faults=draw_faults(random, BARRIER, (3, 9), 8000),
+        faults=generate_faults(random, BARRIER, (3, 9), 8000),
         duration_ms=9000,
         hosts=0,
         sidecars=3,
         log=LogTimes(check_quorum=random.random() < 0.5),
     )
-    return record(plan, _refuses)
+    return record(plan, _inject_rejections)
 
 
-async def _refuses(world: TracedWorld, process: ReplicaProcess) -> None:
+async def _inject_rejections(world: TracedWorld, process: ReplicaProcess) -> None:
     """Now and then the log takes no command for a while, as if too many waited."""
     random = world.random(f"queue of {process.name} at {world.now_ns()}")
 
-    async def refuse(_command: bytes, *, timeout_ms: int) -> Applied:
+    async def reject(_command: bytes, *, timeout_ms: int) -> ApplyResult:
         raise QueueFull(f"nothing is taken for {timeout_ms} ms")
 
     while True:
         await asyncio.sleep(random.uniform(1, 4))
-        with patch.object(process.replica.engine, "propose", refuse):
+        with patch.object(process.replica.engine, "propose", reject):
             await asyncio.sleep(0.3)
 
 
-def membership(seed: int) -> Recording:
+def record_membership(seed: int) -> Recording:
     """Replicas that lose many answers, and no hosts: clients write to the log."""
     random = Random(f"membership {seed}")
     plan = Plan(
         seed=seed,
-        faults=draw_faults(random, MEMBERSHIP, (1, 4), 1500),
+        faults=generate_faults(random, MEMBERSHIP, (1, 4), 1500),
         duration_ms=1500,
         hosts=0,
-        log=LogTimes(check_quorum=random.random() < 0.5, answers_lost_percent=15),
+        log=LogTimes(check_quorum=random.random() < 0.5, replies_lost_percent=15),
     )
-    with _few_sessions():
-        return record(plan, clients)
+    with _limit_sessions():
+        return record(plan, run_clients)
 
 
 @contextmanager
-def _few_sessions() -> Iterator[None]:
+def _limit_sessions() -> Iterator[None]:
     before, replicated.SESSIONS_MAX = replicated.SESSIONS_MAX, SESSIONS_MAX
     try:
         yield
@@ -183,11 +183,11 @@ def _few_sessions() -> Iterator[None]:
         replicated.SESSIONS_MAX = before
 
 
-def raft(seed: int) -> Recording:
+def record_raft(seed: int) -> Recording:
     """Replicas with the embedded engine, no hosts and no snapshots. Leaders stay until somebody else is elected."""
     engine = CoreSettings(
         election_min_ms=200, election_max_ms=400, heartbeat_ms=50, fallback_ms=60_000, snapshot_entries=1_000_000
     )
-    faults = draw_faults(Random(f"raft {seed}"), RAFT, (2, 6), 900)
+    faults = generate_faults(Random(f"raft {seed}"), RAFT, (2, 6), 900)
     plan = Plan(seed=seed, faults=faults, duration_ms=2000, hosts=0, embedded=engine)
-    return record(plan, lambda world, process: clients(world, process, mean_ms=600, count=1))
+    return record(plan, lambda world, process: run_clients(world, process, mean_ms=600, count=1))

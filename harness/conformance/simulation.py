@@ -20,12 +20,12 @@ from callboard.system import System
 from callboard.testing.virtual_time import START_S, current_process
 from harness.checkers.history import Recorder
 from harness.conformance.model_sidecar import ModelSidecar
-from harness.conformance.tracelines import Record, once
+from harness.conformance.tracelines import Record, deduplicate_entries
 from harness.simulation.disk_faults import DiskFaults
 from harness.simulation.embedded import EmbeddedGroup
 from harness.simulation.faults import Faults
 from harness.simulation.hosts import HostProcess
-from harness.simulation.logs import captured
+from harness.simulation.logs import capture_logs
 from harness.simulation.perturbations import PerturbedLoop
 from harness.simulation.plan import Plan
 from harness.simulation.sidecars import SidecarProcess
@@ -46,8 +46,8 @@ class MillisecondLoop(PerturbedLoop):
     A little more is always over, so that no rounding error takes a clock back into the millisecond before.
     """
 
-    def _pass_time(self) -> None:
-        super()._pass_time()
+    def _advance_time(self) -> None:
+        super()._advance_time()
         whole_ms = math.ceil(self._now_s * 1000 - OVER_MS - 0.001)
         self._now_s = max(self._now_s, (whole_ms + OVER_MS) / 1000)
 
@@ -66,7 +66,7 @@ class _StoreNotes(Recorder):
             actor_type, _, actor_id = fields["actor"].partition("/")
             where = {"actor_type": actor_type, "slot": slot_of(actor_type, actor_id, self.slot_bits), "actor": actor_id}
             who = {"incarnation": fields["incarnation"], "fence": fields["fence"]}
-            self.told("StoreAccepts" if fields["accepted"] else "StoreRefuses", {**who, **where})
+            self.told("StoreAccepts" if fields["accepted"] else "StoreRejects", {**who, **where})
 
 
 @define(eq=False)
@@ -91,8 +91,8 @@ class TracedWorld(World):
         def write(event: str, fields: Fields) -> None:
             if current_process() is process:
                 clocks: Fields = {"clock_ms": self.loop.time() * 1000, "clock_rate": process.clock_rate}
-                if "gate_until_ms" in fields:
-                    ends_s = process._when_reads(int(str(fields["gate_until_ms"])) / 1000)  # noqa: SLF001
+                if "serve_until_ms" in fields:
+                    ends_s = process._to_true_time(int(str(fields["serve_until_ms"])) / 1000)  # noqa: SLF001
                     clocks["ends_at"] = math.ceil((ends_s - START_S) * 1000 - OVER_MS)
                 self._add(name, event, {**fields, **clocks})
 
@@ -102,8 +102,8 @@ class TracedWorld(World):
         at = (self.now_ns() - round(START_S * 1e9)) // 1_000_000
         self.records.append({"at": at, "process": name, "event": event, **fields})
 
-    def _system(self, node: str, life: int) -> System:
-        return evolve(super()._system(node, life), trace=self.sink)
+    def _make_system(self, node: str, life: int) -> System:
+        return evolve(super()._make_system(node, life), trace=self.sink)
 
     def _clock_rate(self, name: str) -> float:
         """Whole parts more or less than true time."""
@@ -120,7 +120,7 @@ class TracedWorld(World):
     def start_sidecar(self, name: str) -> None:
         """See `World`. Every sidecar acknowledges all messages, as the specification assumes."""
         random = self.random(f"{name} {self.now_ns()}")
-        process, protocol = self.sidecars.start(name, self.network.wire(name), random, ("T",), ModelSidecar)
+        process, protocol = self.sidecars.start(name, self.network.transport(name), random, ("T",), ModelSidecar)
         protocol.trace = process.call(self.sink, f"sidecar {name}")
 
     def kill_sidecar(self, process: SidecarProcess) -> None:
@@ -156,16 +156,18 @@ class Recording:
 
 def record(plan: Plan, program: Program | None = None) -> Recording:
     """Run the part of a plan that has faults."""
-    with captured(lambda *_: None, everything=False), asyncio.Runner(loop_factory=MillisecondLoop) as runner:
+    with capture_logs(lambda *_: None, everything=False), asyncio.Runner(loop_factory=MillisecondLoop) as runner:
         return runner.run(_run(plan, program))
 
 
 async def _run(plan: Plan, program: Program | None) -> Recording:
     world = TracedWorld(plan, program=program)
-    world.loop.set_exception_handler(lambda _loop, context: world.violate("NoUnexpectedErrors", f"{context}"))
+    world.loop.set_exception_handler(lambda _loop, context: world.report_violation("NoUnexpectedErrors", f"{context}"))
     world.start()
     await asyncio.sleep(START_WAIT_S)
     (DiskFaults(world) if plan.embedded else Faults(world)).schedule()
     await asyncio.wait([world.violation], timeout=plan.duration_ms / 1000)
     world.end()
-    return Recording(once(world.records), world.violation.result().name if world.violation.done() else "")
+    return Recording(
+        deduplicate_entries(world.records), world.violation.result().name if world.violation.done() else ""
+    )

@@ -15,15 +15,15 @@ HERE = Path(__file__).resolve().parent
 SPECIFICATIONS = HERE.parents[1] / "tla"
 
 
-def _lives(traces: Sequence[Trace]) -> dict[str, int]:
+def _number_lives(traces: Sequence[Trace]) -> dict[str, int]:
     """Incarnations are numbered so that all traces of a run share HostOf: life k of name n is k * Names + n."""
     names = max(trace.constants["names"] for trace in traces)
     lives = [life for trace in traces for _, life in trace.constants["lives"].values()]
     return {"Names": max(names, 1), "Numbers": max(names, 1) * (max(lives, default=0) + 1)}
 
 
-def _incarnations(line: Line, trace: Trace, traces: Sequence[Trace]) -> Line:
-    data = _lives(traces)
+def _renumber_incarnations(line: Line, trace: Trace, traces: Sequence[Trace]) -> Line:
+    data = _number_lives(traces)
 
     def number(who: int) -> int:
         name, life = trace.constants["lives"].get(who, (who, 0))
@@ -41,20 +41,20 @@ def _incarnations(line: Line, trace: Trace, traces: Sequence[Trace]) -> Line:
 
 EXCLUSIVE = TraceSpec(
     path=HERE / "TraceExclusiveHandoff.tla",
-    folder=SPECIFICATIONS / "handoff",
+    directory=SPECIFICATIONS / "handoff",
     constants=lambda _: (
         "Incarnations <- TraceIncarnations",
         "HostOf <- TraceHostOf",
         "Slots = {1}",
         "FirstMembers = {}",
     ),
-    invariants=("TurnsTypeOK", "SingleActivation", "PendingCoversRights"),
-    data=_lives,
-    encode=_incarnations,
+    invariants=("TurnsTypeOK", "SingleActivation", "PendingCoversGrants"),
+    data=_number_lives,
+    encode=_renumber_incarnations,
 )
 
 
-def _clocks(traces: Sequence[Trace]) -> dict[str, Any]:
+def _collect_clocks(traces: Sequence[Trace]) -> dict[str, Any]:
     leaders = max(len(trace.constants["clocks"]["rates"]) for trace in traces)
     return {"Epochs": leaders, "Clocks": [trace.constants["clocks"] for trace in traces]}
 
@@ -71,22 +71,22 @@ def _leases_constants(traces: Sequence[Trace]) -> tuple[str, ...]:
 
 LEASES = TraceSpec(
     path=HERE / "TraceLeases.tla",
-    folder=SPECIFICATIONS / "leases",
+    directory=SPECIFICATIONS / "leases",
     constants=_leases_constants,
-    invariants=("TypeOK", "GoneImpliesGateShut", "PromptTurnsEndInside"),
-    data=_clocks,
+    invariants=("TypeOK", "GoneImpliesLeaseExpired", "PromptTurnsEndInside"),
+    data=_collect_clocks,
 )
 """All traces of a run are of namespaces with the same times."""
 
 
-def _stories(traces: Sequence[Trace]) -> list[Mapping[str, Any]]:
+def _collect_constants(traces: Sequence[Trace]) -> list[Mapping[str, Any]]:
     """The constants of all traces, each once: changed traces share those of the trace that they were made of."""
     return list({id(trace.constants): trace.constants for trace in traces}.values())
 
 
-def _commands(traces: Sequence[Trace]) -> dict[str, Any]:
+def _collect_commands(traces: Sequence[Trace]) -> dict[str, Any]:
     """Commands, sessions and reads of all traces, numbered together."""
-    stories = _stories(traces)
+    stories = _collect_constants(traces)
     commands = [command for story in stories for command in story["commands"]]
     first = list(accumulate((story["sessions"] for story in stories), initial=0))
     return {
@@ -103,35 +103,35 @@ def _commands(traces: Sequence[Trace]) -> dict[str, Any]:
     }
 
 
-def _numbered(line: Line, trace: Trace, traces: Sequence[Trace]) -> Line:
-    before = list(takewhile(lambda story: story is not trace.constants, _stories(traces)))
-    commands, sessions = (sum(count) for count in _sizes(before))
+def _renumber(line: Line, trace: Trace, traces: Sequence[Trace]) -> Line:
+    before = list(takewhile(lambda story: story is not trace.constants, _collect_constants(traces)))
+    commands, sessions = (sum(count) for count in _compute_sizes(before))
     moves = {"c": 1 + commands, "r": 1, "s": sessions}
     return {key: value + moves[key] if key in moves else value for key, value in line.items()}
 
 
-def _sizes(stories: Sequence[Mapping[str, Any]]) -> tuple[list[int], list[int]]:
+def _compute_sizes(stories: Sequence[Mapping[str, Any]]) -> tuple[list[int], list[int]]:
     return [len(story["commands"]) for story in stories], [story["sessions"] for story in stories]
 
 
 MEMBERSHIP = TraceSpec(
     path=HERE / "TraceMembership.tla",
-    folder=SPECIFICATIONS / "membership",
+    directory=SPECIFICATIONS / "membership",
     constants=lambda _: (
         *("Hosts <- TraceHosts", "Sessions <- TraceSessions", "Commands <- TraceCommands", "Reads <- TraceReads"),
         *("SessionOf <- TraceSessionOf", "SeqOf <- TraceSeqOf", "BatchOf <- TraceBatchOf"),
         "Generations <- TraceGenerations",
     ),
     invariants=("TypeOK", "LinearizableMembership", "GenerationExact", "ApplyOnce"),
-    data=_commands,
+    data=_collect_commands,
     sources_max=12,
-    encode=_numbered,
+    encode=_renumber,
 )
 
 
 EVENTUAL = TraceSpec(
     path=HERE / "TraceEventualDissemination.tla",
-    folder=SPECIFICATIONS / "eventual",
+    directory=SPECIFICATIONS / "eventual",
     constants=lambda _: (
         *("Hosts <- TraceHosts", "Owner <- TraceOwner", "Keys = {0}"),
         *("Isolation = TRUE", "SnapshotsAnyTime = TRUE"),
@@ -143,7 +143,7 @@ EVENTUAL = TraceSpec(
 
 BARRIER = TraceSpec(
     path=HERE / "TraceBarrierDissemination.tla",
-    folder=SPECIFICATIONS / "barrier",
+    directory=SPECIFICATIONS / "barrier",
     constants=lambda _: (
         *("Hosts <- TraceHosts", "Owner <- TraceOwner", "Keys = {0, 1}"),
         *("LateOrders = FALSE", "TwoStepBatches = TRUE"),
@@ -155,7 +155,7 @@ BARRIER = TraceSpec(
 
 RAFT = TraceSpec(
     path=HERE / "TraceRaftMembership.tla",
-    folder=SPECIFICATIONS / "membership",
+    directory=SPECIFICATIONS / "membership",
     constants=lambda _: (
         *('Replicas = {"A", "B", "C"}', 'Nobody = "nobody"', "Hosts = {}", "Sessions = {}", "Commands = {}"),
         *("Reads <- TraceReads", "Epochs = {}", "Indices = {}", "Generations = {}", "AsTheEngine <- Engine"),

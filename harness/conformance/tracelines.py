@@ -35,10 +35,10 @@ class Projection:
 
     lines: list[Line] = field(init=False, factory=list)
 
-    def _line(self, name: str, **fields: Any) -> None:
+    def _emit_line(self, name: str, **fields: Any) -> None:
         self.lines.append({"name": name, **fields})
 
-    def tell(self, kind: str, record: Record, *more: Any) -> None:
+    def dispatch(self, kind: str, record: Record, *more: Any) -> None:
         """Call the method for a record, if there is one."""
         method = getattr(self, f"_{kind}_{record['event']}", None)
         if method is not None:
@@ -62,12 +62,12 @@ def read_files(paths: Iterable[Path]) -> list[Record]:
         for number, line in enumerate(text.splitlines(), start=1):
             found.append(_record(line, f"{path}:{number}"))
     found.sort(key=lambda record: record["at"])
-    _refuse_earlier_runs(found)
-    _refuse_virtual_time(found)
-    return _with_incarnations(once(found))
+    _reject_earlier_runs(found)
+    _reject_virtual_time(found)
+    return _add_incarnations(deduplicate_entries(found))
 
 
-def _refuse_earlier_runs(records: list[Record]) -> None:
+def _reject_earlier_runs(records: list[Record]) -> None:
     """A replica writes its old log into the file, but nobody writes what hosts and leaders did at that time."""
     first = next((record for record in records if record["event"] == "StartReplica"), None)
     if first is not None and len(first.get("entries", ())) > 1:
@@ -76,11 +76,11 @@ def _refuse_earlier_runs(records: list[Record]) -> None:
         )
 
 
-def _refuse_virtual_time(records: list[Record]) -> None:
+def _reject_virtual_time(records: list[Record]) -> None:
     """Leases end by `at`, which is real time: on virtual time a correct leader would seem to wait too briefly."""
     first_ms: dict[str, int] = {}
     for record in records:
-        if "gate_until_ms" in record:
+        if "serve_until_ms" in record:
             counted_ms = record["now_ms"] - first_ms.setdefault(record["process"], record["now_ms"])
             passed_ms = (record["at"] - records[0]["at"]) // 1_000_000
             if counted_ms > 2 * passed_ms + 100:
@@ -100,12 +100,12 @@ def _record(line: str, where: str) -> Record:
     if record["event"] == "Truncated":
         raise TraceError(f"{where}: the file reached its bound here; what came after is missing")
     record["at"] = record.pop("at_ns")
-    if "gate_until_ms" in record:
-        record["ends_at"] = record["at"] + (record["gate_until_ms"] - record["now_ms"]) * 1_000_000
+    if "serve_until_ms" in record:
+        record["ends_at"] = record["at"] + (record["serve_until_ms"] - record["now_ms"]) * 1_000_000
     return record
 
 
-def once(records: list[Record]) -> list[Record]:
+def deduplicate_entries(records: list[Record]) -> list[Record]:
     """Each entry of the log as the first replica applied it."""
     seen: set[tuple[Any, ...]] = set()
     kept = []
@@ -119,7 +119,7 @@ def once(records: list[Record]) -> list[Record]:
     return kept
 
 
-def _with_incarnations(records: list[Record]) -> list[Record]:
+def _add_incarnations(records: list[Record]) -> list[Record]:
     """Who killed a process knows its name only; its incarnation is the last that it was welcomed as."""
     last: dict[str, int] = {}
     for record in records:

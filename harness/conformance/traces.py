@@ -22,13 +22,13 @@ from rich.table import Table
 from rich.text import Text
 
 from harness.cluster.processes import ProcessError
-from harness.conformance.gather import OF_PROCESSES, PROJECTIONS_PER_RUN, SUBJECTS, Gathered, Subject, counts
+from harness.conformance.gather import OF_PROCESSES, PROJECTIONS_PER_RUN, SUBJECTS, Subject, TraceSet, count_actions
 from harness.conformance.tracelines import Record, TraceError, read_files
-from harness.demo.tour import Tour, tour_of
+from harness.demo.tour import Tour, run_tour
 from harness.modelcheck.cli import make_console
-from harness.modelcheck.modules import extended_text
+from harness.modelcheck.modules import read_extended_text
 from harness.modelcheck.tools import TlaError
-from harness.modelcheck.traces import Stuck, Trace, diagnose, judge
+from harness.modelcheck.traces import Mismatch, Trace, diagnose, validate_traces
 
 SIMULATION, PROCESSES = "simulation", "processes"
 _COPIES = "enabled only after Lose: what is repeated is one more copy of what was said"
@@ -46,7 +46,7 @@ NEVER: Mapping[str, Mapping[str, str]] = {
         "Heal": "nobody is cut off",
     },
     "RaftMembership": {
-        **dict.fromkeys(("Call", "Submit", "SubmitExpiry", "AppendSubmitted", "Answer"), _SERVICE),
+        **dict.fromkeys(("Call", "Submit", "SubmitExpiry", "AppendSubmitted", "Reply"), _SERVICE),
         **dict.fromkeys(("TakeBackup", "Restore"), _RESTORES),
     },
 }
@@ -66,13 +66,13 @@ class Result:
     """
 
     name: str
-    gathered: Gathered
+    gathered: TraceSet
     accepted: set[int]
     seconds: float
     states: int
     seen: Counter[str]
     zero: list[str]
-    stuck: list[tuple[Trace, Stuck]] = field(factory=list)
+    stuck: list[tuple[Trace, Mismatch]] = field(factory=list)
 
     @property
     def good(self) -> bool:
@@ -80,42 +80,42 @@ class Result:
         return len(self.accepted) == len(self.gathered.traces) and not self.zero
 
 
-def actions_of(subject: Subject) -> list[str]:
+def list_actions(subject: Subject) -> list[str]:
     """The actions of the specification that a trace is of, in the order of its modules."""
-    text = extended_text(subject.spec.path.read_text(encoding="utf-8"), subject.spec.folder)
+    text = read_extended_text(subject.spec.path.read_text(encoding="utf-8"), subject.spec.directory)
     found = _ACTION.findall(text) or _CALLED.findall(text[text.index("\nNext ==") : text.index("\nSpec ==")])
     return list(dict.fromkeys(found))
 
 
-def lines_taken(subject: Subject) -> list[str]:
+def list_known_lines(subject: Subject) -> list[str]:
     """The names of lines that the trace specification knows."""
     return _TAKEN.findall(subject.spec.path.read_text(encoding="utf-8"))
 
 
-def looks_of(subject: Subject) -> list[str]:
+def list_observations(subject: Subject) -> list[str]:
     """Lines that the trace specification takes without a step: they only look."""
-    return [each for each in dict.fromkeys(lines_taken(subject)) if each not in actions_of(subject)]
+    return [each for each in dict.fromkeys(list_known_lines(subject)) if each not in list_actions(subject)]
 
 
-def run(name: str, gathered: Gathered, *, whole: bool = True) -> Result:
+def run(name: str, gathered: TraceSet, *, whole: bool = True) -> Result:
     """Judge what was gathered for one specification. `whole`: each action has to be seen, or to have a reason.
 
     Raises:
         TlaError: TLC came to no result.
     """
     subject = SUBJECTS[name]
-    judgement = judge(subject.spec, gathered.traces)
-    seen = counts([trace for at, trace in enumerate(gathered.traces) if at in judgement.accepted])
-    names = [*actions_of(subject), *looks_of(subject)]
-    zero = zeros(names, seen, NEVER.get(name, {})) if whole else []
-    result = Result(name, gathered, judgement.accepted, judgement.seconds, judgement.states, seen, zero)
-    rejected = [trace for at, trace in enumerate(gathered.traces) if at not in judgement.accepted]
+    validation = validate_traces(subject.spec, gathered.traces)
+    seen = count_actions([trace for at, trace in enumerate(gathered.traces) if at in validation.accepted])
+    names = [*list_actions(subject), *list_observations(subject)]
+    zero = check_coverage(names, seen, NEVER.get(name, {})) if whole else []
+    result = Result(name, gathered, validation.accepted, validation.seconds, validation.states, seen, zero)
+    rejected = [trace for at, trace in enumerate(gathered.traces) if at not in validation.accepted]
     for trace in rejected[:EXPLAINED_MAX]:
         result.stuck.append((trace, diagnose(subject.spec, trace)))
     return result
 
 
-def zeros(actions: Sequence[str], seen: Mapping[str, int], excused: Mapping[str, str]) -> list[str]:
+def check_coverage(actions: Sequence[str], seen: Mapping[str, int], excused: Mapping[str, str]) -> list[str]:
     """What is wrong with the actions that no trace has, and with the reasons."""
     return [
         *(f"no trace has {each}" for each in actions if not seen.get(each) and each not in excused),
@@ -132,13 +132,13 @@ def print_result(result: Result, console: Console) -> None:
     )
     subject = SUBJECTS[result.name]
     table = Table("action", "seen", "remark", title=title, title_justify="left")
-    for action in dict.fromkeys([*actions_of(subject), *looks_of(subject), *sorted(result.seen)]):
+    for action in dict.fromkeys([*list_actions(subject), *list_observations(subject), *sorted(result.seen)]):
         table.add_row(action, str(result.seen[action]), Text(NEVER.get(result.name, {}).get(action, "")))
     console.print(table)
     for reason, count in gathered.left_out.items():
         console.print(f"left out {count} times: {reason}", markup=False)
-    if gathered.not_judged:
-        console.print(f"not judged: {gathered.not_judged} further traces of these runs; see --slots", markup=False)
+    if gathered.not_checked:
+        console.print(f"not judged: {gathered.not_checked} further traces of these runs; see --slots", markup=False)
     for problem in result.zero:
         console.print(f"{result.name}: {problem}", markup=False)
     if result.zero:
@@ -147,19 +147,19 @@ def print_result(result: Result, console: Console) -> None:
         print_stuck(subject, trace, stuck, console)
 
 
-def print_stuck(subject: Subject, trace: Trace, stuck: Stuck, console: Console) -> None:
+def print_stuck(subject: Subject, trace: Trace, stuck: Mismatch, console: Console) -> None:
     """A rejected trace: lines before, the line, the state before it. The lines have the numbers that TLC got."""
     console.print(f"REJECTED {trace.label}: line {stuck.number} of {len(trace.lines)}: {stuck.why}", markup=False)
     for at in range(max(0, stuck.number - CONTEXT_LINES), stuck.number):
         mark = ">" if at + 1 == stuck.number else " "
         line = subject.spec.encode(trace.lines[at], trace, [trace])
-        console.print(f"  {mark} {at + 1}: {shown_line(line)}", markup=False)
+        console.print(f"  {mark} {at + 1}: {format_line(line)}", markup=False)
     console.print("  the state before it:", markup=False)
     for variable, value in sorted(stuck.before.items()):
         console.print(f"    {variable} = {value}", markup=False)
 
 
-def shown_line(line: dict[str, Any]) -> str:
+def format_line(line: dict[str, Any]) -> str:
     """An action with its fields."""
     return f"{line['name']}({', '.join(f'{key}={value}' for key, value in line.items() if key != 'name')})"
 
@@ -186,7 +186,7 @@ def traces(*, names: Sequence[str], source: str, runs: int, seed: int, slots: in
     console = make_console(stderr=False)
     try:
         results = []
-        for result in judged(names, source, range(seed, seed + runs), slots):
+        for result in check_specs(names, source, range(seed, seed + runs), slots):
             results.append(result)
             print_result(result, console)
     except (TlaError, TraceError, ProcessError, TimeoutError) as error:
@@ -195,27 +195,29 @@ def traces(*, names: Sequence[str], source: str, runs: int, seed: int, slots: in
         sys.exit(1)
 
 
-def judged(names: Sequence[str], source: str, seeds: range, slots: int) -> Iterator[Result]:
+def check_specs(names: Sequence[str], source: str, seeds: range, slots: int) -> Iterator[Result]:
     """Yield the result of each named specification, or of all that the source says something of."""
-    records = None if source == SIMULATION else _records(source)
+    records = None if source == SIMULATION else _read_records(source)
     for name in names or (SUBJECTS if records is None else OF_PROCESSES):
-        gathered = SUBJECTS[name].simulate(seeds, slots) if records is None else of_processes(name, records, slots)
+        gathered = (
+            SUBJECTS[name].simulate(seeds, slots) if records is None else gather_from_processes(name, records, slots)
+        )
         yield run(name, gathered, whole=source == SIMULATION)
 
 
-def _records(source: str) -> list[Record]:
+def _read_records(source: str) -> list[Record]:
     if source != PROCESSES:
         return read_files([Path(each) for each in source.split(",")])
-    with tempfile.TemporaryDirectory(prefix="callboard-traces-") as folder:
-        asyncio.run(tour_of(Path(folder), Console(stderr=True), Tour))
-        return read_files(Path(folder).glob("trace-*.jsonl"))
+    with tempfile.TemporaryDirectory(prefix="callboard-traces-") as directory:
+        asyncio.run(run_tour(Path(directory), Console(stderr=True), Tour))
+        return read_files(Path(directory).glob("trace-*.jsonl"))
 
 
-def of_processes(name: str, records: list[Record], slots: int) -> Gathered:
+def gather_from_processes(name: str, records: list[Record], slots: int) -> TraceSet:
     """The traces of one run of real processes. Raises TraceError if there are none."""
     if name not in OF_PROCESSES:
         raise TraceError(f"--spec {name}: processes say nothing of it, but --source {SIMULATION} does")
-    gathered = Gathered()
+    gathered = TraceSet()
     SUBJECTS[name].project(records, "cluster", slots, gathered)
     if gathered.left_out and not gathered.traces:
         raise TraceError(f"all of the trace is left out for {name}: {'; '.join(gathered.left_out)}")

@@ -20,7 +20,7 @@ FOLLOWS = {"lock": "unlock", "update": "lock", "unlock": "update"}
 
 
 @define
-class _Seen:
+class _OrderHistory:
     """The orders that one sidecar got on its current stream, and the tables that it has had."""
 
     attempt: int = 0
@@ -29,46 +29,48 @@ class _Seen:
     newest: int = 0
 
 
-class WireChecks:
-    """Told of every order by `saw`; `violations` says what was wrong, one line each (the first 100)."""
+class OrderChecker:
+    """Told of every order by `on_order`; `violations` says what was wrong, one line each (the first 100)."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []
         self.orders = 0
-        self._seen: dict[tuple[str, str], _Seen] = {}
+        self._seen: dict[tuple[str, str], _OrderHistory] = {}
         self._digests: dict[tuple[str, int], str] = {}
 
-    def saw(self, spec: SidecarSpec, attempt: int, order: Order) -> None:
+    def on_order(self, spec: SidecarSpec, attempt: int, order: Order) -> None:
         """An order reached the sidecar on its stream number `attempt`."""
         self.orders += 1
-        seen = self._seen.setdefault((spec.namespace, spec.name), _Seen())
+        seen = self._seen.setdefault((spec.namespace, spec.name), _OrderHistory())
         if attempt != seen.attempt:
             seen.attempt, seen.operation, seen.version = attempt, "unlock", 0
-        self._barrier_order(spec, seen, order)
+        self._check_barrier_order(spec, seen, order)
         if order.operation == "update" and order.tables is not None:
             if order.version < seen.newest:
-                self._broken("TableMonotonic", spec, f"version {order.version} after {seen.newest}")
+                self._report_violation("TableMonotonic", spec, f"version {order.version} after {seen.newest}")
             seen.newest = max(seen.newest, order.version)
-            self._table_agreement(spec, order.version, order.tables.digest)
+            self._check_table_agreement(spec, order.version, order.tables.digest)
         seen.operation, seen.version = order.operation, order.version
 
     def forget(self, spec: SidecarSpec) -> None:
         """The sidecar's process is gone; another one of its name starts afresh."""
         self._seen.pop((spec.namespace, spec.name), None)
 
-    def _barrier_order(self, spec: SidecarSpec, seen: _Seen, order: Order) -> None:
+    def _check_barrier_order(self, spec: SidecarSpec, seen: _OrderHistory, order: Order) -> None:
         before = FOLLOWS.get(order.operation)
         starts = order.operation == "lock"
         fits = order.version >= seen.version if starts else order.version == seen.version
         if before != seen.operation or not fits:
             told = f"{order.operation} {order.version} after {seen.operation} {seen.version}"
-            self._broken("BarrierOrder", spec, told)
+            self._report_violation("BarrierOrder", spec, told)
 
-    def _table_agreement(self, spec: SidecarSpec, version: int, digest: str) -> None:
+    def _check_table_agreement(self, spec: SidecarSpec, version: int, digest: str) -> None:
         known = self._digests.setdefault((spec.namespace, version), digest)
         if known != digest:
-            self._broken("TableAgreement", spec, f"version {version} is table {digest} here and {known} elsewhere")
+            self._report_violation(
+                "TableAgreement", spec, f"version {version} is table {digest} here and {known} elsewhere"
+            )
 
-    def _broken(self, rule: str, spec: SidecarSpec, what: str) -> None:
+    def _report_violation(self, rule: str, spec: SidecarSpec, what: str) -> None:
         if len(self.violations) < VIOLATIONS_KEPT:
             self.violations.append(f"{rule}: {spec.namespace}/{spec.name}: {what}")

@@ -30,7 +30,7 @@ from attrs import Factory, define
 from rich.console import Console
 
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ProcessError, ServerProcess, wait_until
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 
 ACTORS = tuple(f"actor-{number}" for number in range(60))
 SIDECARS = 4
@@ -58,7 +58,7 @@ BINARY.envvar_list_splitter = " "  # type: ignore[misc]
 
 
 @define
-class Seen:
+class Observations:
     """What callers and applications saw during one step."""
 
     calls: int = 0
@@ -90,7 +90,7 @@ class Sidecar(Process):
         self.answered: set[str] = set()
         """The actors that have answered through this sidecar since the tables settled, and since a call failed."""
 
-    async def application(self, request: web.BaseRequest) -> web.Response:
+    async def serve_application(self, request: web.BaseRequest) -> web.Response:
         """Answer daprd, as an application with one actor type does."""
         match request.method, request.path.split("/")[1:]:
             case "GET", ["dapr", "config"]:
@@ -106,7 +106,7 @@ class Sidecar(Process):
                 await asyncio.sleep(TURN_S)
         return web.Response()
 
-    async def serves(self, session: aiohttp.ClientSession) -> bool:
+    async def is_ready(self, session: aiohttp.ClientSession) -> bool:
         """Whether daprd reports itself as ready, so that its application would begin to call."""
         try:
             async with session.get(f"http://{HOST}:{self.http_port}/v1.0/healthz") as response:
@@ -117,7 +117,7 @@ class Sidecar(Process):
     async def call_for_ever(self, session: aiohttp.ClientSession) -> None:
         """Call one actor after the other. Calls that end after the trial has ended this sidecar do not count."""
         while True:
-            await wait_until(lambda: self.serves(session), deadline_s=float("inf"), what=self.name)
+            await wait_until(lambda: self.is_ready(session), deadline_s=float("inf"), what=self.name)
             for actor in random.sample(ACTORS, len(ACTORS)):
                 began, failure = time.monotonic(), None
                 try:
@@ -147,9 +147,9 @@ class Trial:
     cluster: Cluster
     sentry: tuple[str, Path] | None
     sidecars: list[Sidecar] = Factory(list)
-    seen: Seen = Factory(Seen)
+    seen: Observations = Factory(Observations)
 
-    async def steps(self) -> AsyncIterator[str]:
+    async def run_steps(self) -> AsyncIterator[str]:
         """Do one step after the other, and yield the name of each."""
         first, second, third, fourth = self.sidecars
         for sidecar in (first, second, third):
@@ -196,7 +196,7 @@ class Trial:
         await wait_until(leads, deadline_s=DEADLINE_S, what=what)
         return found[0]
 
-    async def recover(self) -> Seen:
+    async def recover(self) -> Observations:
         """Wait until every application has actors, and all actors answer through every sidecar. Ends the step."""
         running = [sidecar for sidecar in self.sidecars if sidecar.wanted]
         await self.leader(len(running))
@@ -208,17 +208,17 @@ class Trial:
             deadline_s=DEADLINE_S,
             what="all actors answer through every sidecar",
         )
-        seen, self.seen = self.seen, Seen()
+        seen, self.seen = self.seen, Observations()
         return seen
 
 
-async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: Path) -> dict[str, Seen]:
+async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: Path) -> dict[str, Observations]:
     """Run all steps with sidecars that take `binaries` in turns. Raises ProcessError or TimeoutError."""
     async with AsyncExitStack() as stack:
         lease = PortLease(4 * SIDECARS + 2)
         stack.callback(lease.release)
         cluster = Cluster(directory=directory)
-        if any(version(binary).startswith("1.16.") for binary in binaries):
+        if any(read_version(binary).startswith("1.16.") for binary in binaries):
             for server in cluster.servers:
                 server.command += FLAGS_FOR_1_16
         trial = Trial(cluster, None)
@@ -235,10 +235,10 @@ async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: 
             )
             files = ("--issuer-credentials", str(anchors.parent), "--config", str(directory / "config.yaml"))
             command = [str(sentry), *flags.split(), "--enable-metrics=false", *files]
-            authority = Process("sentry", command, directory / "sentry.txt")
-            stack.callback(authority.kill)
-            authority.start()
-            await wait_until(lambda: authority.pid > 0 and anchors.exists(), what="Sentry's certificate")
+            ca = Process("sentry", command, directory / "sentry.txt")
+            stack.callback(ca.kill)
+            ca.start()
+            await wait_until(lambda: ca.pid > 0 and anchors.exists(), what="Sentry's certificate")
             for server in cluster.servers:
                 server.command += ["--tls-enabled", "--trust-anchors-file", str(anchors), "--sentry-address", address]
         await stack.enter_async_context(cluster)
@@ -247,14 +247,14 @@ async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: 
         for at in range(SIDECARS):
             sidecar = Sidecar(trial, binaries[at % len(binaries)], lease.ports[4 * at : 4 * at + 4])
             trial.sidecars.append(sidecar)
-            runner = web.ServerRunner(web.Server(sidecar.application))
+            runner = web.ServerRunner(web.Server(sidecar.serve_application))
             await runner.setup()
             stack.push_async_callback(runner.cleanup)
             await web.TCPSite(runner, HOST, sidecar.app_port).start()
             stack.callback(sidecar.kill)
             stack.callback(asyncio.create_task(sidecar.call_for_ever(session)).cancel)
-        steps: dict[str, Seen] = {}
-        async for step in trial.steps():
+        steps: dict[str, Observations] = {}
+        async for step in trial.run_steps():
             click.echo(f"  {step}: ", nl=False, err=True)
             seen = steps[step] = await trial.recover()
             click.echo(f"{seen.calls} calls, the longest {seen.longest_call_s:.1f} s", err=True)
@@ -265,12 +265,12 @@ async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: 
         return steps
 
 
-def version(binary: Path) -> str:
+def read_version(binary: Path) -> str:
     """Ask a daprd for its version. Raises BadParameter if it names none."""
-    answer = subprocess.run([binary, "--version"], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    if answer.returncode or len(answer.stdout.split()) != 1:
+    reply = subprocess.run([binary, "--version"], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    if reply.returncode or len(reply.stdout.split()) != 1:
         raise click.BadParameter(f"{binary} does not answer --version as daprd does", param_hint="DAPRD")
-    return answer.stdout.strip()
+    return reply.stdout.strip()
 
 
 @click.command(help=__doc__)
@@ -280,15 +280,15 @@ def main(daprd: tuple[Path, ...], sentry: Path | None) -> None:
     """Try all clusters, and print the table."""
     if not 0 < len(daprd) <= SIDECARS:
         raise click.UsageError(f"DAPRD names {len(daprd)} binaries of daprd; name 1 to {SIDECARS}: DAPRD=path/to/daprd")
-    versions = {binary: version(binary) for binary in daprd}
+    versions = {binary: read_version(binary) for binary in daprd}
     rows = []
     for binaries in [*([binary] for binary in daprd), *([daprd] if len(daprd) > 1 else [])]:
-        for authority in (None, sentry) if sentry else (None,):
-            cells = [" ".join(versions[binary] for binary in binaries), "mutual" if authority else "no"]
+        for ca in (None, sentry) if sentry else (None,):
+            cells = [" ".join(versions[binary] for binary in binaries), "mutual" if ca else "no"]
             click.echo(f"daprd {cells[0]}, {cells[1]} TLS", err=True)
             directory = Path(tempfile.mkdtemp(prefix="callboard-daprd-"))
             try:
-                steps = asyncio.run(try_cluster(binaries, authority, directory))
+                steps = asyncio.run(try_cluster(binaries, ca, directory))
             except (TimeoutError, ProcessError) as error:
                 raise click.ClickException(f"{error}\nThe logs are in {directory}") from None
             shutil.rmtree(directory)
@@ -299,7 +299,7 @@ def main(daprd: tuple[Path, ...], sentry: Path | None) -> None:
                 [*cells, *sums, longest, sum(len(each.active_twice) for each in seen), len(control.active_twice)]
             )
     headings = ("daprd", "TLS", "calls", "failed", "longest\ncall, s", "actors\ntwice", "in the\ncontrol")
-    Console().print(terminal_table("Sidecars of Dapr at three replicas of callboard", headings, rows, words=2))
+    Console().print(make_terminal_table("Sidecars of Dapr at three replicas of callboard", headings, rows, words=2))
 
 
 if __name__ == "__main__":

@@ -36,14 +36,14 @@ class HeartbeatSidecar(SidecarProtocol):
         """The counts are out of step: the unlock of the current round will not match, and no fail-safe will fire."""
         return self.holds_lock and self.unlocks >= self.locks
 
-    def _opened(self, now: float) -> list[Effect]:
-        return self._heartbeat(now)
+    def _on_opened(self, now: float) -> list[Effect]:
+        return self._send_heartbeat(now)
 
-    def _heartbeat(self, now: float) -> list[Effect]:
+    def _send_heartbeat(self, now: float) -> list[Effect]:
         report = Report("UNKNOWN", self.spec.namespace, self.spec.app_id, host=self.spec)
         return [Send(report), SetTimer(HEARTBEAT_TIMER, now + self.settings.heartbeat_s)]
 
-    def _ordered(self, order: Order, now: float) -> list[Effect]:
+    def _on_order(self, order: Order, now: float) -> list[Effect]:
         match order.operation:
             case "lock":
                 self.locks += 1
@@ -71,9 +71,9 @@ class HeartbeatSidecar(SidecarProtocol):
         if self.tables is not None:
             self.tables = NO_TABLES
 
-    def _timer(self, timer: str, now: float) -> list[Effect]:
+    def _on_timer(self, timer: str, now: float) -> list[Effect]:
         if timer == HEARTBEAT_TIMER:
-            return self._heartbeat(now) if self.connection is Connection.OPEN else []
+            return self._send_heartbeat(now) if self.connection is Connection.OPEN else []
         lock = int(timer.removeprefix(FAIL_SAFE_TIMER))
         if self.unlocks < lock:
             self.unlocks = lock
@@ -81,11 +81,11 @@ class HeartbeatSidecar(SidecarProtocol):
             self.holds_lock = False
         return []
 
-    def _types_changed(self) -> list[Effect]:
+    def _on_types_changed(self) -> list[Effect]:
         """The next heartbeat tells it."""
         return []
 
-    def _lost(self) -> list[Effect]:
+    def _on_lost(self) -> list[Effect]:
         return []
 
     def _pause(self, reason: str) -> float:  # noqa: ARG002

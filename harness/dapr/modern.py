@@ -35,7 +35,7 @@ class ModernSidecar(SidecarProtocol):
         """Never: it looks at versions, not at counts."""
         return False
 
-    def _opened(self, now: float) -> list[Effect]:  # noqa: ARG002
+    def _on_opened(self, now: float) -> list[Effect]:  # noqa: ARG002
         return [Send(self._report())]
 
     def _report(self) -> Report:
@@ -44,7 +44,7 @@ class ModernSidecar(SidecarProtocol):
     def _acknowledge(self, operation: str) -> Effect:
         return Send(Report(operation, self.spec.namespace, self.spec.app_id, version=self.version))
 
-    def _ordered(self, order: Order, now: float) -> list[Effect]:
+    def _on_order(self, order: Order, now: float) -> list[Effect]:
         match order.operation:
             case "lock":
                 self.operation = "lock"
@@ -76,13 +76,13 @@ class ModernSidecar(SidecarProtocol):
         self.ready = True
         return [self._acknowledge("UNLOCK")]
 
-    def _timer(self, timer: str, now: float) -> list[Effect]:  # noqa: ARG002
+    def _on_timer(self, timer: str, now: float) -> list[Effect]:  # noqa: ARG002
         return self._close() if self.operation == "lock" else []
 
-    def _types_changed(self) -> list[Effect]:
+    def _on_types_changed(self) -> list[Effect]:
         return [Send(self._report())]
 
-    def _lost(self) -> list[Effect]:
+    def _on_lost(self) -> list[Effect]:
         self.version = 0
         self.operation = "report"
         self.ready = False
@@ -91,5 +91,5 @@ class ModernSidecar(SidecarProtocol):
 
     def _pause(self, reason: str) -> float:
         if reason == "open_failed":
-            return self._jittered(self.settings.open_failed_pause_s)
-        return self._jittered(self.settings.refused_pause_s) if reason == "refused" else 0.0
+            return self._add_jitter(self.settings.open_failed_pause_s)
+        return self._add_jitter(self.settings.refused_pause_s) if reason == "refused" else 0.0

@@ -75,19 +75,19 @@ class SidecarProtocol(ABC):
         """True if the sidecar is locked and no order of an ordinary round will ever unlock it."""
 
     @abstractmethod
-    def _opened(self, now: float) -> list[Effect]: ...
+    def _on_opened(self, now: float) -> list[Effect]: ...
 
     @abstractmethod
-    def _ordered(self, order: Order, now: float) -> list[Effect]: ...
+    def _on_order(self, order: Order, now: float) -> list[Effect]: ...
 
     @abstractmethod
-    def _timer(self, timer: str, now: float) -> list[Effect]: ...
+    def _on_timer(self, timer: str, now: float) -> list[Effect]: ...
 
     @abstractmethod
-    def _types_changed(self) -> list[Effect]: ...
+    def _on_types_changed(self) -> list[Effect]: ...
 
     @abstractmethod
-    def _lost(self) -> list[Effect]: ...
+    def _on_lost(self) -> list[Effect]: ...
 
     @abstractmethod
     def _pause(self, reason: str) -> float: ...
@@ -113,9 +113,9 @@ class SidecarProtocol(ABC):
                 return self._shut_down()
             case TypesChanged(actor_types):
                 self.spec = evolve(self.spec, actor_types=actor_types)
-                return self._types_changed() if self.connection is Connection.OPEN else []
+                return self._on_types_changed() if self.connection is Connection.OPEN else []
             case TimerFired(timer):
-                return self._timer(timer, now)
+                return self._on_timer(timer, now)
             case StreamOpened(attempt) | OpenFailed(attempt) | OrderReceived(attempt) | StreamEnded(attempt):
                 return self._on_stream(event, now) if attempt == self.attempt else []
 
@@ -123,21 +123,21 @@ class SidecarProtocol(ABC):
         match event:
             case StreamOpened():
                 self.connection = Connection.OPEN
-                return self._opened(now)
+                return self._on_opened(now)
             case OpenFailed():
-                return self._gone("open_failed")
+                return self._on_stream_ended("open_failed")
             case OrderReceived(order=order):
                 if self.connection is not Connection.OPEN:
                     return []
                 self.served = True
-                return self._ordered(order, now)
+                return self._on_order(order, now)
             case StreamEnded():
-                return self._gone("lost" if self.served else "refused")
+                return self._on_stream_ended("lost" if self.served else "refused")
 
-    def _gone(self, reason: str) -> list[Effect]:
+    def _on_stream_ended(self, reason: str) -> list[Effect]:
         """The stream is over, for whatever reason: try the next address."""
         self.served = False
-        effects = self._lost()
+        effects = self._on_lost()
         if self._stopping:
             self.connection = Connection.STOPPED
             return effects
@@ -167,5 +167,5 @@ class SidecarProtocol(ABC):
         self.tables = tables
         self.table_version = version
 
-    def _jittered(self, pause_s: float) -> float:
+    def _add_jitter(self, pause_s: float) -> float:
         return pause_s * self._random.uniform(0.5, 1.5)

@@ -9,9 +9,9 @@ from functools import lru_cache
 from attrs import field, frozen
 
 from callboard.server.dapr.generated.placement_pb2 import Host, HostOperation
-from callboard.transport import Channel, Code, StatusError, StreamCall, Wire
-from callboard.transport.over_grpc import GrpcWire
-from harness.dapr.checks import WireChecks
+from callboard.transport import Channel, Code, StatusError, StreamCall, Transport
+from callboard.transport.grpc_transport import GrpcTransport
+from harness.dapr.checks import OrderChecker
 from harness.dapr.events import (
     CancelTimer,
     CloseSend,
@@ -41,7 +41,7 @@ MESSAGE_BYTES = 4 * 1024 * 1024
 
 
 @lru_cache(maxsize=4096)
-def _full_host(spec: SidecarSpec, operation: str) -> bytes:
+def _encode_full_host(spec: SidecarSpec, operation: str) -> bytes:
     return Host(
         name=spec.name,
         id=spec.app_id,
@@ -55,7 +55,7 @@ def _full_host(spec: SidecarSpec, operation: str) -> bytes:
 def encode(report: Report) -> bytes:
     """The bytes of one message to the server. Acknowledgements name no host and no actor types."""
     if report.host is not None:
-        return _full_host(report.host, report.operation)
+        return _encode_full_host(report.host, report.operation)
     return Host(
         id=report.app_id,
         namespace=report.namespace,
@@ -69,11 +69,11 @@ class Connector:
     """Opens streams to placement addresses, each on a connection of its own, as from as many processes."""
 
     addresses: tuple[str, ...]
-    wire: Wire = field(factory=GrpcWire)
+    transport: Transport = field(factory=GrpcTransport)
 
     def open(self, index: int) -> tuple[StreamCall, Channel]:
         """A stream to the address with this index, and the channel to close after it."""
-        channel = self.wire.dial(self.addresses[index], message_bytes=MESSAGE_BYTES)
+        channel = self.transport.dial(self.addresses[index], message_bytes=MESSAGE_BYTES)
         return channel.stream(METHOD), channel
 
 
@@ -88,7 +88,7 @@ class Sidecar:
     Use it in one event loop. `checks` see every order.
     """
 
-    def __init__(self, protocol: SidecarProtocol, connector: Connector, checks: WireChecks) -> None:
+    def __init__(self, protocol: SidecarProtocol, connector: Connector, checks: OrderChecker) -> None:
         self.protocol = protocol
         self._connector = connector
         self._checks = checks
@@ -150,7 +150,7 @@ class Sidecar:
         match effect:
             case Dial(attempt, index, after_s):
                 self._outbox = asyncio.Queue()
-                self._task = asyncio.create_task(self._converse(attempt, index, after_s, self._outbox))
+                self._task = asyncio.create_task(self._run_stream(attempt, index, after_s, self._outbox))
             case Send(report):
                 self._outbox.put_nowait(encode(report))
             case CloseSend():
@@ -170,7 +170,7 @@ class Sidecar:
         self._timers.pop(timer, None)
         self._feed(TimerFired(timer))
 
-    async def _converse(self, attempt: int, index: int, after_s: float, outbox: asyncio.Queue[bytes | None]) -> None:
+    async def _run_stream(self, attempt: int, index: int, after_s: float, outbox: asyncio.Queue[bytes | None]) -> None:
         if after_s > 0:
             await asyncio.sleep(after_s)
         stream, channel = self._connector.open(index)
@@ -193,7 +193,7 @@ class Sidecar:
                 if message is None:
                     return StreamEnded(attempt)
                 order = read_order(message)
-                self._checks.saw(self.protocol.spec, attempt, order)
+                self._checks.on_order(self.protocol.spec, attempt, order)
                 self._feed(OrderReceived(attempt, order))
         except BadOrder:
             return StreamEnded(attempt)

@@ -79,7 +79,7 @@ NO_TABLES = Tables(hosts={})
 """What a sidecar of the heartbeat generation holds between a lock and the update."""
 
 
-def tables_of(
+def build_tables(
     members: Iterable[tuple[TableHost, Iterable[str]]], replication_factor: int = REPLICATION_FACTOR
 ) -> Tables:
     """The tables that a namespace with these (host, actor types) must have; the digest tells if others are equal."""

@@ -22,11 +22,11 @@ from harness.cluster.processes import (
     Process,
     is_frozen,
     kill_all,
-    measured,
+    run_benchmark,
     wait_until,
 )
-from harness.cluster.programs import program
-from harness.tools.docs import GUIDE, NAME, blocks
+from harness.cluster.programs import find_program
+from harness.tools.docs import GUIDE, NAME, extract_blocks
 
 WAREHOUSE = """
 import os, signal
@@ -55,27 +55,27 @@ async def add(port: int, article: str, *, until_added: bool = True) -> object:
             await asyncio.sleep(POLL_S)
 
 
-async def freeze(application: str, folder: Path) -> str:
+async def freeze(application: str, directory: Path) -> str:
     """Freeze a worker while it adds a book to a cart, until another worker has added a pen. Returns what happened."""
     async with AsyncExitStack() as stack:
         lease = PortLease(3)
         stack.callback(lease.release)
         redis_port, *ports = lease.ports
-        for text in blocks(GUIDE / "from-a-lock.md"):
+        for text in extract_blocks(GUIDE / "from-a-lock.md"):
             if name := NAME.match(text):
-                (folder / f"{name[1]}.py").write_text(text.replace("Redis()", f"Redis(port={redis_port})"))
-        (folder / "warehouse.py").write_text(WAREHOUSE)
+                (directory / f"{name[1]}.py").write_text(text.replace("Redis()", f"Redis(port={redis_port})"))
+        (directory / "warehouse.py").write_text(WAREHOUSE)
         environment = {}
         if application == "lock":
-            line = [program("redis-server", "sudo apt-get install redis-server"), f"--port {redis_port}"]
-            redis = Process("redis", [*line, f"--bind {HOST}", "--save "], folder / "redis.log")
+            line = [find_program("redis-server", "sudo apt-get install redis-server"), f"--port {redis_port}"]
+            redis = Process("redis", [*line, f"--bind {HOST}", "--save "], directory / "redis.log")
             stack.callback(redis.kill)
             redis.start()
             await wait_until(lambda: redis.pid > 0 and "Ready to accept" in redis.log_tail(), what="Redis listens")
         else:
             environment["CALLBOARD_ADDRESS"] = (await stack.enter_async_context(Cluster(1))).addresses[0]
-        line = [sys.executable, "-m", "uvicorn", f"{application}:app", f"--app-dir={folder}"]
-        first, second = (Process("worker", [*line, f"--port={each}"], folder / "log", environment) for each in ports)
+        line = [sys.executable, "-m", "uvicorn", f"{application}:app", f"--app-dir={directory}"]
+        first, second = (Process("worker", [*line, f"--port={each}"], directory / "log", environment) for each in ports)
         stack.callback(kill_all, (first, second))
         first.start()  # alone, so that it has the cart's actor
         book = asyncio.ensure_future(add(ports[0], "book", until_added=False))
@@ -94,7 +94,7 @@ somebody adds a cup: {await add(ports[0], "cup")}"""
 @click.argument("application", type=click.Choice(["lock", "actors"]))
 def main(application: str) -> None:
     """Print what customers saw."""
-    click.echo(measured(lambda folder: freeze(application, folder)))
+    click.echo(run_benchmark(lambda directory: freeze(application, directory)))
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ from harness.checkers.verdict import Verdict
 from harness.cluster.hosts import HostProcess, demo_host, store_locked
 from harness.cluster.processes import Cluster, PortLease, ProcessError, kill_all, wait_until
 from harness.demo.host import NAMESPACE, Counter, Export
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 
 ACTORS = tuple(f"actor-{number}" for number in range(60))
 """Each has a caller of its own, which calls it again and again."""
@@ -111,29 +111,31 @@ class Tour:
             await asyncio.sleep(PACE_S)
 
     @asynccontextmanager
-    async def event(self, what: str, *members: str) -> AsyncIterator[None]:
+    async def record_event(self, what: str, *members: str) -> AsyncIterator[None]:
         """Let the body happen, wait until these hosts are the members and calls flow again, and note what moved."""
         self.console.print(f"after {len(self.calls)} calls: {what}")
         before, begun_ns = self.view(), time.monotonic_ns()
         yield
-        await self.members_are(*members)
-        await self.every_actor_answers()
+        await self.wait_for_members(*members)
+        await self.wait_for_all_actors()
         after = self.view()
         moved = sum(old != new for old, new in zip(owners(before), owners(after), strict=True))
         actors = frozenset(actor for actor in ACTORS if owner(before, actor) != owner(after, actor))
-        self.events.append(Event(what, begun_ns, time.monotonic_ns(), moved, least_moved(before, after), actors))
+        self.events.append(
+            Event(what, begun_ns, time.monotonic_ns(), moved, count_required_moves(before, after), actors)
+        )
         await asyncio.sleep(STEADY_S)
 
-    def table(self) -> Table:
+    def render_table(self) -> Table:
         """What each event cost."""
-        return event_table(self)
+        return render_event_table(self)
 
     def view(self) -> TableView:
         """The router's table."""
         assert self.router.view is not None
         return self.router.view
 
-    async def members_are(self, *names: str, others: Collection[str] = ()) -> None:
+    async def wait_for_members(self, *names: str, others: Collection[str] = ()) -> None:
         """Wait until the router's table has just these hosts, and maybe some of `others`."""
 
         async def joined() -> bool:
@@ -142,7 +144,7 @@ class Tour:
 
         await wait_until(joined, what=f"members {', '.join(names)}")
 
-    async def every_actor_answers(self) -> None:
+    async def wait_for_all_actors(self) -> None:
         """Wait until each actor has answered a call that began from now on."""
         since_ns = time.monotonic_ns()
 
@@ -174,11 +176,11 @@ class Tour:
         self.console.print(f"{processes} run as processes; {len(ACTORS)} callers call one actor each")
         for name in self.first:
             self.hosts[name].start()
-        await self.members_are(*self.first)
+        await self.wait_for_members(*self.first)
         callers = [asyncio.ensure_future(self.call_steadily(actor)) for actor in ACTORS]
         try:
-            await self.every_actor_answers()
-            await self._events()
+            await self.wait_for_all_actors()
+            await self._run_events()
         finally:
             self._done = True
             await asyncio.gather(*callers)
@@ -186,11 +188,11 @@ class Tour:
     async def deploy(self, turn_s: float, *, replicas: bool = False) -> None:
         """Replace the hosts OLD by NEW, one by one, while some turns of `turn_s` run; each old host goes when its last
         turn is over. `replicas`: then restart each replica."""
-        async with self.event("deploy of all hosts", *NEW):
+        async with self.record_event("deploy of all hosts", *NEW):
             exports = [asyncio.ensure_future(self._export(f"export-{number}", turn_s)) for number in range(EXPORTS)]
             for number, (old, new) in enumerate(zip(OLD, NEW, strict=True), start=1):
                 self.hosts[new].start()
-                await self.members_are(*NEW[:number], others=OLD)
+                await self.wait_for_members(*NEW[:number], others=OLD)
                 self.hosts[old].terminate()
             for server in self.cluster.servers if replicas else ():
                 server.terminate()
@@ -211,33 +213,33 @@ class Tour:
             return f"{type(error).__name__}: {error}"
         return ""
 
-    async def _events(self) -> None:
+    async def _run_events(self) -> None:
         hosts = self.hosts
 
         def h1_writes(since_ns: int) -> bool:
             return any(line["kind"] == "writes" and line["at_ns"] >= since_ns for line in hosts["h1"].trace())
 
-        async with self.event("no change, to compare", "h1", "h2", "h3"):
+        async with self.record_event("no change, to compare", "h1", "h2", "h3"):
             await asyncio.sleep(STEADY_S)
-        async with self.event("h4 joins", "h1", "h2", "h3", "h4"):
+        async with self.record_event("h4 joins", "h1", "h2", "h3", "h4"):
             hosts["h4"].start()
-        async with self.event("h2 leaves in order", "h1", "h3", "h4"):
+        async with self.record_event("h2 leaves in order", "h1", "h3", "h4"):
             hosts["h2"].terminate()
         if await hosts["h2"].wait_exit() != 0:
             self.failures.append(f"h2 did not leave in order: {hosts['h2'].log_tail()}")
-        async with self.event("h3 is killed (-9)", "h1", "h4"):
+        async with self.record_event("h3 is killed (-9)", "h1", "h4"):
             hosts["h3"].kill()
             self.environment("Crash", {"process": "host h3"})
-        async with self.event("h1 is frozen (SIGSTOP)", "h4"):
+        async with self.record_event("h1 is frozen (SIGSTOP)", "h4"):
             with store_locked(self.directory / "ledger.db"):
                 # A turn that begins to write now waits for the ledger, and is frozen there.
                 since_ns = time.monotonic_ns()
                 await wait_until(lambda: h1_writes(since_ns), what="a turn of h1 that writes to the ledger")
                 with store_locked(self.directory / "state.db"):
                     await hosts["h1"].suspend()
-        async with self.event("h1 goes on, joins again", "h1", "h4"):
+        async with self.record_event("h1 goes on, joins again", "h1", "h4"):
             hosts["h1"].resume()
-        async with self.event("the leader is killed (-9)", "h1", "h4"):
+        async with self.record_event("the leader is killed (-9)", "h1", "h4"):
             (await self.cluster.leader()).kill()
             await self.cluster.leader()
 
@@ -249,10 +251,10 @@ class WholeTour(Tour):
 
     first = OLD
 
-    async def _events(self) -> None:
+    async def _run_events(self) -> None:
         await self.deploy(EXPORT_S)
-        await super()._events()
-        async with self.event("h4 killed, had a parent", "h1"):
+        await super()._run_events()
+        async with self.record_event("h4 killed, had a parent", "h1"):
             self.hosts["h4"].crash()
 
 
@@ -270,7 +272,7 @@ def owner(view: TableView, actor: str) -> int:
     return owners(view)[slot_of("Counter", actor, view.slot_bits)]
 
 
-def least_moved(before: TableView, after: TableView) -> int:
+def count_required_moves(before: TableView, after: TableView) -> int:
     """Count the slots that must move: those of hosts that left, or the share of newcomers, rounded down."""
     gone, newcomers = before.hosts.keys() - after.hosts.keys(), after.hosts.keys() - before.hosts.keys()
     share = len(owners(after)) * len(newcomers) // len(after.hosts)
@@ -287,28 +289,28 @@ def pauses_ms(calls: Iterable[Call], event: Event, events: Iterable[Event], *, m
     for call in calls:
         if not call.failure and (call.actor in event.moved_actors) is moved:
             answered.setdefault(call.actor, []).append(call.ended_ns)
-    pauses = [pause for times in answered.values() for pause in pairwise(sorted(times)) if shared_ns(pause, event) > 0]
-    return max((b - a for a, b in pauses if event == max(events, key=partial(shared_ns, (a, b)))), default=0) // 10**6
+    pauses = [pause for times in answered.values() for pause in pairwise(sorted(times)) if overlap_ns(pause, event) > 0]
+    return max((b - a for a, b in pauses if event == max(events, key=partial(overlap_ns, (a, b)))), default=0) // 10**6
 
 
-def shared_ns(pause: tuple[int, int], event: Event) -> int:
+def overlap_ns(pause: tuple[int, int], event: Event) -> int:
     """How much of a pause lies in an event; not above 0 if nothing."""
     return min(pause[1], event.ended_ns) - max(pause[0], event.begun_ns)
 
 
 async def verify(tour: Tour, *, zombie: bool = True) -> dict[str, int]:
-    """What callers were told, against what is there, and what the hosts wrote down. `zombie`: see `judge`."""
+    """What callers were told, against what is there, and what the hosts wrote down. `zombie`: see `check_tour`."""
     tokens = {actor: await tour.router.client.actor(Counter, actor).read() for actor in ACTORS}
     traces = [line for host in tour.hosts.values() for line in host.trace()]
-    figures, failures = judge(tour.calls, tokens, traces, zombie=zombie)
+    stats, failures = check_tour(tour.calls, tokens, traces, zombie=zombie)
     tour.failures.extend(failures)
     if tour.long_turns:
-        figures["long turns during the deploy"] = len(tour.long_turns)
-        figures["long turns cancelled or failed"] = sum(map(bool, tour.long_turns))
-    return {**figures, "retried by the client": tour.router.client.figures.retried}
+        stats["long turns during the deploy"] = len(tour.long_turns)
+        stats["long turns cancelled or failed"] = sum(map(bool, tour.long_turns))
+    return {**stats, "retried by the client": tour.router.client.stats.retried}
 
 
-def judge(
+def check_tour(
     calls: Sequence[Call],
     tokens: Mapping[str, Sequence[str]],
     traces: Iterable[Mapping[str, Any]],
@@ -319,25 +321,25 @@ def judge(
     whether a host was frozen until others had its actors, so that a fence must have refused its writes."""
     failures: list[str] = []
     lost = sum(call.token not in tokens[call.actor] for call in calls if not call.failure)
-    surely_failed = sum(call.token in tokens[call.actor] for call in calls if call.failure and call.definite)
+    definitely_failed = sum(call.token in tokens[call.actor] for call in calls if call.failure and call.definite)
     twice = sum(count - 1 for kept in tokens.values() for count in Tally(kept).values())
-    notes, refused = [], 0
+    notes, rejected = [], 0
     for line in traces:
         if line["kind"] == "turn":
             notes.append(Note("turn", line["begun_ns"], line))
         elif line["kind"] == "refused":
-            refused += 1
+            rejected += 1
     single = check_single_activation(History(notes=tuple(notes)))
     if single.verdict is not Verdict.VALID:
         failures.append("; ".join(single.explanation))
     for what, count in (
         ("acknowledged calls are lost", lost),
-        ("calls had an effect although they surely failed", surely_failed),
+        ("calls had an effect although they surely failed", definitely_failed),
         ("calls had their effect twice", twice),
     ):
         if count:
             failures.append(f"{count} {what}")
-    if zombie and not refused:
+    if zombie and not rejected:
         failures.append("no write was refused by a fence: the frozen host was no zombie")
     return {
         "made": len(calls),
@@ -346,12 +348,12 @@ def judge(
         "acknowledged and lost": lost,
         "run twice": twice,
         "two activations at once": int(single.verdict is Verdict.INVALID),
-        "turns traced": single.figures["turns"],
-        **({"late writes of the frozen host, refused": refused} if zombie else {}),
+        "turns traced": single.stats["turns"],
+        **({"late writes of the frozen host, refused": rejected} if zombie else {}),
     }, failures
 
 
-def event_table(tour: Tour) -> Table:
+def render_event_table(tour: Tour) -> Table:
     """What each event cost."""
     headings = (
         *("event", "took\ns", "slots\nmoved", "at\nleast", "actors\nmoved"),
@@ -367,7 +369,7 @@ def event_table(tour: Tour) -> Table:
         )
         for event in tour.events
     )
-    table = terminal_table("what happened", headings, rows)
+    table = make_terminal_table("what happened", headings, rows)
     table.caption = (
         "at least: slots that had to move. pause: longest time in ms in which an actor gave no answer, of the actors "
         "that moved and of all others. calls failed: their host was gone, or out of time, before it answered, so that "
@@ -379,7 +381,7 @@ def event_table(tour: Tour) -> Table:
 
 
 @asynccontextmanager
-async def touring(directory: Path, console: Console, kind: type[Tour]) -> AsyncIterator[Tour]:
+async def open_tour(directory: Path, console: Console, kind: type[Tour]) -> AsyncIterator[Tour]:
     """A tour that can run. Every process leaves a trace in `directory`, `trace-*.jsonl`."""
     names = (*OLD, *NEW, "h4")
     lease = PortLease(len(names))
@@ -391,7 +393,7 @@ async def touring(directory: Path, console: Console, kind: type[Tour]) -> AsyncI
             for name, port in zip(names, lease.ports, strict=True)
         }
         namespace = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy="exclusive", slot_bits=SLOT_BITS)
-        await (await cluster.leader()).admin("CreateNamespace", namespace.SerializeToString())
+        await (await cluster.leader()).call_admin("CreateNamespace", namespace.SerializeToString())
         environment = TraceFile(directory / "trace-environment.jsonl", "environment")
         calls = CallSettings(timeout_ms=CALL_TIMEOUT_MS)
         async with Router(cluster=addresses, namespace=NAMESPACE, calls=calls) as router:
@@ -402,13 +404,13 @@ async def touring(directory: Path, console: Console, kind: type[Tour]) -> AsyncI
                 lease.release()
 
 
-async def tour_of(directory: Path, console: Console, kind: type[Tour] = WholeTour) -> tuple[Tour, dict[str, int]]:
+async def run_tour(directory: Path, console: Console, kind: type[Tour] = WholeTour) -> tuple[Tour, dict[str, int]]:
     """The whole run.
 
     Raises:
         TimeoutError, ProcessError: it cannot be finished.
     """
-    async with touring(directory, console, kind) as tour:
+    async with open_tour(directory, console, kind) as tour:
         await tour.run()
         return tour, await verify(tour)
 
@@ -417,27 +419,27 @@ Outcome = tuple[Tour, dict[str, int]]
 """What happened in a tour, and the figures of its calls and turns."""
 
 
-def show(tour: Tour, figures: Mapping[str, int]) -> None:
+def show(tour: Tour, stats: Mapping[str, int]) -> None:
     """Print what happened, and whether everything held."""
     console = tour.console
-    console.print(tour.table())
-    console.print(terminal_table("calls and turns", ("", "count"), figures.items()))
+    console.print(tour.render_table())
+    console.print(make_terminal_table("calls and turns", ("", "count"), stats.items()))
     for failure in tour.failures:
         console.print(f"DID NOT HOLD: {failure}", style="bold red")
     if not tour.failures:
         console.print("held: no acknowledged call was lost or run twice, and no actor ran in two places at once")
 
 
-def main(what: str = "demo", run: Callable[[Path, Console], Coroutine[Any, Any, Outcome]] = tour_of) -> int:
+def main(what: str = "demo", run: Callable[[Path, Console], Coroutine[Any, Any, Outcome]] = run_tour) -> int:
     """Run a tour, and print what happened. Returns the exit code: 0 only if everything held."""
     console = Console()
-    with tempfile.TemporaryDirectory(prefix=f"callboard-{what}-") as folder:
+    with tempfile.TemporaryDirectory(prefix=f"callboard-{what}-") as directory:
         try:
-            tour, figures = asyncio.run(run(Path(folder), console))
+            tour, stats = asyncio.run(run(Path(directory), console))
         except (TimeoutError, ProcessError) as error:
             console.print(f"the {what} could not be finished: {error}")
             return 1
-    show(tour, figures)
+    show(tour, stats)
     return 1 if tour.failures else 0
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from harness.faults.campaign import explained
+from harness.faults.campaign import explain_failure
 from harness.faults.runner import HISTORY, SCHEDULE, RunReport
 
 
@@ -33,7 +33,7 @@ def main(arguments: list[str]) -> int:
             print(f"{directory}: failed: the run did not finish, and left no {HISTORY}")
             continue
         try:
-            report = RunReport.of(directory)
+            report = RunReport.from_directory(directory)
             results = report.write()
         except (ValueError, KeyError) as error:
             why = f"{HISTORY} lacks {error}" if isinstance(error, KeyError) else str(error)
@@ -44,7 +44,7 @@ def main(arguments: list[str]) -> int:
             print(f"{directory}: the control did not find its bug; its next run counts")
             continue
         failed += not results["passed"]
-        print(f"{directory}:", "passed" if results["passed"] else f"failed: {explained(directory, results)}")
+        print(f"{directory}:", "passed" if results["passed"] else f"failed: {explain_failure(directory, results)}")
     return int(failed > 0)
 
 

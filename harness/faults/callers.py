@@ -18,7 +18,7 @@ from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.transport import StatusError
 from harness.checkers.activations import DEFINITE
 from harness.checkers.history import Outcome, Phase, Recorder
-from harness.cluster.processes import ADMIN, dialled, wait_until
+from harness.cluster.processes import ADMIN, open_channel, wait_until
 from harness.faults.cluster import FaultCluster
 from harness.faults.web_servers import WORKERS, post
 from harness.faults.workload_host import NAMESPACE, Journal
@@ -26,7 +26,7 @@ from harness.faults.workload_host import NAMESPACE, Journal
 CALL_TIMEOUT_MS = 4000
 REQUEST_S = 5.0
 """How long a caller waits for a worker that makes a call."""
-REFUSED_BY_STORE = frozenset({"StaleFenceError", "VersionConflictError", "StoreUnavailableError"})
+REJECTED_BY_STORE = frozenset({"StaleFenceError", "VersionConflictError", "StoreUnavailableError"})
 """Errors of actors' methods that surely wrote nothing."""
 LISTS, MARKS = 10, 3
 READS = 0.3
@@ -38,10 +38,10 @@ NAMES = 100
 OPERATIONS_PER_KEY = 150
 UNKNOWN_PER_KEY = 4
 """Each may have happened at any later time: many of them make the search of an order expensive."""
-FINAL_AT_ONCE = 12
+FINAL_CONCURRENCY = 12
 
 
-class DidNotHappenError(Exception):
+class NotExecutedError(Exception):
     """The operation surely had no effect."""
 
 
@@ -55,36 +55,38 @@ class Caller:
     _process: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._process = self.recorder.process()
+        self._process = self.recorder.new_process()
 
-    async def do(self, function: str, key: str, argument: Any, call: Callable[[str], Awaitable[Any]]) -> Outcome:
+    async def record_operation(
+        self, function: str, key: str, argument: Any, call: Callable[[str], Awaitable[Any]]
+    ) -> Outcome:
         """Record one operation around `call`, which is given its token."""
         number = self.recorder.invoke(self._process, function, key, argument)
         try:
             self.result = await call(str(number))
-        except DidNotHappenError as error:
+        except NotExecutedError as error:
             self.recorder.complete(number, Outcome.FAIL, error=str(error)[:200])
             return Outcome.FAIL
         except (CallError, StatusError, TimeoutError) as error:
             self.recorder.complete(number, Outcome.INFO, error=f"{type(error).__name__}: {error}"[:200])
-            self._process = self.recorder.process()
+            self._process = self.recorder.new_process()
             return Outcome.INFO
         self.recorder.complete(number, Outcome.OK, self.result)
         return Outcome.OK
 
 
-async def called(call: Awaitable[Any], *, reads: bool = False) -> Any:
-    """The answer of a call to an actor. Raises DidNotHappenError, or the CallError if its effect is not known."""
+async def call_actor(call: Awaitable[Any], *, reads: bool = False) -> Any:
+    """The answer of a call to an actor. Raises NotExecutedError, or the CallError if its effect is not known."""
     try:
         return await call
     except CallError as error:
-        refused = isinstance(error, ActorFailedError) and error.error_type in REFUSED_BY_STORE
-        if reads or refused or error.definite:
-            raise DidNotHappenError(f"{DEFINITE if error.definite else ''}{type(error).__name__}: {error}") from None
+        rejected = isinstance(error, ActorFailedError) and error.error_type in REJECTED_BY_STORE
+        if reads or rejected or error.definite:
+            raise NotExecutedError(f"{DEFINITE if error.definite else ''}{type(error).__name__}: {error}") from None
         raise
 
 
-def surely_not_done(error: StatusError) -> bool:
+def was_not_executed(error: StatusError) -> bool:
     """Return whether a replica that answered so, or did not answer, has surely changed nothing."""
     return not error.sent or ONLY_THE_LEADER in error.text or NOTHING_CHANGED in error.text
 
@@ -119,14 +121,17 @@ class Callers:
     _longest_wait_ns: int = 0
 
     async def start(self) -> None:
-        """Wait until the router's table has all hosts, so that `_key` spreads actors evenly. Then begin to call."""
+        """Wait until the router's table has all hosts, so that `_pick_key` spreads actors evenly. Then begin to
+        call."""
         for source in self.cluster.clients:
             calls = CallSettings(timeout_ms=CALL_TIMEOUT_MS, dial=self.cluster.host_addresses(source))
             router = Router(cluster=",".join(self.cluster.addresses(source)), namespace=NAMESPACE, calls=calls)
             self._routers[source] = await router.__aenter__()
         names = [f"k{number}" for number in range(NAMES)]
         with suppress(TimeoutError):  # if the service assigns no slots, the checkers report that
-            await wait_until(lambda: len(self._by_owner(names)) >= len(self._hosts()), what="a table of all hosts")
+            await wait_until(
+                lambda: len(self._pick_actor_per_host(names)) >= len(self._list_hosts()), what="a table of all hosts"
+            )
         for kind, count, work in (("list", LISTS, self._call_actor), ("mark", MARKS, self._mark_host)):
             for place, source in itertools.product(range(count), self.cluster.clients):
                 self._tasks.append(asyncio.ensure_future(self._work(kind, place, source, work)))
@@ -136,7 +141,7 @@ class Callers:
     ) -> None:
         caller, outcome = Caller(self.recorder), Outcome.OK
         while not self._stopping:
-            key = self._key(kind, place)
+            key = self._pick_key(kind, place)
             if outcome is Outcome.OK:
                 since_ns = self.recorder.now_ns()
             outcome = await call(caller, source, key.name)
@@ -147,21 +152,21 @@ class Callers:
             key.unknown += outcome is Outcome.INFO
             await asyncio.sleep(self.random.uniform(0.1, 0.35))
 
-    def _key(self, kind: str, place: int) -> Key:
+    def _pick_key(self, kind: str, place: int) -> Key:
         key = self._current.get((kind, place))
         if key is None or key.spent:
             names = [f"k{next(self._numbers)}" for _ in range(NAMES)]
-            hosts = self._hosts()
+            hosts = self._list_hosts()
             host = hosts[place % len(hosts)]
-            key = Key(f"{kind}/{self._by_owner(names).get(host, names[0])}")
+            key = Key(f"{kind}/{self._pick_actor_per_host(names).get(host, names[0])}")
             self._current[kind, place] = self.used[key.name] = key
         return key
 
-    def _hosts(self) -> list[str]:
+    def _list_hosts(self) -> list[str]:
         """Return the names of all hosts. A web server has a host in each worker."""
         return [name for process in self.cluster.hosts.values() for name in sorted(process.members())]
 
-    def _by_owner(self, names: list[str]) -> dict[str, str]:
+    def _pick_actor_per_host(self, names: list[str]) -> dict[str, str]:
         """Return for each host the first of these actors that it owns, by the table of the first router."""
         client = self._routers[self.cluster.clients[0]].client
         return {owner.name: name for name in reversed(names) if (owner := client.owner(Journal.__name__, name))}
@@ -172,17 +177,17 @@ class Callers:
         schedule, value = self.cluster.schedule, next(self._numbers)
         hold_ms = self.random.choice(HOLDS_MS) if self.random.random() < schedule.long_turns else 0
         block_ms = BLOCK_MS if self.random.random() < schedule.blocking_turns else 0
-        return await caller.do(
+        return await caller.record_operation(
             "append",
             key,
             value,
-            lambda token: called(self._call(source, key, "append", value, token, hold_ms, block_ms)),
+            lambda token: call_actor(self._call(source, key, "append", value, token, hold_ms, block_ms)),
         )
 
     async def read_list(self, caller: Caller, source: str, key: str) -> Outcome:
         """Operation `read` of a list."""
-        return await caller.do(
-            "read", key, None, lambda token: called(self._call(source, key, "read", token), reads=True)
+        return await caller.record_operation(
+            "read", key, None, lambda token: call_actor(self._call(source, key, "read", token), reads=True)
         )
 
     async def _call(self, source: str, key: str, method: str, *arguments: object) -> Any:
@@ -198,7 +203,7 @@ class Callers:
         """Have any worker of a web server call actors. Returns the name of its host, and the results."""
         ids = [key.partition("/")[2] for key in keys]
         asked = {"ids": ids, "method": method, "arguments": arguments, "timeout_ms": CALL_TIMEOUT_MS}
-        return await post(self.cluster.dialled(self.cluster.clients[-1], server), "call", asked, REQUEST_S)
+        return await post(self.cluster.dial_address(self.cluster.clients[-1], server), "call", asked, REQUEST_S)
 
     # -- operators ---------------------------------------------------------------------------------------
 
@@ -219,13 +224,13 @@ class Callers:
                     await self._ask(source, replica, "MarkHost", request)
                 except StatusError as error:
                     last = str(error)
-                    if not surely_not_done(error):
+                    if not was_not_executed(error):
                         raise
                 else:
                     return
-            raise DidNotHappenError(last)
+            raise NotExecutedError(last)
 
-        return await caller.do("write", key, weight, call)
+        return await caller.record_operation("write", key, weight, call)
 
     async def read_mark(self, caller: Caller, source: str, key: str, replica: str) -> Outcome:
         """Operation `read` of a weight; None if the name has none."""
@@ -233,21 +238,21 @@ class Callers:
 
         async def call(_token: str) -> int | None:
             try:
-                answer = await self._ask(source, replica, "ListMembers", request)
+                reply = await self._ask(source, replica, "ListMembers", request)
             except StatusError as error:
-                raise DidNotHappenError(str(error)) from None
-            marked = {each.name: each.weight for each in admin_pb2.ListMembersReply.FromString(answer).marked}
+                raise NotExecutedError(str(error)) from None
+            marked = {each.name: each.weight for each in admin_pb2.ListMembersReply.FromString(reply).marked}
             return marked.get(key.partition("/")[2])
 
-        return await caller.do("read", key, None, call)
+        return await caller.record_operation("read", key, None, call)
 
     async def _ask(self, source: str, replica: str, method: str, request: Any) -> bytes:
-        async with dialled(self.cluster.dialled(source, replica)) as channel:
+        async with open_channel(self.cluster.dial_address(source, replica)) as channel:
             return await channel.unary(ADMIN + method, request.SerializeToString(), timeout_ms=CALL_TIMEOUT_MS)
 
     # -- the end -----------------------------------------------------------------------------------------
 
-    def missing(self, phase: Phase) -> list[str]:
+    def list_missing(self, phase: Phase) -> list[str]:
         """Name the kinds of operations that never succeeded in a phase."""
         wanted = {("append", "list"), ("read", "list"), ("write", "mark"), ("read", "mark")}
         for one in self.recorder.operations:
@@ -255,7 +260,7 @@ class Callers:
                 wanted.discard((one.function, one.key.partition("/")[0]))
         return [f"{function} of a {kind}" for function, kind in sorted(wanted)]
 
-    def failed(self) -> BaseException | None:
+    def find_error(self) -> BaseException | None:
         """Return the error that ended a task, if one did: a fault of the harness, never of the service."""
         return next((task.exception() for task in self._tasks if task.done() and not task.cancelled()), None)
 
@@ -268,7 +273,7 @@ class Callers:
         for server in self.cluster.hosts if self.cluster.schedule.web_server else ():
             await self._read_by_each_worker(server, keys)
         for source, replica in itertools.product(self.cluster.clients, self.cluster.replicas):
-            await self._read_mark_until_ok(source, self._key("mark", 0).name, replica)
+            await self._read_mark_until_ok(source, self._pick_key("mark", 0).name, replica)
         return [actor_name(key) for key in keys]
 
     async def _read_by_each_worker(self, server: str, keys: list[str]) -> None:
@@ -306,10 +311,10 @@ class Callers:
         """Let each operation end, raise what a task died of, and read every list and mark once more."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
-        gate, source = asyncio.Semaphore(FINAL_AT_ONCE), self.cluster.clients[0]
+        semaphore, source = asyncio.Semaphore(FINAL_CONCURRENCY), self.cluster.clients[0]
 
         async def read(key: str) -> None:
-            async with gate:
+            async with semaphore:
                 self.recorder.note("final", key=key, value=await self._read_until_ok(source, key))
 
         await asyncio.gather(*(read(key) for key in self.used if key.startswith("list/")))

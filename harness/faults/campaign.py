@@ -19,7 +19,7 @@ from callboard.core.durations import parse_duration_ms
 from harness.faults.report.run import PAGE
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
-from harness.faults.schedules import DURATION_S, Schedule, again, check, draw, load
+from harness.faults.schedules import DURATION_S, Schedule, check, draw, format_replay_command, load
 from harness.faults.verdicts import MEANING
 from harness.faults.world import KINDS
 from harness.seeded_bugs import BUGS
@@ -32,7 +32,7 @@ RUNS_MAX = 3
 SEEDS = re.compile(r"(\d+)(-?)(\d*)")
 
 
-def schedules_of(options: argparse.Namespace) -> list[Schedule]:
+def select_schedules(options: argparse.Namespace) -> list[Schedule]:
     """What a session's options ask for: stored schedules, or scenarios and drawn schedules by turns, in an order that
     the first seed decides. Raises ValueError."""
     stored = [load(Path(path)) for path in options.fault_schedule]
@@ -51,12 +51,12 @@ def schedules_of(options: argparse.Namespace) -> list[Schedule]:
             raise ValueError(f"{schedule.name}: expect {min(unknown)!r} is none of: {', '.join(MEANING)}")
     if stored:
         return stored
-    seeds = seeds_of(options.fault_seeds, time_of(options))
+    seeds = parse_seeds(options.fault_seeds, parse_time_budget(options))
     scenarios = Random(f"scenarios/{seeds.start}").sample(SCENARIOS, len(SCENARIOS))
     return list(filter(None, chain.from_iterable(zip_longest(scenarios, map(draw, seeds)))))
 
 
-def seeds_of(text: str, live_s: float) -> range:
+def parse_seeds(text: str, live_s: float) -> range:
     """`7`, `1-65`, or `7-` for as many from there on as there can be runs in this time. Raises ValueError."""
     if not text:
         return range(0)
@@ -72,12 +72,12 @@ def seeds_of(text: str, live_s: float) -> range:
     return range(int(first), end)
 
 
-def time_of(options: argparse.Namespace) -> float:
+def parse_time_budget(options: argparse.Namespace) -> float:
     """The live cluster time that a campaign may use, in seconds. Raises ValueError."""
     return parse_duration_ms(options.fault_time) / 1000 if options.fault_time else float("inf")
 
 
-def summary_of(directory: Path) -> dict[str, Any]:
+def summarize(directory: Path) -> dict[str, Any]:
     """Add up the results of all runs in a campaign's folder."""
     runs = {path.parent.name: json.loads(path.read_text()) for path in sorted(directory.glob(f"*/{RESULTS}"))}
     summary: dict[str, Any] = {
@@ -86,7 +86,7 @@ def summary_of(directory: Path) -> dict[str, Any]:
         "scenarios": [name for name, each in runs.items() if each["schedule"]["about"]],
     }
     for results in runs.values():
-        for name, value in results["figures"].items():
+        for name, value in results["stats"].items():
             if isinstance(value, dict):
                 summary[name] = dict(Counter(summary.get(name, {})) + Counter(value))
             else:
@@ -94,17 +94,17 @@ def summary_of(directory: Path) -> dict[str, Any]:
     return summary
 
 
-def explained(folder: Path, results: Mapping[str, Any]) -> str:
+def explain_failure(directory: Path, results: Mapping[str, Any]) -> str:
     """Why a run failed, where everything about it is, and how to run it again."""
-    lines = [*(line[:LINE_MAX] for line in "; ".join(results["problems"]).splitlines()), f"see {folder / PAGE}"]
+    lines = [*(line[:LINE_MAX] for line in "; ".join(results["problems"]).splitlines()), f"see {directory / PAGE}"]
     for result in results["results"]:
         if result["verdict"] == "invalid" or result["checker"] in results["problems"]:
             lines.append(f"{result['checker']} is {result['verdict']}:")
             lines += (f"  {line[:LINE_MAX]}" for line in result["explanation"][:LINES_MAX])
-    return "\n".join([*lines, f"again: {again(folder / SCHEDULE)}"])
+    return "\n".join([*lines, f"again: {format_replay_command(directory / SCHEDULE)}"])
 
 
-def caught(campaign: Path) -> Iterator[str]:
+def describe_detections(campaign: Path) -> Iterator[str]:
     """For each run of a control in a campaign's folder: what found the bug, what else was found, and the page."""
     for path in sorted(campaign.glob(f"controls/*/*/{RESULTS}")):
         results = json.loads(path.read_text())
@@ -120,21 +120,21 @@ def caught(campaign: Path) -> Iterator[str]:
         yield f"  see {path.parent / PAGE}"
 
 
-def in_words(value: object) -> str:
+def format_stat(value: object) -> str:
     """A figure of a summary, for people."""
     if isinstance(value, dict):
-        return ", ".join(f"{name} ({in_words(each)})" for name, each in value.items()) or "none"
+        return ", ".join(f"{name} ({format_stat(each)})" for name, each in value.items()) or "none"
     return ", ".join(value) or "none" if isinstance(value, list) else str(value)
 
 
-async def find(control: Schedule, folder: Path, say: Say) -> list[RunReport]:
+async def find(control: Schedule, directory: Path, say: Say) -> list[RunReport]:
     """Run a control until one of its checkers finds something, each time with another seed, or the budget is used. The
     last report says what was found."""
     reports: list[RunReport] = []
     bug = BUGS.get(control.bug)
     say(f"callboard is broken on purpose here, and a checker has to notice: {bug.what if bug else control.name}")
     for seed in range(1, RUNS_MAX + 1):
-        reports.append(await run(folder / f"run-{seed}", evolve(control, seed=seed), say))
+        reports.append(await run(directory / f"run-{seed}", evolve(control, seed=seed), say))
         if reports[-1].passed:
             break
         say(f"run {seed} of at most {RUNS_MAX}: not found{', another seed follows' if seed < RUNS_MAX else ''}")

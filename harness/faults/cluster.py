@@ -18,7 +18,7 @@ from attrs import Factory, define, field
 from harness.cluster.etcd import EtcdCluster, EtcdMember
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ServerProcess, kill_all, wait_until
-from harness.faults.links import Link, heal, proxied
+from harness.faults.links import Link, heal, run_proxies
 from harness.faults.schedules import Schedule, serve_flags
 from harness.faults.web_servers import WebServer
 from harness.faults.workload_host import NAMESPACE
@@ -49,7 +49,7 @@ class FaultCluster:
 
     def __attrs_post_init__(self) -> None:
         bug = self.schedule.bug
-        launched = ("harness.faults.launched", *(("--bug", bug) if bug else ()), "--witness", "replica")
+        launched = ("harness.faults.launcher", *(("--bug", bug) if bug else ()), "--witness", "replica")
         is_launched = bug or any(fault.kind == "tail_loss" for fault in self.schedule.faults)
         self.group = Cluster(
             self.schedule.replicas,
@@ -75,10 +75,10 @@ class FaultCluster:
             lease = PortLease(self.schedule.hosts)
             stack.callback(lease.release)
             addresses = {f"h{number}": f"{HOST}:{port}" for number, port in enumerate(lease.ports, start=1)}
-            self.links = await stack.enter_async_context(proxied(self.directory, self._upstream(addresses)))
+            self.links = await stack.enter_async_context(run_proxies(self.directory, self._map_upstreams(addresses)))
             for replica in self.replicas.values():
                 replica.command += self._dial_flags(replica)
-            self.hosts = {name: self._host(name, addresses) for name in addresses}
+            self.hosts = {name: self._make_host(name, addresses) for name in addresses}
             await self.group.__aenter__()
             self._cleanup = stack.pop_all()
         return self
@@ -86,11 +86,11 @@ class FaultCluster:
     async def __aexit__(self, *_: object) -> None:
         await self._cleanup.aclose()
 
-    def _upstream(self, hosts: Mapping[str, str]) -> dict[tuple[str, str], str]:
+    def _map_upstreams(self, hosts: Mapping[str, str]) -> dict[tuple[str, str], str]:
         """Return the address of the second of each pair of ends that talk to each other: who dials, who listens."""
         replicas, upstream = list(self.replicas), dict[tuple[str, str], str]()
         for name, replica in self.replicas.items():
-            for source in others([*replicas, *hosts, *self.clients], name):
+            for source in exclude([*replicas, *hosts, *self.clients], name):
                 upstream[source, name] = replica.address
             for source in replicas:
                 if source > name:  # of two replicas the one with the greater id dials
@@ -98,45 +98,47 @@ class FaultCluster:
         for name, member in zip(replicas, self.etcd.values(), strict=False):
             upstream |= {(source, name + ETCD): member.endpoint for source in replicas}
         for name, address in hosts.items():
-            upstream |= {(source, name): address for source in others([*hosts, *self.clients], name)}
+            upstream |= {(source, name): address for source in exclude([*hosts, *self.clients], name)}
         return upstream
 
     def _dial_flags(self, replica: ServerProcess) -> list[str]:
         """Return the options by which a replica dials the others, and etcd, through its links."""
-        name, peers = replica.name, others(self.replicas, replica.name)
-        services = [f"{name}={replica.address}", *(f"{peer}={self.dialled(name, peer)}" for peer in peers)]
+        name, peers = replica.name, exclude(self.replicas, replica.name)
+        services = [f"{name}={replica.address}", *(f"{peer}={self.dial_address(name, peer)}" for peer in peers)]
         flags = ["--dial", ",".join(services)]
-        dial = [f"{peer}={self.dialled(name, peer + RAFT)}" for peer in peers if peer < name]
+        dial = [f"{peer}={self.dial_address(name, peer + RAFT)}" for peer in peers if peer < name]
         if dial and self.schedule.engine == "pysyncobj":
             flags += ["--raft-dial", ",".join(dial)]
         if self.etcd:
-            flags += ["--etcd-endpoints", ",".join(self.dialled(name, each + ETCD) for each in self.replicas)]
+            flags += ["--etcd-endpoints", ",".join(self.dial_address(name, each + ETCD) for each in self.replicas)]
         return flags
 
-    def _host(self, name: str, addresses: Mapping[str, str]) -> HostProcess:
+    def _make_host(self, name: str, addresses: Mapping[str, str]) -> HostProcess:
         options = {"cluster": ",".join(self.addresses(name)), "store": str(self.directory / "state.db")}
         bug, port = self.schedule.bug, int(addresses[name].rpartition(":")[2])
         if self.schedule.web_server:
             return WebServer(self.schedule.web_server, name, port, self.directory, options | {"bug": bug})
-        options["dial"] = ",".join(f"{addresses[each]}={self.dialled(name, each)}" for each in others(addresses, name))
-        module = ["harness.faults.launched", "--bug", bug, "host"] if bug else ["harness.faults.workload_host"]
+        options["dial"] = ",".join(
+            f"{addresses[each]}={self.dial_address(name, each)}" for each in exclude(addresses, name)
+        )
+        module = ["harness.faults.launcher", "--bug", bug, "host"] if bug else ["harness.faults.workload_host"]
         return HostProcess(name, port, self.directory, module=module, options=options, environment=WARN)
 
     def processes(self) -> list[Process]:
         """All processes."""
         return [*self.etcd.values(), *self.replicas.values(), *self.hosts.values()]
 
-    def dialled(self, source: str, target: str) -> str:
+    def dial_address(self, source: str, target: str) -> str:
         """Return the address at which `source` dials `target`."""
         return self.links[source, target].address
 
     def addresses(self, source: str) -> list[str]:
         """Return the addresses at which `source` dials the replicas."""
-        return [self.dialled(source, name) for name in self.replicas]
+        return [self.dial_address(source, name) for name in self.replicas]
 
     def host_addresses(self, source: str) -> dict[str, str]:
         """Return the addresses at which `source` dials hosts, by the addresses in the tables."""
-        return {host.address: self.dialled(source, name) for name, host in self.hosts.items()}
+        return {host.address: self.dial_address(source, name) for name, host in self.hosts.items()}
 
     def witness_path(self, replica: ServerProcess) -> Path:
         """The file into which a replica's witness of syncs writes, if it has one."""
@@ -184,6 +186,6 @@ class FaultCluster:
             await process.start_again()
 
 
-def others(names: Iterable[str], *without: str) -> list[str]:
+def exclude(names: Iterable[str], *without: str) -> list[str]:
     """`names` without some, in order."""
     return [name for name in names if name not in without]

@@ -17,9 +17,9 @@ from attrs import frozen
 from toxiproxy import Proxy, Toxiproxy
 
 from harness.cluster.processes import HOST, PortLease, Process, wait_until
-from harness.cluster.programs import program
+from harness.cluster.programs import find_program
 
-ANSWER_S = 1.5
+REPLY_S = 1.5
 GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")
 """The first bytes of every client of gRPC: the server answers with its settings."""
 
@@ -66,7 +66,7 @@ class Link:
     async def call(self, count_bytes: int = 1) -> bytes:
         """Greet the server behind the link, and return so many bytes of its answer; -1: all until the connection ends.
         Raises ConnectionRefusedError, ConnectionResetError, or TimeoutError if they do not come soon."""
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(REPLY_S):
             reader, writer = await asyncio.open_connection(*self.address.split(":"))
             try:
                 writer.write(GREETING)
@@ -74,7 +74,7 @@ class Link:
             finally:
                 writer.transport.abort()
 
-    async def answers(self) -> bool:
+    async def is_responsive(self) -> bool:
         """Return whether the server behind the link answers soon."""
         with suppress(OSError):
             return bool(await self.call())
@@ -92,12 +92,12 @@ async def heal() -> None:
 
 
 @asynccontextmanager
-async def proxied(
+async def run_proxies(
     directory: Path, upstream: Mapping[tuple[str, str], str]
 ) -> AsyncIterator[dict[tuple[str, str], Link]]:
     """Run a toxiproxy server with a link for each pair of ends, to the address at which the second one listens. A
     process has one such server at a time: the client library keeps its address in a class."""
-    toxiproxy = program("toxiproxy-server", "run `harness/setup.sh faults`, or put one into PATH")
+    toxiproxy = find_program("toxiproxy-server", "run `harness/setup.sh faults`, or put one into PATH")
     lease = PortLease(1 + len(upstream))  # links keep their ports also while they refuse connections
     port = lease.ports.pop()
     command, log = [toxiproxy, "-host", HOST, "-port", str(port)], directory / "toxiproxy.log"

@@ -19,7 +19,7 @@ from callboard.protos.generated import host_pb2
 from callboard.transport import StatusError
 from harness.checkers.history import Recorder
 from harness.checkers.processes import LEAKS
-from harness.cluster.processes import ServerProcess, dialled
+from harness.cluster.processes import ServerProcess, open_channel
 from harness.faults.cluster import FaultCluster
 from harness.faults.workload_host import COLUMNS, NAMESPACE
 
@@ -50,7 +50,7 @@ async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
     connection = 0
     while True:
         connection += 1
-        async with dialled(address) as channel:
+        async with open_channel(address) as channel:
             with suppress(StatusError), closing(channel.stream(WATCH)) as call:
                 await call.write(request)
                 await call.end_writing()
@@ -84,13 +84,13 @@ async def poll(replica: ServerProcess, recorder: Recorder) -> None:
                 status = await replica.status()
             fields = {name: getattr(status, name) for name in ("epoch", "generation", "applied_index")}
             fields["leads"] = status.leading
-            vote = vote_of(dict(status.engine_details))
+            vote = read_vote(dict(status.engine_details))
             digest = status.state_digest
             recorder.note("replica", replica=replica.name, alive=True, state_digest=digest, **fields, **vote)
         await asyncio.sleep(POLL_S)
 
 
-def vote_of(details: dict[str, str]) -> dict[str, Any]:
+def read_vote(details: dict[str, str]) -> dict[str, Any]:
     """The durable vote, if the engine votes. It belongs to a directory: a replacement begins anew."""
     if "vote_term" not in details:
         return {}
@@ -119,7 +119,7 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     if store.exists():
         _collect_store(store, recorder)
     for process in (*cluster.replicas.values(), *cluster.hosts.values()):
-        for bad in bad_lines(process.log_path) if process.started_ns else ():
+        for bad in find_bad_lines(process.log_path) if process.started_ns else ():
             recorder.note("log", process=process.name, line=bad)
 
 
@@ -136,14 +136,14 @@ def _collect_store(store: Path, recorder: Recorder) -> None:
 
 
 @contextmanager
-def callers_logged(path: Path, recorder: Recorder) -> Iterator[None]:
+def capture_caller_logs(path: Path, recorder: Recorder) -> Iterator[None]:
     """Write the log of this process, in which the callers live, to `path`. Note its bad lines at the end."""
     handler = logging.FileHandler(path)
     handler.setFormatter(logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s"))
     logging.getLogger().addHandler(handler)
 
     def show(message: Warning | str, category: type[Warning], filename: str, lineno: int, *_: object) -> None:
-        # `logging.captureWarnings` would add the source line, and `bad_lines` would judge that line too.
+        # `logging.captureWarnings` would add the source line, and `find_bad_lines` would judge that line too.
         logging.getLogger("py.warnings").warning("%s:%d: %s: %s", filename, lineno, category.__name__, message)
 
     try:
@@ -153,11 +153,11 @@ def callers_logged(path: Path, recorder: Recorder) -> Iterator[None]:
     finally:
         logging.getLogger().removeHandler(handler)
         handler.close()
-        for bad in bad_lines(path):
+        for bad in find_bad_lines(path):
             recorder.note("log", process="callers", line=bad)
 
 
-def bad_lines(path: Path) -> list[str]:
+def find_bad_lines(path: Path) -> list[str]:
     """Errors, and what speaks of a bug first: no number of ordinary errors may hide it. Tracebacks are left out."""
     lines = TRACEBACK.sub(r"\2 ", path.read_text(errors="replace")).splitlines()
     found = [line for line in lines if BAD_LINE.search(line)]

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-FOLDER = Path(".build/faults")
+DIRECTORY = Path(".build/faults")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -29,7 +29,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     group.addoption("--fault-time", metavar="10m", help="live cluster time in all; no run begins after it")
     group.addoption("--fault-schedule", action="append", default=[], metavar="FILE", help="only these stored schedules")
-    group.addoption("--fault-dir", metavar="DIR", help=f"for what runs leave; default: {FOLDER}/TIME")
+    group.addoption("--fault-dir", metavar="DIR", help=f"for what runs leave; default: {DIRECTORY}/TIME")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -40,7 +40,7 @@ def pytest_configure(config: pytest.Config) -> None:
         if getattr(config.option, f"fault_{name}") and not re.search(r"(?<!not )\blive\b", config.option.markexpr):
             raise pytest.UsageError(f"--fault-{name} needs -m live, also for the schedule of a control")
     worker: dict[str, Any] | None = getattr(config, "workerinput", None)
-    chosen = worker["fault_dir"] if worker else config.option.fault_dir or FOLDER / time.strftime("%Y%m%d-%H%M%S")
+    chosen = worker["fault_dir"] if worker else config.option.fault_dir or DIRECTORY / time.strftime("%Y%m%d-%H%M%S")
     config.option.fault_dir = str(config.rootpath / chosen)
     if not worker and any(Path(config.option.fault_dir).glob("*/**/schedule.json")):
         raise pytest.UsageError(f"--fault-dir {chosen} has earlier runs: remove them, or choose another folder")
@@ -78,23 +78,23 @@ def pytest_terminal_summary(
     directory = Path(config.option.fault_dir)
     if not directory.is_dir():
         return
-    from harness.faults.campaign import caught, in_words, summary_of
-    from harness.faults.report.run import remarks
-    from harness.faults.report.terminal import told
+    from harness.faults.campaign import describe_detections, format_stat, summarize
+    from harness.faults.report.run import iter_remarks
+    from harness.faults.report.terminal import describe_run
 
-    if controls := "\n".join(caught(directory)):
+    if controls := "\n".join(describe_detections(directory)):
         terminalreporter.section("controls")
         terminalreporter.write_line(controls)
     runs = list(directory.glob("*/results.json"))
     if not runs:
         return
     command = shlex.join([".venv/bin/python", "-m", "pytest", *map(str, config.invocation_params.args)])
-    summary = {"command": command} | summary_of(directory)
+    summary = {"command": command} | summarize(directory)
     (directory / "campaign.json").write_text(json.dumps(summary, indent=2) + "\n")
     if len(runs) == 1:
-        title, lines = runs[0].parent.name, [*told(runs[0].parent)]
+        title, lines = runs[0].parent.name, [*describe_run(runs[0].parent)]
     else:
-        title, lines = "campaign", [f"{name}: {in_words(value)}" for name, value in summary.items()]
-        lines += [*remarks(summary), f"more in {directory}"]
+        title, lines = "campaign", [f"{name}: {format_stat(value)}" for name, value in summary.items()]
+        lines += [*iter_remarks(summary), f"more in {directory}"]
     terminalreporter.section(title)
     terminalreporter.write_line("\n".join(lines))

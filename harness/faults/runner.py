@@ -22,36 +22,33 @@ from typing import Any, Self
 
 from attrs import asdict, define, evolve
 
-from harness.checkers.activations import turns_of
+from harness.checkers.activations import group_turns
 from harness.checkers.history import NOBODY, Fault, History, Outcome, Phase, Recorder, load, save
 from harness.checkers.processes import FAILURE, check_recovery
 from harness.checkers.verdict import CheckResult, Verdict
 from harness.cluster.processes import DEADLINE_S, ProcessError, kill_all
-from harness.cluster.programs import MissingError
+from harness.cluster.programs import MissingProgramError
 from harness.faults.callers import Callers
 from harness.faults.cluster import ELECTION_MS, FaultCluster
-from harness.faults.nemesis import disk as disk_faults
-from harness.faults.nemesis import network as link_faults
-from harness.faults.nemesis import process as process_faults
-from harness.faults.nemesis import worker as worker_faults
-from harness.faults.observers import callers_logged, collect, observe
-from harness.faults.report.run import PAGE, cluster_of, run_page
+from harness.faults.nemesis import disk, network, process, worker
+from harness.faults.observers import capture_caller_logs, collect, observe
+from harness.faults.report.run import PAGE, describe_cluster, run_page
 from harness.faults.report.view import View
-from harness.faults.schedules import LASTING, OF_LINKS, FaultSpec, Schedule, again, draw
+from harness.faults.schedules import LASTING, OF_LINKS, FaultSpec, Schedule, draw, format_replay_command
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
-from harness.faults.verdicts import judge
+from harness.faults.verdicts import run_checkers
 from harness.faults.world import KINDS, NoEffectError, World
-from harness.seeded_bugs import BUGS, put_in
+from harness.seeded_bugs import BUGS, inject_bug
 
-MODULES = (disk_faults, link_faults, process_faults, worker_faults)
+MODULES = (disk, network, process, worker)
 """Their import registers the kinds of faults."""
 QUIET_S = 2.0
 """How long callers call before the faults, and after the heal, at least."""
 HISTORY = "history.json"
 RESULTS = "results.json"
 SCHEDULE = "schedule.json"
-PATIENCE_S = 420.0
+TIMEOUT_S = 420.0
 """What a run may take besides its faults: to start, and to settle."""
 OVERHEAD_S = 15.0
 """What a run allows each fault besides its duration: for its proof, and until its processes are ready again."""
@@ -65,19 +62,25 @@ Say = Callable[[str], None]
 
 @define
 class RunReport:
-    """The verdict on one run. `results` are of the checkers; `gates` say what the run failed to exercise."""
+    """The verdict on one run. `results` are of the checkers; `unexercised` say what the run failed to exercise."""
 
     directory: Path
     schedule: Schedule
     history: History
     results: list[CheckResult]
-    gates: list[str]
+    unexercised: list[str]
 
     @classmethod
-    def of(cls, directory: Path) -> Self:
+    def from_directory(cls, directory: Path) -> Self:
         """Check what a run has left in a directory. Raises ValueError."""
         schedule, history = load_schedule(directory / SCHEDULE), load(directory / HISTORY)
-        return cls(directory, schedule, history, judge(history), [*gates_of(history), *gaps_of(history, schedule)])
+        return cls(
+            directory,
+            schedule,
+            history,
+            run_checkers(history),
+            [*list_unexercised(history), *find_gaps(history, schedule)],
+        )
 
     @property
     def passed(self) -> bool:
@@ -94,18 +97,18 @@ class RunReport:
         # A run that was broken off leaves many checkers with nothing to look at.
         silent = {Verdict.VALID, Verdict.UNKNOWN} if self.failures else {Verdict.VALID}
         findings = [result.checker for result in self.results if result.verdict not in silent]
-        return [*self.failures, *findings, *([] if self.failures else self.gates)]
+        return [*self.failures, *findings, *([] if self.failures else self.unexercised)]
 
     @property
     def failures(self) -> list[str]:
         """Parts that did not come back after the heal, and errors that broke the run itself."""
-        return [note.fields["text"] for note in self.history.notes_of(FAILURE)]
+        return [note.fields["text"] for note in self.history.iter_notes(FAILURE)]
 
     @property
     def caught_by(self) -> str:
         """Of a control the first expected checker that found the bug; empty if none did, or if the cluster never
         started: what checkers find then has other causes."""
-        if not any(self.history.notes_of("phase")):
+        if not any(self.history.iter_notes("phase")):
             return ""
         invalid = (result for result in self.results if result.verdict is Verdict.INVALID)
         found = {result.checker for result in invalid if self.schedule.finding in "\n".join(result.explanation)}
@@ -118,66 +121,72 @@ class RunReport:
             "passed": self.passed,
             "problems": self.problems,
             "schedule": asdict(self.schedule),
-            "results": [asdict(one) | {"explanation": [*map(view.relative, one.explanation)]} for one in self.results],
-            "figures": figures_of(self.history),
+            "results": [
+                asdict(one) | {"explanation": [*map(view.make_times_relative, one.explanation)]} for one in self.results
+            ],
+            "stats": compute_stats(self.history),
         }
         (self.directory / PAGE).write_text(run_page(results, self.history, self.directory))
         (self.directory / RESULTS).write_text(json.dumps(results, indent=2) + "\n")
         return results
 
 
-def gates_of(history: History) -> list[str]:
+def list_unexercised(history: History) -> list[str]:
     """Name what the run did not exercise; nothing for a run that counts."""
-    gates = [f"no {what} succeeded" for note in history.notes_of("missing") for what in note.fields["operations"]]
-    gates += [
+    unexercised = [
+        f"no {what} succeeded" for note in history.iter_notes("missing") for what in note.fields["operations"]
+    ]
+    unexercised += [
         f"no proof that {fault.kind} on {fault.target} had an effect: {fault.problem}"
         for fault in history.faults
         if fault.problem
     ]
     proved = [fault for fault in history.faults if fault.effect]
     if history.faults and not any(fault.effect or fault.problem for fault in history.faults):
-        gates.append("no fault found a target")
+        unexercised.append("no fault found a target")
     moving = [fault.kind for fault in proved if fault.kind in MOVING and fault.target.startswith("h")]
-    if moving and not moves_of(history):
-        gates.append(f"no actor moved, in spite of {', '.join(moving)}")
+    if moving and not count_moves(history):
+        unexercised.append(f"no actor moved, in spite of {', '.join(moving)}")
     # Checkers of turns see only what hosts noted, and a host notes no turn that ends after its lease.
-    noted = {note.fields.get("token") for note in history.notes_of("turn")}
+    noted = {note.fields.get("token") for note in history.iter_notes("turn")}
     answered = (one for one in history.operations if one.key.startswith("list/") and one.outcome is Outcome.OK)
     if unseen := [one for one in answered if str(one.number) not in noted]:
         first = f"operation {unseen[0].number}, on {unseen[0].key}"
-        gates.append(f"no host noted a turn within its lease for {len(unseen)} of the answered calls, first {first}")
-    return gates
+        unexercised.append(
+            f"no host noted a turn within its lease for {len(unseen)} of the answered calls, first {first}"
+        )
+    return unexercised
 
 
-def gaps_of(history: History, schedule: Schedule) -> Iterator[str]:
+def find_gaps(history: History, schedule: Schedule) -> Iterator[str]:
     """Name the scheduled faults and the last reads that the history lacks. No checker notices their absence."""
     lacking = Counter(each.kind for each in schedule.faults) - Counter(each.kind for each in history.faults)
     if lacking:
         yield f"the history lacks faults of the schedule: {', '.join(sorted(lacking.elements()))}"
-    read = {note.fields["key"] for note in history.notes_of("final")}
-    if unread := history.by_key(["append"], "list/").keys() - read:
+    read = {note.fields["key"] for note in history.iter_notes("final")}
+    if unread := history.group_by_key(["append"], "list/").keys() - read:
         yield f"the history lacks the last read of {len(unread)} of the lists, first {min(unread)}"
 
 
-def moves_of(history: History) -> int:
+def count_moves(history: History) -> int:
     """Count how often the next turn of an actor ran in another incarnation."""
-    return sum(a.place != b.place for turns in turns_of(history).values() for a, b in pairwise(turns))
+    return sum(a.place != b.place for turns in group_turns(history).values() for a, b in pairwise(turns))
 
 
-def figures_of(history: History) -> dict[str, Any]:
+def compute_stats(history: History) -> dict[str, Any]:
     """Counts of what was done and seen, which a campaign adds up: numbers, and dictionaries of numbers."""
     first_ns, last_ns = history.span_ns()
-    epochs = {note.fields["epoch"] for note in history.notes_of("replica") if note.fields.get("leads")}
-    judged = check_recovery(history).figures
+    epochs = {note.fields["epoch"] for note in history.iter_notes("replica") if note.fields.get("leads")}
+    checked = check_recovery(history).stats
     return {
         "live_s": round((last_ns - first_ns) / 1e9, 1),
         "operations": Counter(one.outcome.value for one in history.operations),
-        "stale accesses refused": sum(not note.fields["accepted"] for note in history.notes_of("store")),
-        "moves of actors": moves_of(history),
+        "stale accesses refused": sum(not note.fields["accepted"] for note in history.iter_notes("store")),
+        "moves of actors": count_moves(history),
         "new leader epochs": max(0, len(epochs) - 1),
-        "failovers of hosts judged": judged["failovers"],
-        "failovers of replicas or etcd judged": judged["lost_minorities"],
-        "stalls of the computer": sum(1 for _ in history.notes_of("stall")),
+        "failovers of hosts judged": checked["failovers"],
+        "failovers of replicas or etcd judged": checked["lost_minorities"],
+        "stalls of the computer": sum(1 for _ in history.iter_notes("stall")),
         "faults": Counter(fault.kind for fault in history.faults if fault.effect),
     }
 
@@ -185,29 +194,29 @@ def figures_of(history: History) -> dict[str, Any]:
 async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     """One whole run. Leaves its schedule, history, results, page and logs in a new directory, whose path is absolute:
     the processes of the run have working directories of their own. The history says why a run could not be finished.
-    Raises MissingError if the schedule needs what this computer lacks."""
+    Raises MissingProgramError if the schedule needs what this computer lacks."""
     if any(fault.kind == "clock_rate" for fault in schedule.faults):
-        process_faults.libfaketime()
+        process.find_libfaketime()
     save_schedule(schedule, directory / SCHEDULE)
     about = (
-        f"{schedule.name}: {cluster_of(asdict(schedule))}",
+        f"{schedule.name}: {describe_cluster(asdict(schedule))}",
         schedule.about and f"the idea: {schedule.about}",
-        f"again: {again(directory / SCHEDULE)}",
+        f"again: {format_replay_command(directory / SCHEDULE)}",
     )
     say("\n  ".join(filter(None, about)))
     recorder, bug = Recorder(), BUGS.get(schedule.bug)
     # Faults can outlast the schedule's duration. At worst they run one after the other, from the latest `at_s` on.
     faults_s = max([0, *(each.at_s for each in schedule.faults)])
     faults_s += sum(each.duration_s + OVERHEAD_S for each in schedule.faults)
-    seeded = put_in(bug) if bug and bug.part == "client" else nullcontext()  # callers live in this process
+    seeded = inject_bug(bug) if bug and bug.part == "client" else nullcontext()  # callers live in this process
     try:
-        with callers_logged(directory / "callers.log", recorder), seeded:
-            async with asyncio.timeout(max(schedule.duration_s, faults_s) + PATIENCE_S):
-                await _Run(directory, schedule, recorder, say).go()
+        with capture_caller_logs(directory / "callers.log", recorder), seeded:
+            async with asyncio.timeout(max(schedule.duration_s, faults_s) + TIMEOUT_S):
+                await _Run(directory, schedule, recorder, say).execute()
     except Exception as error:
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]
-        if isinstance(error, MissingError):
+        if isinstance(error, MissingProgramError):
             raise error from None
         text = " ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
         trace, unsettled = "".join(traceback.format_exception(error)), isinstance(error, UnsettledError)
@@ -218,7 +227,7 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     finally:
         save(recorder.history(), directory / HISTORY)
     say("checking the history")
-    report = RunReport.of(directory)
+    report = RunReport.from_directory(directory)
     report.write()
     if report.passed:
         drop_bulk(directory)
@@ -242,14 +251,14 @@ class _Run:
     recorder: Recorder
     say: Say
 
-    async def go(self) -> None:
+    async def execute(self) -> None:
         """From the first process to the last line of the history."""
         async with FaultCluster(self.directory, self.schedule) as cluster:
             world = World(cluster, self.recorder, random.Random(f"targets/{self.schedule.seed}"))
             callers = Callers(cluster, self.recorder, random.Random(f"calls/{self.schedule.seed}"))
             observing = asyncio.ensure_future(observe(cluster, self.recorder))
             try:
-                await self._phases(cluster, world, callers)
+                await self._run_phases(cluster, world, callers)
                 # Hosts before replicas: whoever has tasks or connections left then says so in its log.
                 await asyncio.gather(*(world.stop(host, is_last=True) for host in cluster.hosts.values()))
                 await callers.close()  # or their routers would warn that the replicas are gone
@@ -263,7 +272,7 @@ class _Run:
             if not observing.cancelled():
                 observing.result()  # raises what an observer died of: the checkers would judge half a history
 
-    async def _phases(self, cluster: FaultCluster, world: World, callers: Callers) -> None:
+    async def _run_phases(self, cluster: FaultCluster, world: World, callers: Callers) -> None:
         self.say("replicas run, hosts start")
         for host in cluster.hosts.values():
             host.start()
@@ -281,7 +290,7 @@ class _Run:
             self.recorder.note("failover", within_ms=failover_ms)
         self.say("running without faults")
         await self._run_for(Phase.BEFORE, QUIET_S, callers)
-        await self._faults(world, callers)
+        await self._run_faults(world, callers)
         self.say("healing")
         await cluster.heal()
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
@@ -309,32 +318,32 @@ class _Run:
         self.recorder.note("phase", phase=phase.value)
         until = time.monotonic() + seconds
         while time.monotonic() < until or (
-            callers.missing(phase) and time.monotonic() < until + self.schedule.settle_s
+            callers.list_missing(phase) and time.monotonic() < until + self.schedule.settle_s
         ):
             await asyncio.sleep(0.2)
-            error = callers.failed()
+            error = callers.find_error()
             if error is not None:
                 raise RuntimeError(f"a caller died: {error!r}") from error
-        if missing := callers.missing(phase):
+        if missing := callers.list_missing(phase):
             self.recorder.note("missing", operations=[f"{what} in phase {phase.value}" for what in missing])
 
-    async def _faults(self, world: World, callers: Callers) -> None:
+    async def _run_faults(self, world: World, callers: Callers) -> None:
         begun = time.monotonic()
         lanes: dict[str, list[FaultSpec]] = {}
         for spec in sorted(self.schedule.faults, key=lambda spec: spec.at_s):
             lanes.setdefault(spec.lane, []).append(spec)
         async with asyncio.TaskGroup() as running:
             for specs in lanes.values():
-                running.create_task(self._lane(specs, world, begun))
+                running.create_task(self._run_lane(specs, world, begun))
             ends_s = (spec.at_s + spec.duration_s for spec in self.schedule.faults)
             await self._run_for(Phase.DURING, max([self.schedule.duration_s, *ends_s]), callers)
 
-    async def _lane(self, specs: Sequence[FaultSpec], world: World, begun: float) -> None:
+    async def _run_lane(self, specs: Sequence[FaultSpec], world: World, begun: float) -> None:
         for spec in specs:
             await asyncio.sleep(max(0.0, begun + spec.at_s - time.monotonic()))
-            await self._fault(spec, world)
+            await self._run_fault(spec, world)
 
-    async def _fault(self, spec: FaultSpec, world: World) -> None:
+    async def _run_fault(self, spec: FaultSpec, world: World) -> None:
         """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads. A fault
         has to hit each process that its target names. Only in a drawn schedule may a fault hit nobody."""
         label, named = "", {name for name in spec.target.split(",") if name[-1].isdigit()}

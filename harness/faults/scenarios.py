@@ -185,7 +185,7 @@ CONTROLS = (
     evolve(control("a_task_is_lost", ("logs",), 2), finding="seeded: nobody takes this"),
     evolve(control("always_the_turn", ("turn_based",), 3), long_turns=0.7),
     evolve(
-        control("gate_ignores_the_lease", ("gate",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
+        control("lease_check_ignores_expiry", ("lease_check",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
         long_turns=0,
         blocking_turns=0.8,
     ),
@@ -202,7 +202,7 @@ CONTROLS = (
         control("new_leader_does_not_wait", ("single_activation",), REMOVED.duration_s, *REMOVED.faults),
         times=REMOVED.times,
     ),
-    control("new_leaders_refuse_changes", ("recovery",), 1),
+    control("new_leaders_reject_changes", ("recovery",), 1),
     control(
         "reads_ask_no_quorum",
         ("linearizability_mark",),
@@ -210,7 +210,7 @@ CONTROLS = (
         on("network", "partition", "follower", 0.5, 6, style="refuse", **{"from": "replicas"}),
     ),
     control("replicas_deal_differently", ("replicas", "tables"), 7, on("hosts", "kill", "h1", 0.5, 6)),
-    control("restarted_replicas_forget_answers", ("replicas",), 9, on("replicas", "kill", "leader", 0.5, 2)),
+    control("restarted_replicas_forget_replies", ("replicas",), 9, on("replicas", "kill", "leader", 0.5, 2)),
     control("saves_are_dropped", ("saves",), 2),
     evolve(control("the_silent_stay", ("recovery",), 10, on("hosts", "pause", "h1", 1, 9)), finding="no other host"),
     evolve(

@@ -14,7 +14,7 @@ import click
 import msgspec
 from attrs import Factory, fields_dict, frozen
 
-from callboard.cli.host_flags import NATIVE_FLAGS
+from callboard.cli.host_flags import HOST_FLAGS
 from callboard.core.state.slot_records import HandoffSettings
 from harness.cluster.processes import DEADLINE_S
 
@@ -100,7 +100,7 @@ def load(path: Path) -> Schedule:
     return schedule
 
 
-def again(path: Path) -> str:
+def format_replay_command(path: Path) -> str:
     """The command that runs a stored schedule."""
     return f".venv/bin/python -m pytest tests/faults/test_live.py -m live --fault-schedule {shlex.quote(str(path))}"
 
@@ -122,7 +122,7 @@ LASTING = ("pause", "full_disk", *OF_LINKS)
 """Kinds that can take seconds to inject, and that last until they are undone: `duration_s` counts from the proof."""
 BY_LANE = ("kill", "pause", "restart")
 """Kinds whose lane says which processes they hit."""
-DRAWN: Sequence[tuple[str, str, Sequence[str], Mapping[str, Sequence[Value]]]] = (
+RANDOM_FAULTS: Sequence[tuple[str, str, Sequence[str], Mapping[str, Sequence[Value]]]] = (
     ("network", "partition", ("leader", "follower", "host", "half"), {"style": STYLES, "from": ("replicas", "all")}),
     ("network", "resets", ("leader", "host", "all"), {"pause_ms": (500,)}),
     *(("replicas", kind, ("leader", *SOME), {}) for kind in BY_LANE),
@@ -146,10 +146,10 @@ def draw(seed: int) -> Schedule:
     """The schedule of a seed: one fault after the other in each lane, and a cluster that they can happen to."""
     random, faults, engine = Random(f"schedule/{seed}"), list[FaultSpec](), ENGINES[seed % len(ENGINES)]
     replicas, hosts = SIZES[seed % len(SIZES)]
-    for lane in dict.fromkeys(lane for lane, *_ in DRAWN):
+    for lane in dict.fromkeys(lane for lane, *_ in RANDOM_FAULTS):
         if lane == "etcd" != engine:
             continue
-        kinds = [each for each in DRAWN if each[0] == lane and (engine != "etcd" or each[1] not in ON_OWN_DISK)]
+        kinds = [each for each in RANDOM_FAULTS if each[0] == lane and (engine != "etcd" or each[1] not in ON_OWN_DISK)]
         at_s = random.uniform(0.5, 4.0)
         while at_s < DURATION_S - LONG_S:
             _, kind, targets, choices = random.choice(kinds)
@@ -172,13 +172,13 @@ def check(schedule: Schedule, kinds: Collection[str]) -> None:
     its times do not fit, or if its lanes can undo each other's faults: the run would not try what it says."""
     _check_cluster(schedule)
     for fault in schedule.faults:
-        choices = next((choices for _, kind, _, choices in DRAWN if kind == fault.kind), {})
-        names, drawn = _targets(schedule, fault)
+        choices = next((choices for _, kind, _, choices in RANDOM_FAULTS if kind == fault.kind), {})
+        names, generated = _list_targets(schedule, fault)
         given: list[tuple[str, Value, Collection[Value]]] = [("kind", fault.kind, sorted(kinds))]
-        if fault.target not in drawn:
+        if fault.target not in generated:
             named = [fault.target] if fault.kind in ON_ONE else fault.target.split(",")
             # `World.pick` understands a word such as "leader" only if the word is the whole target.
-            given += [("target", name, names if len(named) > 1 else [*names, *drawn]) for name in named]
+            given += [("target", name, names if len(named) > 1 else [*names, *generated]) for name in named]
         for name, value in fault.parameters.items():
             given.append(("parameter", name, list(choices)))
             if name in choices and isinstance(choices[name][0], str):
@@ -223,10 +223,10 @@ def _check_times(schedule: Schedule) -> None:
         if pause_ms < 0:
             raise ValueError(f"{schedule.name}: pause_ms {pause_ms} must not be negative")
     try:
-        click.command()(NATIVE_FLAGS(lambda: None)).make_context("serve", list(serve_flags(schedule)))
+        click.command()(HOST_FLAGS(lambda: None)).make_context("serve", list(serve_flags(schedule)))
     except click.UsageError as error:
         raise ValueError(f"{schedule.name}: times: {error.format_message()}") from None
-    if problem := schedule.times.problem():
+    if problem := schedule.times.find_problem():
         raise ValueError(f"{schedule.name}: times: {problem}")
     for ppm in (int(fault.parameters["ppm"]) for fault in schedule.faults if fault.kind == "clock_rate"):
         if abs(ppm) < PPM_MIN:
@@ -254,7 +254,7 @@ def _check_lanes(schedule: Schedule) -> None:
         raise ValueError(f"{schedule.name}: {text}")
 
 
-def _targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str, ...]]:
+def _list_targets(schedule: Schedule, fault: FaultSpec) -> tuple[list[str], tuple[str, ...]]:
     """Return the names that a fault can hit, and the words by which it can draw some of them."""
     hosts = [f"h{number}" for number in range(1, schedule.hosts + 1)]
     replicas = [f"replica-{number}" for number in range(1, schedule.replicas + 1)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from harness.checkers import activations, calls, effects, processes, rights, tables
+from harness.checkers import activations, calls, effects, grants, processes, tables
 from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult
 
@@ -18,7 +18,7 @@ MEANING = {
     "fence_monotonic": "the state store takes nothing from a former owner",
     "saves": "each change was in the state store before its answer",
     "grants": "no right to actors is given to two hosts",
-    "gate": "no host touches the state of an actor that it has no right to",
+    "lease_check": "no host touches the state of an actor that it has no right to",
     "tables": "hosts and watches see the same tables, and never go back",
     "replicas": "replicas agree, and forget nothing that they have promised",
     "logs": "no replica, host or caller wrote of a bug in itself",
@@ -28,17 +28,17 @@ MEANING = {
 """What holds if a checker says valid."""
 
 
-def judge(history: History) -> list[CheckResult]:
+def run_checkers(history: History) -> list[CheckResult]:
     """All verdicts. A checker that has nothing to look at says unknown."""
     return [
-        *calls.judge_calls(history, ["append", "read"], SEARCH_LIMIT_S),
+        *calls.check_calls(history, ["append", "read"], SEARCH_LIMIT_S),
         activations.check_one_turn(history),
         activations.check_exactly_one(history),
         activations.check_single_activation(history),
         effects.check_fences(history),
         effects.check_saves(history),
-        rights.check_grants(history),
-        rights.check_gate(history),
+        grants.check_grants(history),
+        grants.check_leases(history),
         tables.check_tables(history),
         processes.check_replicas(history),
         processes.check_logs(history),

@@ -17,14 +17,14 @@ from callboard.host import OutcomeUnknownError
 from callboard.host.common.invocation import decode_failure
 from callboard.protos.generated.actors_pb2 import Failure
 from harness.cluster.hosts import HostProcess
-from harness.cluster.processes import Ended
+from harness.cluster.processes import UnexpectedExit
 
 WORKERS = 3
-PATIENCE_S = 20
+TIMEOUT_S = 20
 """A web server kills a worker that stands still, or has not started, for so long."""
 SERVERS = {
-    "uvicorn": "--port={port} --no-access-log --timeout-worker-healthcheck={patience}",
-    "gunicorn": "--bind=127.0.0.1:{port} --worker-class=asgi --timeout={patience} --graceful-timeout=60 "
+    "uvicorn": "--port={port} --no-access-log --timeout-worker-healthcheck={timeout}",
+    "gunicorn": "--bind=127.0.0.1:{port} --worker-class=asgi --timeout={timeout} --graceful-timeout=60 "
     "--asgi-lifespan=on --no-control-socket",
 }
 """The options of each server. spec/guide/web.md explains the times."""
@@ -42,7 +42,7 @@ class WebServer(HostProcess):
 
     def __init__(self, server: str, name: str, port: int, directory: Path, options: Mapping[str, str]) -> None:
         super().__init__(name, port, directory, module=(), options={}, environment=WARN)
-        flags = SERVERS[server].format(port=port, patience=PATIENCE_S).split()
+        flags = SERVERS[server].format(port=port, timeout=TIMEOUT_S).split()
         self.command = [sys.executable, "-m", server, "harness.faults.web_worker:app", f"--workers={WORKERS}", *flags]
         self.command[:0] = ["/bin/sh", "-c", f'export {SERVER_PID}=$$; exec "$@"', "sh"]
         self._workers = directory / f"{name}.workers"
@@ -57,13 +57,13 @@ class WebServer(HostProcess):
         self._workers.mkdir()
         super().start()
 
-    def _started(self) -> set[int]:
+    def _list_started(self) -> set[int]:
         return {int(file.name) for file in self._workers.glob("*")}
 
     def workers(self) -> set[int]:
         """Return the process ids of the workers that run or are frozen."""
         found = set[int]()
-        for pid in self._started():
+        for pid in self._list_started():
             with suppress(psutil.NoSuchProcess):
                 found |= {pid} if psutil.Process(pid).status() != psutil.STATUS_ZOMBIE else set()
         return found
@@ -72,11 +72,11 @@ class WebServer(HostProcess):
         names = {f"{self.name}-{pid}" for pid in self.workers() - self.doomed}
         return names if len(names) >= WORKERS else {*names, f"another worker of {self.name}"}
 
-    def take_unasked(self) -> list[Ended]:
+    def take_unasked(self) -> list[UnexpectedExit]:
         """Also of workers: the web server hides their ends, and their exit codes, by starting others."""
-        ended = self._started() - self.workers() - self.doomed if self.wanted else set()
+        ended = self._list_started() - self.workers() - self.doomed if self.wanted else set()
         self.doomed |= ended
-        return [*super().take_unasked(), *(Ended(-1, expected=False) for _ in ended)]
+        return [*super().take_unasked(), *(UnexpectedExit(-1, expected=False) for _ in ended)]
 
 
 async def post(address: str, path: str, body: object, timeout_s: float) -> Any:

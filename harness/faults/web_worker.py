@@ -22,7 +22,7 @@ from callboard.cli.dependent import exit_with_parent
 from callboard.host import CallError
 from callboard.host.common.invocation import encode_failure
 from harness.faults.web_servers import OPTIONS, SERVER_PID
-from harness.faults.workload_host import Journal, host_of
+from harness.faults.workload_host import Journal, make_host
 
 
 @asynccontextmanager
@@ -36,7 +36,7 @@ async def lifespan(_app: Starlette) -> AsyncIterator[None]:
         if options.bug:
             bugs = import_module("harness.seeded_bugs")  # which imports all of callboard: only controls wait for that
             broken.enter_context(bugs.put_in(bugs.BUGS[options.bug]))
-        async with host_of(options):
+        async with make_host(options):
             yield
 
 

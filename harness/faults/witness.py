@@ -47,10 +47,10 @@ def install(path: Path) -> None:
         memory = mmap.mmap(file.fileno(), SIZE)
     # Names that other modules look up when they sync.
     for name in ("fsync", "fdatasync"):
-        setattr(os, name, _witnessed(getattr(os, name), memory))
+        setattr(os, name, _wrap_sync(getattr(os, name), memory))
 
 
-def _witnessed(real: Callable[[Any], None], memory: mmap.mmap) -> Callable[[Any], None]:
+def _wrap_sync(real: Callable[[Any], None], memory: mmap.mmap) -> Callable[[Any], None]:
     def sync(descriptor: Any) -> None:
         (slow_ms,) = _SLOW.unpack_from(memory, 0)
         if slow_ms:

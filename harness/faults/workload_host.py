@@ -23,7 +23,7 @@ from typing import Any, ClassVar, cast
 from attrs import Factory, asdict, define
 
 from callboard.core.hosts.connection import ConnectionEffect
-from callboard.core.hosts.host_events import Ended, EndReason, Granted, Retained, Right, TableInstalled
+from callboard.core.hosts.host_events import Ended, EndReason, Granted, HeldGrant, Retained, TableInstalled
 from callboard.host import (
     Actor,
     ActorKey,
@@ -38,15 +38,15 @@ from callboard.host import (
     method,
 )
 from callboard.host.runtime.context import ActivationContext
-from callboard.system import ComputerClock
+from callboard.system import SystemClock
 
 NAMESPACE = "actors"
 LEAVE_TIMED_OUT = 3
 """The exit code of a host whose turns or handover did not end within `leave_timeout_ms`."""
 LOCK_S = 10.0
 CLOCK_PERIOD_S = 0.3
-RIGHTS_PERIOD_S = 0.5
-RIGHTS_MAX = 8
+GRANTS_PERIOD_S = 0.5
+GRANTS_MAX = 8
 LEAK_CHECKS = 20
 LEAK_PAUSE_S = 0.1
 ASKED_NS: ContextVar[int] = ContextVar("asked_ns", default=0)
@@ -55,7 +55,7 @@ CLOCK = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 COLUMNS = "at_ms, actor, fence, accepted, kind, host, incarnation, appended"
 
 
-def _of(name: str) -> str:
+def _select_field(name: str) -> str:
     """A field of a stored state, in SQL."""
     return f"json_extract(CAST(NEW.value AS TEXT), '$.{name}')"
 
@@ -67,7 +67,7 @@ CREATE TABLE IF NOT EXISTS access (
 );
 CREATE TRIGGER IF NOT EXISTS saved AFTER INSERT ON callboard_actor WHEN NEW.value IS NOT NULL BEGIN
     INSERT INTO access ({COLUMNS}) VALUES ({CLOCK}, NEW.type || '/' || NEW.id, NEW.fence, 1,
-        'save', {_of("host")}, {_of("incarnation")}, {_of("values[#-1]")});
+        'save', {_select_field("host")}, {_select_field("incarnation")}, {_select_field("values[#-1]")});
 END;
 CREATE TRIGGER IF NOT EXISTS seen AFTER INSERT ON callboard_actor WHEN NEW.value IS NULL BEGIN
     INSERT INTO access ({COLUMNS}) VALUES ({CLOCK}, NEW.type || '/' || NEW.id, NEW.fence, 1, 'load', '', 0, NULL);
@@ -88,15 +88,15 @@ class _Timespec(ctypes.Structure):
     _fields_ = (("seconds", ctypes.c_int64), ("nanoseconds", ctypes.c_int64))
 
 
-def _by_kernel() -> int:
-    answer = _Timespec()
-    if LIBC.syscall(CLOCK_GETTIME[platform.machine()], time.CLOCK_MONOTONIC, ctypes.byref(answer)) != 0:
+def _read_kernel_clock() -> int:
+    reply = _Timespec()
+    if LIBC.syscall(CLOCK_GETTIME[platform.machine()], time.CLOCK_MONOTONIC, ctypes.byref(reply)) != 0:
         raise OSError(ctypes.get_errno(), "clock_gettime failed")
-    return int(answer.seconds) * 1_000_000_000 + int(answer.nanoseconds)
+    return int(reply.seconds) * 1_000_000_000 + int(reply.nanoseconds)
 
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-real_ns: Callable[[], int] = _by_kernel if os.environ.get(FALSIFIED) else time.monotonic_ns
+real_ns: Callable[[], int] = _read_kernel_clock if os.environ.get(FALSIFIED) else time.monotonic_ns
 """Nanoseconds of CLOCK_MONOTONIC, true ones."""
 
 
@@ -116,7 +116,7 @@ class TracedStore(SqliteStore):
     """The store under test, with a log of accesses beside it."""
 
     host: TracedHost
-    refusals: ClassVar[ThreadPoolExecutor] = ThreadPoolExecutor(1, thread_name_prefix="refusals")
+    rejections: ClassVar[ThreadPoolExecutor] = ThreadPoolExecutor(1, thread_name_prefix="refusals")
 
     async def open(self) -> str:
         store_id = await super().open()
@@ -128,14 +128,14 @@ class TracedStore(SqliteStore):
         return sqlite3.connect(self.path, timeout=LOCK_S, isolation_level=None)
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
-        self._passed(key, fence, "load")
+        self._record_lease_check(key, fence, "load")
         return await super().load(key, fence)
 
     async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        self._passed(key, fence, "save")
+        self._record_lease_check(key, fence, "save")
         return await super().save(key, value, expected_version=expected_version, fence=fence)
 
-    def _passed(self, key: ActorKey, fence: int, access: str) -> None:
+    def _record_lease_check(self, key: ActorKey, fence: int, access: str) -> None:
         """An access has passed the host's gate, which was asked after `asked_ns`."""
         asked_ns = ASKED_NS.get()
         if asked_ns:
@@ -152,10 +152,10 @@ class TracedStore(SqliteStore):
         try:
             checked = super()._check_fence(connection, key, fence)
         except StaleFenceError:
-            self.refusals.submit(self._note_old_fence, actor, fence, incarnation, accepted=False)
+            self.rejections.submit(self._note_old_fence, actor, fence, incarnation, accepted=False)
             raise
         if 0 < fence < newest:  # a version conflict may still stop this access, and would hide that its fence passed
-            self.refusals.submit(self._note_old_fence, actor, fence, incarnation, accepted=True)
+            self.rejections.submit(self._note_old_fence, actor, fence, incarnation, accepted=True)
         return checked
 
     def _note_old_fence(self, actor: str, fence: int, incarnation: int, *, accepted: bool) -> None:
@@ -173,29 +173,29 @@ class TracedHost(Host):
     _holder = 0
     """The incarnation that got the last grant. The runner begins the next incarnation before the last `Ended`."""
 
-    def carry_out(self, effect: ConnectionEffect) -> None:
+    def apply_effect(self, effect: ConnectionEffect) -> None:
         if isinstance(effect, Granted) and not effect.again:
             self._holder = self.runner.protocol.incarnation
             for held in effect.spans:
                 self._write("granted", first=held.first, count=held.count, fence=held.fence, without=held.without)
-        super().carry_out(effect)
+        super().apply_effect(effect)
         match effect:
             case TableInstalled() if self.view is not None:
                 self._write("table", version=self.view.version, digest=self.view.digest.hex())
             case Ended(spans, reason):
                 for span in spans:
                     self._write("ended", reason=reason.value, first=span.first, count=span.count)
-            case Retained(right):  # no `Ended` follows for this slot
-                self._write("ended", reason=EndReason.RELEASED.value, first=right.slot, count=1)
+            case Retained(grant):  # no `Ended` follows for this slot
+                self._write("ended", reason=EndReason.RELEASED.value, first=grant.slot, count=1)
 
-    def trace_rights(self) -> None:
+    def trace_grants(self) -> None:
         """Write down, again and again, under which fences this host would begin turns, even if no call reaches it."""
         asked_ns, protocol = real_ns(), self.runner.protocol
-        slots = (run.first for run in protocol.live_runs()[:RIGHTS_MAX])
-        answers = (protocol.admit(Journal.__name__, slot, ComputerClock().now_ms()) for slot in slots)
-        if rights := [(each.slot, each.fence) for each in answers if isinstance(each, Right)]:
-            self._write("admits", asked_ns=asked_ns, rights=rights)
-        asyncio.get_running_loop().call_later(RIGHTS_PERIOD_S, self.trace_rights)
+        slots = (run.first for run in protocol.live_runs()[:GRANTS_MAX])
+        replies = (protocol.admit(Journal.__name__, slot, SystemClock().now_ms()) for slot in slots)
+        if grants := [(each.slot, each.fence) for each in replies if isinstance(each, HeldGrant)]:
+            self._write("admits", asked_ns=asked_ns, grants=grants)
+        asyncio.get_running_loop().call_later(GRANTS_PERIOD_S, self.trace_grants)
 
     def _write(self, kind: str, **fields: Any) -> None:
         incarnation = self._holder if kind == "ended" else self.runner.protocol.incarnation
@@ -234,14 +234,14 @@ class Journal(Actor):
         `hold_ms`: how long the turn takes, half of that before its save and half after it. `block_ms`: how long it
         computes and lets nobody else in the process run.
         """
-        return await self._turn("append", token, [value], hold_ms, block_ms)
+        return await self._run_turn("append", token, [value], hold_ms, block_ms)
 
     @method
     async def read(self, token: str) -> list[int]:
         """Return the list."""
-        return await self._turn("read", token)
+        return await self._run_turn("read", token)
 
-    async def _turn(
+    async def _run_turn(
         self, name: str, token: str, added: Sequence[int] = (), hold_ms: int = 0, block_ms: int = 0
     ) -> list[int]:
         begun_ns, incarnation = real_ns(), self.host.runner.protocol.incarnation
@@ -274,14 +274,14 @@ class Journal(Actor):
         ended_ns = real_ns()
         left_ms = self.context.lease_remaining_ms()  # None: a seeded bug has given the lease no end
         in_force = (left_ms is None or left_ms > 0) and self.host.runner.protocol.incarnation == incarnation
-        right = cast("ActivationContext", self.context)._activation.right  # noqa: SLF001 - not public
-        if in_force and (not cancelled or self.host.runner.protocol.gate_open(right, ComputerClock().now_ms())):
+        grant = cast("ActivationContext", self.context)._activation.grant  # noqa: SLF001 - not public
+        if in_force and (not cancelled or self.host.runner.protocol.passes_lease_check(grant, SystemClock().now_ms())):
             self.host.trace.write(
                 "turn",
                 actor=f"{self.context.actor_type}/{self.context.actor_id}",
                 host=self.host.name,
                 incarnation=incarnation,
-                slot=right.slot,
+                slot=grant.slot,
                 fence=self.context.fence,
                 begun_ns=begun_ns,
                 ended_ns=ended_ns,
@@ -303,7 +303,7 @@ async def trace_clock(trace: Trace) -> None:
         await asyncio.sleep(CLOCK_PERIOD_S)
 
 
-async def leaked_tasks() -> set[asyncio.Task[Any]]:
+async def find_leaked_tasks() -> set[asyncio.Task[Any]]:
     """Tasks that still run some time after everything was told to end."""
     others: set[asyncio.Task[Any]] = set()
     for _ in range(LEAK_CHECKS):
@@ -314,7 +314,7 @@ async def leaked_tasks() -> set[asyncio.Task[Any]]:
     return others
 
 
-def host_of(options: argparse.Namespace) -> TracedHost:
+def make_host(options: argparse.Namespace) -> TracedHost:
     """Make the one host of this process."""
     store = TracedStore(Path(options.store), timeout_ms=int(LOCK_S * 1000))
     host = TracedHost(
@@ -333,7 +333,7 @@ def host_of(options: argparse.Namespace) -> TracedHost:
 
 async def run(options: argparse.Namespace) -> int:
     """Serve until SIGTERM, then leave in order."""
-    host = host_of(options)
+    host = make_host(options)
     # Before it has joined: that may take long, and the clock is wrong from now on.
     clock = asyncio.ensure_future(trace_clock(host.trace)) if os.environ.get(FALSIFIED) else None
     try:
@@ -341,12 +341,12 @@ async def run(options: argparse.Namespace) -> int:
     except (HostRefusedError, StoreError, OSError) as error:
         print(f"host {options.name}: {error}", file=sys.stderr)
         return 1
-    host.trace_rights()
+    host.trace_grants()
     await host.serve_until_signal()
     if clock is not None:
         clock.cancel()
     left = await host.leave()
-    for task in await leaked_tasks():
+    for task in await find_leaked_tasks():
         print(f"host {options.name}: leaked task {task!r}", file=sys.stderr)
     return 0 if left else LEAVE_TIMED_OUT
 

@@ -81,7 +81,7 @@ class World:
             return ""
 
     @asynccontextmanager
-    async def taken(self, target: str, among: Mapping[str, P]) -> AsyncIterator[list[P]]:
+    async def reserve(self, target: str, among: Mapping[str, P]) -> AsyncIterator[list[P]]:
         """Choose processes that run and that no other fault has, for as long as the body runs. Those that do not run
         are started again after it, and the fault lasts until each process that it has started is ready."""
         free = [name for name, process in among.items() if process.alive and name not in self.busy]
@@ -107,7 +107,7 @@ class World:
                 await wait_until(ready, deadline_s=self.cluster.schedule.settle_s, what=f"{process.name} is ready")
 
 
-def names_of(processes: Iterable[Process]) -> str:
+def join_names(processes: Iterable[Process]) -> str:
     """Return names with commas."""
     return ",".join(process.name for process in processes)
 
@@ -121,7 +121,7 @@ KINDS: dict[str, Callable[[FaultSpec, World], Course]] = {}
 """All kinds of faults, filled by the modules that define them."""
 
 
-def kind(maker: Callable[[FaultSpec, World], Course]) -> Callable[[FaultSpec, World], Course]:
+def register_fault(maker: Callable[[FaultSpec, World], Course]) -> Callable[[FaultSpec, World], Course]:
     """Register the function that carries out faults of the kind of its name."""
     KINDS[maker.__name__] = maker
     return maker

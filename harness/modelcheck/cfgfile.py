@@ -58,7 +58,7 @@ class Cfg:
         """True if there is a section of this keyword (singular)."""
         return any(kind == keyword for kind, _ in self.sections)
 
-    def changed(self, changes: str) -> Cfg:
+    def override(self, changes: str) -> Cfg:
         """This configuration with what `changes` says instead: of constants one by one, and of what is checked
         altogether. A section without text is taken away.
 
@@ -75,7 +75,7 @@ class Cfg:
         added = (section for section in new.sections if section[0] != "CONSTANT" and section[1])
         return Cfg((("CONSTANT", text), *kept, *added))
 
-    def checking_only(self, name: str) -> Cfg:
+    def restrict_to(self, name: str) -> Cfg:
         """The same model with one single invariant or property, so that the verdict can only be about it.
 
         Raises:

@@ -14,10 +14,10 @@ from harness.modelcheck.cfgfile import parse_cfg
 from harness.modelcheck.counts import update_counts
 from harness.modelcheck.execute import Outcome, available_cores, execute
 from harness.modelcheck.explain import print_steps
-from harness.modelcheck.lint import lint_model, lint_suite, refuse, require_clean
+from harness.modelcheck.lint import lint_model, lint_suite, reject, require_clean
 from harness.modelcheck.manifest import TIERS, load_suite
-from harness.modelcheck.plan import file_task, plan
-from harness.modelcheck.report import as_json, print_table, result_text
+from harness.modelcheck.plan import make_file_task, plan
+from harness.modelcheck.report import as_json, format_result, print_table
 from harness.modelcheck.tools import TlaError, Tools, find_tools, read_text
 
 _LAST_WORDS = {
@@ -67,9 +67,9 @@ def main(
         tools = find_tools()
         for note in tools.notes:
             console.print(f"note: {note}", markup=False)
-        folder = build or REPOSITORY / ".build" / "modelcheck"
+        directory = build or REPOSITORY / ".build" / "modelcheck"
         if explain is not None:
-            explain_one(explain, spec.resolve(), modules, tools=tools, build=folder, console=console)
+            explain_one(explain, spec.resolve(), modules, tools=tools, build=directory, console=console)
             return
         suite = load_suite(spec.resolve(), modules)
         require_clean(suite)
@@ -82,16 +82,16 @@ def main(
             def ended(outcome: Outcome) -> None:
                 progress.advance(bar)
                 if not outcome.run.repeated:
-                    line = f"{result_text(outcome)}: {outcome.task.module} {outcome.task.name}"
+                    line = f"{format_result(outcome)}: {outcome.task.module} {outcome.task.name}"
                     console.print(f"{line} [{outcome.run.seconds:.1f} s]", highlight=False, markup=False)
 
-            outcomes = execute(tasks, tools, folder, jobs or available_cores(), ended)
+            outcomes = execute(tasks, tools, directory, jobs or available_cores(), ended)
         if update:
             for line in update_counts(suite, outcomes):
                 console.print(f"updated {line}", markup=False)
-            tasks = plan(load_suite(suite.folder, modules), tiers=tiers, only=only, stale=[])
+            tasks = plan(load_suite(suite.directory, modules), tiers=tiers, only=only, stale=[])
             runs = {outcome.task.job.label: outcome.run for outcome in outcomes}
-            outcomes = [Outcome(task, run := runs[task.job.label], task.judge(run)) for task in tasks]
+            outcomes = [Outcome(task, run := runs[task.job.label], task.check(run)) for task in tasks]
     except (TlaError, OSError) as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(2)
@@ -99,7 +99,7 @@ def main(
         click.echo("interrupted", err=True)
         sys.exit(130)
     document = as_json(outcomes, tools.notes, stale)
-    (folder / "results.json").write_text(document, encoding="utf-8")
+    (directory / "results.json").write_text(document, encoding="utf-8")
     if output == "json":
         click.echo(document)
     else:
@@ -130,7 +130,7 @@ def explain_one(
             if not path.is_file():
                 raise TlaError(f"--explain {name}: there is no file {path}")
         cfg = parse_cfg(read_text(config))
-        tasks, faults = [file_task(module, cfg, spec)], lint_model(module, cfg, spec)
+        tasks, faults = [make_file_task(module, cfg, spec)], lint_model(module, cfg, spec)
     else:
         suite = load_suite(spec, modules)
         tasks, faults = plan(suite, tiers=frozenset(TIERS), only=[name], stale=[]), lint_suite(suite)
@@ -149,7 +149,7 @@ def explain_one(
         return
     surprises = "; ".join(outcome.verdict.surprises)
     if outcome.verdict.result == "pass":
-        refuse(faults)  # a fault can hide a counterexample, but makes none wrong
+        reject(faults)  # a fault can hide a counterexample, but makes none wrong
         why = "the model has no initial state" if output.distinct == 0 else surprises or "no property is violated"
         raise TlaError(f"TLC found no counterexample in {name}: {why} {see}")
     if not output.trace and any("argument of Assert" in error for error in output.errors):

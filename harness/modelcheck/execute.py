@@ -15,7 +15,7 @@ import attrs
 
 from harness.modelcheck.messages import parse_output
 from harness.modelcheck.plan import Task
-from harness.modelcheck.tlc import RESULTS, Job, Run, options_of, run_tlc
+from harness.modelcheck.tlc import RESULTS, Job, Run, build_options, run_tlc
 from harness.modelcheck.tools import Tools, read_text
 from harness.modelcheck.verdict import Verdict
 
@@ -29,22 +29,22 @@ class Outcome:
     verdict: Verdict
 
 
-def run_anew(job: Job, tools: Tools, output_file: Path, stop: threading.Event) -> Run:
-    """Run TLC, and keep the result, if TLC came to one, beside its output for `recall`."""
+def run_uncached(job: Job, tools: Tools, output_file: Path, stop: threading.Event) -> Run:
+    """Run TLC, and keep the result, if TLC came to one, beside its output for `load_cached`."""
     _record_of(output_file).unlink(missing_ok=True)
-    job = attrs.evolve(job, overlay=job.files())  # TLC and the digest get the same texts, even if a file changes
+    job = attrs.evolve(job, overlay=job.read_files())  # TLC and the digest get the same texts, even if a file changes
     run = run_tlc(job, tools, output_file, stop)
     if run.exit_code in RESULTS:
-        kept = {"inputs": _inputs(job, tools), "exit_code": run.exit_code, "seconds": round(run.seconds, 2)}
+        kept = {"inputs": _hash_inputs(job, tools), "exit_code": run.exit_code, "seconds": round(run.seconds, 2)}
         _record_of(output_file).write_text(json.dumps(kept), encoding="utf-8")
     return run
 
 
-def recall(job: Job, tools: Tools, output_file: Path) -> Run | None:
+def load_cached(job: Job, tools: Tools, output_file: Path) -> Run | None:
     """The finished run that left `output_file`, if TLC was given the same then as it would be now."""
     try:
         kept = json.loads(_record_of(output_file).read_text(encoding="utf-8"))
-        if kept["inputs"] != _inputs(job, tools):
+        if kept["inputs"] != _hash_inputs(job, tools):
             return None
         output = parse_output(read_text(output_file))
     except (OSError, ValueError, KeyError, TypeError):
@@ -56,9 +56,9 @@ def _record_of(output_file: Path) -> Path:
     return output_file.with_suffix(".run.json")
 
 
-def _inputs(job: Job, tools: Tools) -> str:
+def _hash_inputs(job: Job, tools: Tools) -> str:
     """A digest of everything that the result of a job depends on. Writing the graph of states changes no result."""
-    texts = {name.removesuffix(".tla"): text for name, text in job.files().items()}
+    texts = {name.removesuffix(".tla"): text for name, text in job.read_files().items()}
     used, found = dict[str, str](), [job.module]
     while found:
         name = found.pop()
@@ -68,7 +68,7 @@ def _inputs(job: Job, tools: Tools) -> str:
     options = (
         job.module,
         job.cfg_text,
-        options_of(attrs.evolve(job, dump=None)),
+        build_options(attrs.evolve(job, dump=None)),
         str(tools.jar),
         tools.jar.stat().st_size,
     )
@@ -92,8 +92,8 @@ def execute(
 
     def run(task: Task) -> Outcome:
         output_file = build / f"{task.job.label}.out"
-        result = recall(task.job, tools, output_file) or run_anew(task.job, tools, output_file, stop)
-        outcome = Outcome(task, result, task.judge(result))
+        result = load_cached(task.job, tools, output_file) or run_uncached(task.job, tools, output_file, stop)
+        outcome = Outcome(task, result, task.check(result))
         ended(outcome)
         return outcome
 

@@ -10,12 +10,12 @@ from rich.table import Table
 from rich.text import Text
 
 from harness.modelcheck.messages import Output, TraceState
-from harness.modelcheck.values import Record, Value, parse_value, tla
+from harness.modelcheck.values import Record, Value, parse_value, to_tla
 
 
-def named(key: Value) -> str:
+def format_key(key: Value) -> str:
     """A record's field or a function's argument, without quotes."""
-    return str(key) if isinstance(key, str) else tla(key)
+    return str(key) if isinstance(key, str) else to_tla(key)
 
 
 @attrs.frozen
@@ -28,13 +28,13 @@ class Change:
 
     def __str__(self) -> str:
         if self.before is None and self.after is not None:
-            return f"{self.path} gains {tla(self.after)}"
+            return f"{self.path} gains {to_tla(self.after)}"
         if self.after is None and self.before is not None:
-            return f"{self.path} loses {tla(self.before)}"
-        return f"{self.path}: {tla(self.before)} -> {tla(self.after)}"
+            return f"{self.path} loses {to_tla(self.before)}"
+        return f"{self.path}: {to_tla(self.before)} -> {to_tla(self.after)}"
 
 
-def differences(path: str, before: Value, after: Value) -> Iterator[Change]:
+def find_differences(path: str, before: Value, after: Value) -> Iterator[Change]:
     """The smallest differences: elements of sets, fields of records, arguments of functions, ends of sequences."""
     if before == after:
         return
@@ -43,10 +43,10 @@ def differences(path: str, before: Value, after: Value) -> Iterator[Change]:
         yield from (Change(path, None, item) for item in after - before)
     elif isinstance(before, Record) and isinstance(after, Record) and before.keys() == after.keys():
         for key, value in before.items():
-            yield from differences(f"{path}[{named(key)}]", value, after[key])
+            yield from find_differences(f"{path}[{format_key(key)}]", value, after[key])
     elif isinstance(before, tuple) and isinstance(after, tuple) and len(before) == len(after):
         for position, (old, new) in enumerate(zip(before, after, strict=True), start=1):
-            yield from differences(f"{path}[{position}]", old, new)
+            yield from find_differences(f"{path}[{position}]", old, new)
     elif isinstance(before, tuple) and isinstance(after, tuple) and after[: len(before)] == before:
         yield from (Change(path, None, item) for item in after[len(before) :])
     else:
@@ -63,7 +63,7 @@ class Step:
     changes: tuple[Change, ...]
 
 
-def steps_of(trace: Sequence[TraceState]) -> list[Step]:
+def parse_steps(trace: Sequence[TraceState]) -> list[Step]:
     """Parse a trace and compare each state with the one before."""
     steps: list[Step] = []
     for state in trace:
@@ -72,7 +72,7 @@ def steps_of(trace: Sequence[TraceState]) -> list[Step]:
         if before is None:
             changes = tuple(Change(name, None, value) for name, value in values.items())
         else:
-            changes = tuple(c for name, value in values.items() for c in differences(name, before[name], value))
+            changes = tuple(c for name, value in values.items() for c in find_differences(name, before[name], value))
         steps.append(Step(state.number, state.action, values, changes))
     return steps
 
@@ -80,7 +80,7 @@ def steps_of(trace: Sequence[TraceState]) -> list[Step]:
 def print_steps(title: str, output: Output, console: Console) -> None:
     """Print the trace of a run as a table. The first state leaves out empty variables."""
     table = Table("state", "action", "what changed", title=title, title_justify="left", show_lines=True)
-    for step in steps_of(output.trace):
+    for step in parse_steps(output.trace):
         if step.number == 1:
             lines = [str(c).replace(" gains ", " = ", 1) for c in step.changes if not _is_empty(c.after)]
         else:

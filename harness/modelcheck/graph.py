@@ -12,8 +12,8 @@ from typing import Any
 import attrs
 
 from harness.modelcheck.cfgfile import parse_cfg
-from harness.modelcheck.messages import variables_of
-from harness.modelcheck.tlc import Job, run_once, violated
+from harness.modelcheck.messages import parse_variables
+from harness.modelcheck.tlc import Job, find_violated, run_once
 from harness.modelcheck.tools import TlaError
 from harness.modelcheck.values import State, parse_value
 
@@ -47,7 +47,7 @@ class Graph:
         return found
 
 
-def state_graph(job: Job, specified_name: Callable[[str], str] = str) -> Graph:
+def build_state_graph(job: Job, specified_name: Callable[[str], str] = str) -> Graph:
     """Let TLC write down all states of a model and all steps between them. See `read_graph`.
 
     Raises:
@@ -57,10 +57,10 @@ def state_graph(job: Job, specified_name: Callable[[str], str] = str) -> Graph:
     for keyword in ("SYMMETRY", "VIEW"):
         if cfg.has(keyword):
             raise TlaError(f"{job.label}: {keyword} leaves states out of the graph")
-    with TemporaryDirectory(prefix="callboard-graph-") as folder:
-        dump = Path(folder) / "graph.dot"
+    with TemporaryDirectory(prefix="callboard-graph-") as directory:
+        dump = Path(directory) / "graph.dot"
         done = run_once(attrs.evolve(job, dump=dump, deadlock=False))
-        if name := violated(done, cfg):
+        if name := find_violated(done, cfg):
             raise TlaError(f"{job.label}: {name} is violated, so that TLC did not write down all states")
         return read_graph(dump, specified_name)
 
@@ -85,7 +85,7 @@ def read_graph(path: Path, specified_name: Callable[[str], str]) -> Graph:
                 edges[edge[1], action, edge[2]] = None
             elif (node := _NODE.match(line)) and node[1] not in positions:
                 positions[node[1]] = len(states)
-                states.append(_state(node[2], known))
+                states.append(_parse_state(node[2], known))
                 if node[3]:
                     initial.append(positions[node[1]])
     if not initial:
@@ -94,11 +94,11 @@ def read_graph(path: Path, specified_name: Callable[[str], str]) -> Graph:
     return Graph(states, steps, initial)
 
 
-def _state(label: str, known: dict[str, Any]) -> State:
+def _parse_state(label: str, known: dict[str, Any]) -> State:
     """The variables of a node's label. Equal texts become one value."""
     text = label.replace("\\n", "\n").replace('\\"', '"').replace("\\\\", "\\")
     state = {}
-    for name, value in variables_of(text).items():
+    for name, value in parse_variables(text).items():
         if value not in known:
             known[value] = parse_value(value)
         state[name] = known[value]

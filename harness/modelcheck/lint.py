@@ -34,8 +34,15 @@ import attrs
 
 from harness.modelcheck.cfgfile import Cfg, parse_cfg
 from harness.modelcheck.manifest import Suite
-from harness.modelcheck.modules import extended_text, names_after, read_module, search_path, used_modules, whole_text
-from harness.modelcheck.tlamodule import Definition, TlaModule, blank, misread_lines, parse_module
+from harness.modelcheck.modules import (
+    names_after,
+    read_extended_text,
+    read_module,
+    read_used_modules,
+    read_whole_text,
+    search_path,
+)
+from harness.modelcheck.tlamodule import Definition, TlaModule, blank, find_misread_lines, parse_module
 from harness.modelcheck.tlc import temporal_by_name
 from harness.modelcheck.tools import TlaError, read_text
 
@@ -43,7 +50,7 @@ NETWORK = "network"
 GHOST = "ghost"
 ENVIRONMENT = "environment"
 EVERYBODY = "everybody"
-_TOGETHER_REFUSED = {"server", "host"}
+_TOGETHER_REJECTED = {"server", "host"}
 
 
 @attrs.frozen
@@ -60,10 +67,10 @@ class Use:
 
 def require_clean(suite: Suite) -> None:
     """Raise TlaError if the lint finds a fault. A model with such a fault may lack an action, and pass wrongly."""
-    refuse(lint_suite(suite))
+    reject(lint_suite(suite))
 
 
-def refuse(found: Iterable[str]) -> None:
+def reject(found: Iterable[str]) -> None:
     """Raise TlaError if there are faults."""
     if faults := list(dict.fromkeys(found)):
         raise TlaError("lint: " + "\n       ".join(faults))
@@ -76,13 +83,13 @@ def lint_suite(suite: Suite) -> Iterator[str]:
         path = source.with_name(f"{name}.tla")
         if path.is_file() and name not in suite.lint_exempt:
             text = read_text(path)
-            yield from lint_text(text, path.name, extended_text(text, path.parent))
+            yield from lint_text(text, path.name, read_extended_text(text, path.parent))
     yield from _lint_views(suite)
-    settable = {file: _settable(file.with_suffix(".tla"), file.parent) for file in {c.file for c in suite.configs}}
+    settable = {file: _list_settable(file.with_suffix(".tla"), file.parent) for file in {c.file for c in suite.configs}}
     for config in suite.configs:
         yield from (f"{config.name}: {fault}" for fault in _lint_constants(config.read(), settable[config.file]))
-    for path in sorted(suite.folder.rglob("*.tla")):
-        yield from (f"{path.name}: {fault}" for fault in lint_next(read_module(path), whole_text(path)))
+    for path in sorted(suite.directory.rglob("*.tla")):
+        yield from (f"{path.name}: {fault}" for fault in lint_next(read_module(path), read_whole_text(path)))
 
 
 def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
@@ -91,12 +98,12 @@ def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
     A module outside `library` that neither has nor inherits an `@actor` need not follow the conventions. Only modules
     of `library`, and copies of them, have to take every action: a user's own model may leave out steps on purpose.
     """
-    folders = search_path(module, library)
-    texts = used_modules(module, *folders)
-    yield from _lint_constants(cfg, _settable(module, *folders))
-    yield from _lint_checks(cfg, module, folders)
+    directories = search_path(module, library)
+    texts = read_used_modules(module, *directories)
+    yield from _lint_constants(cfg, _list_settable(module, *directories))
+    yield from _lint_checks(cfg, module, directories)
     for path, text in texts.items():
-        extended = extended_text(text, *folders)
+        extended = read_extended_text(text, *directories)
         if "@actor:" in text:
             yield from lint_text(text, path.name, extended)
         if is_of_library := any(library.rglob(path.name)):
@@ -105,10 +112,10 @@ def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
             yield from (f"{path.name}: {fault}" for fault in lint_view(text + extended, cfg.names("VIEW")[0]))
 
 
-def _settable(module: Path, *folders: Path) -> set[str]:
+def _list_settable(module: Path, *directories: Path) -> set[str]:
     """Return the names to which a configuration can give a value: constants and definitions."""
-    texts = used_modules(module, *folders)
-    constants = names_after("CONSTANTS?", texts[module] + extended_text(texts[module], *folders))
+    texts = read_used_modules(module, *directories)
+    constants = names_after("CONSTANTS?", texts[module] + read_extended_text(texts[module], *directories))
     definitions = re.findall(r"\b(\w+)\s*(?:\([\w\s,]*\)|\[[^\]=]*\])?\s*==", blank("".join(texts.values())))
     return {*constants, *definitions, "Nat", "Int", "Real"}
 
@@ -121,14 +128,14 @@ def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
             yield f"TLC ignores {name} in the configuration: the model has no such constant or definition"
 
 
-def _lint_checks(cfg: Cfg, module: Path, folders: list[Path]) -> Iterator[str]:
+def _lint_checks(cfg: Cfg, module: Path, directories: list[Path]) -> Iterator[str]:
     """Refuse a configuration that checks nothing, or that has an invariant among its properties.
 
     A configuration of a manifest needs no such rule: a mutant or a run without fairness has to break its properties.
     """
     if not (cfg.invariants or cfg.properties or cfg.deadlock):
         yield "the configuration checks nothing: it has no INVARIANT, no PROPERTY, and CHECK_DEADLOCK FALSE"
-    temporal = temporal_by_name(module, folders) if cfg.properties else {}
+    temporal = temporal_by_name(module, directories) if cfg.properties else {}
     replaced = dict(re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT"))))
     if any(temporal.get(new) and not temporal.get(old) for old, new in replaced.items()):
         return  # the replacement may make any property temporal, and the parser does not know of it
@@ -139,7 +146,7 @@ def _lint_checks(cfg: Cfg, module: Path, folders: list[Path]) -> Iterator[str]:
 
 def _lint_layout(text: str) -> Iterator[str]:
     """Refuse definitions and variables that all other rules would miss."""
-    for line in misread_lines(text):
+    for line in find_misread_lines(text):
         yield f"cannot read `{line}`: begin a line with `Name ==`, `Name(a, b) ==` or VARIABLES; indent within a LET"
 
 
@@ -161,7 +168,7 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
             elif step.strip() in defined.keys() - roots:
                 roots.append(step.strip())
     for root in roots:
-        reached = _reached(module, root)
+        reached = _find_reachable(module, root)
         lists = (name for name in sorted(reached) if name == root or _lists_actions(module, name))
         copy = "\n".join(module.definitions[name].body for name in lists)
         for name, definition in module.definitions.items():
@@ -169,26 +176,26 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
                 continue
             if definition.actors:
                 yield f"action {name} is not in {root}, so TLC never takes it"
-            elif name.endswith("Next") and (rest := _conditions(module, definition.body, copy)).strip("() "):
+            elif name.endswith("Next") and (rest := _extract_conditions(module, definition.body, copy)).strip("() "):
                 yield f"{root} does not evaluate {name}, so TLC would ignore `{rest}` there: put it into an action"
 
 
 def _lists_actions(module: TlaModule, name: str) -> bool:
     """Whether a definition calls actions."""
-    return any(module.definitions[callee].actors for callee, _, _ in module.calls(module.definitions[name].body))
+    return any(module.definitions[callee].actors for callee, _, _ in module.find_calls(module.definitions[name].body))
 
 
-def _reached(module: TlaModule, root: str) -> set[str]:
+def _find_reachable(module: TlaModule, root: str) -> set[str]:
     """Return `root` and the definitions that it calls, directly or through others."""
     reached, waiting = set[str](), [root]
     while waiting:
         if (name := waiting.pop()) not in reached:
             reached.add(name)
-            waiting += [callee for callee, _, _ in module.calls(module.definitions[name].body)]
+            waiting += [callee for callee, _, _ in module.find_calls(module.definitions[name].body)]
     return reached
 
 
-def _conditions(module: TlaModule, listed: str, copy: str) -> str:
+def _extract_conditions(module: TlaModule, listed: str, copy: str) -> str:
     r"""Return what the text `listed` says beyond a choice among actions. What the text `copy` has too does not count:
     whole lines, quantifiers such as `\E h \in Hosts :`, and conjuncts such as `/\ TurnsKept`."""
     steps = "|".join(name for name, each in module.definitions.items() if each.actors or name.endswith("Next"))
@@ -209,7 +216,9 @@ def _lint_views(suite: Suite) -> Iterator[str]:
     }
     for path, view in sorted(views):
         text = read_text(path)
-        yield from (f"{path.name}: {fault}" for fault in lint_view(f"{text}\n{extended_text(text, path.parent)}", view))
+        yield from (
+            f"{path.name}: {fault}" for fault in lint_view(f"{text}\n{read_extended_text(text, path.parent)}", view)
+        )
 
 
 def lint_view(text: str, view: str) -> Iterator[str]:
@@ -231,7 +240,7 @@ def lint_view(text: str, view: str) -> Iterator[str]:
         body = module.definitions[name].body
         for word in re.findall(r"(?<!\.)\b\w+", body):
             missing.pop(word, None)
-        waiting += [callee for callee, _, _ in module.calls(body)]
+        waiting += [callee for callee, _, _ in module.find_calls(body)]
         if re.search(r"(?<!\|)->\s*FALSE\b", body):
             yield f"view {view}: {name} forgets something whatever the state is: -> FALSE"
     if missing:
@@ -248,13 +257,13 @@ def lint_text(text: str, name: str, extended: str = "") -> list[str]:
     roots = [each.name for each in module.definitions.values() if each.name.endswith("Next") and each.line <= own]
     if not module.variables or not roots:
         return [f"{name}: no VARIABLES or no Next to check"]
-    for action in _actions(module, roots, own, faults, name):
+    for action in _find_actions(module, roots, own, faults, name):
         for line, fault in _check_action(module, action):  # a line beyond `own` is one of an extended module
             faults.append(f"{name}:{line if line <= own else action.line}: {fault}")
     return list(dict.fromkeys(faults))
 
 
-def _actions(module: TlaModule, roots: list[str], own: int, faults: list[str], name: str) -> list[Definition]:
+def _find_actions(module: TlaModule, roots: list[str], own: int, faults: list[str], name: str) -> list[Definition]:
     """Walk from the roots down to the definitions in the first `own` lines that carry an actor."""
     found: list[Definition] = []
     seen: set[str] = set()
@@ -269,26 +278,26 @@ def _actions(module: TlaModule, roots: list[str], own: int, faults: list[str], n
             continue
         if re.search(r"'|\bUNCHANGED\b", definition.body):
             faults.append(f"{name}:{definition.line}: action {definition.name} has no @actor")
-        waiting += [callee for callee, _, _ in module.calls(definition.body)]
+        waiting += [callee for callee, _, _ in module.find_calls(definition.body)]
     return sorted(found, key=lambda d: d.line)
 
 
 def _check_action(module: TlaModule, action: Definition) -> Iterator[tuple[int, str]]:
     actors = {actor.owner: actor.parameter for actor in action.actors}
     label = f"action {action.name} of " + " and ".join(actors)
-    if set(actors) >= _TOGETHER_REFUSED:
+    if set(actors) >= _TOGETHER_REJECTED:
         yield action.line, f"{label}: a server and a host cannot act in one step"
     for parameter in actors.values():
         if parameter is not None and parameter not in action.parameters:
             yield action.line, f"{label}: {parameter} is not a parameter"
-    for use in _uses(module, action, {}, in_ghost=False, visited=()):
+    for use in _find_uses(module, action, {}, in_ghost=False, visited=()):
         via = "" if use.definition == action.name else f" (in {use.definition})"
-        fault = _fault(module.owners.get(use.variable, "nobody"), actors, use)
+        fault = _find_fault(module.owners.get(use.variable, "nobody"), actors, use)
         if fault:
             yield use.line, f"{label} {fault}{via}"
 
 
-def _fault(owner: str, actors: Mapping[str, str | None], use: Use) -> str | None:
+def _find_fault(owner: str, actors: Mapping[str, str | None], use: Use) -> str | None:
     if owner == GHOST:
         if use.written or use.in_ghost_assignment:
             return None
@@ -304,14 +313,14 @@ def _fault(owner: str, actors: Mapping[str, str | None], use: Use) -> str | None
     return None
 
 
-def _uses(
+def _find_uses(
     module: TlaModule, definition: Definition, binding: Mapping[str, str], *, in_ghost: bool, visited: tuple[str, ...]
 ) -> Iterator[Use]:
     """All mentions of variables in a definition and in what it calls, with its parameters bound to arguments."""
     suffix = f" of {definition.name}" if visited else ""  # names that a helper binds are not the action's
     for start, text, ghost in _split_ghost_assignments(module, definition.body):
         hidden = in_ghost or ghost
-        for mention in module.mentions(text):
+        for mention in module.find_mentions(text):
             index = mention.index
             yield Use(
                 variable=mention.variable,
@@ -321,12 +330,12 @@ def _uses(
                 in_ghost_assignment=hidden,
                 definition=definition.name,
             )
-        for callee, arguments, _ in module.calls(text):
+        for callee, arguments, _ in module.find_calls(text):
             if callee in visited:
                 continue
             target = module.definitions[callee]
             bound = {p: binding.get(a, a + suffix) for p, a in zip(target.parameters, arguments, strict=False)}
-            yield from _uses(module, target, bound, in_ghost=hidden, visited=(*visited, callee))
+            yield from _find_uses(module, target, bound, in_ghost=hidden, visited=(*visited, callee))
 
 
 def _split_ghost_assignments(module: TlaModule, body: str) -> Iterator[tuple[int, str, bool]]:
@@ -370,6 +379,6 @@ def _end_of_conjunct(body: str, start: int) -> int:
 if __name__ == "__main__":  # for tla/check
     checked, configuration, modules = (Path(argument).resolve() for argument in sys.argv[1:])
     try:
-        refuse(lint_model(checked, parse_cfg(read_text(configuration)), modules))
+        reject(lint_model(checked, parse_cfg(read_text(configuration)), modules))
     except TlaError as error:
         sys.exit(f"\nTLC found no error, but this run does not count:\nerror: {error}")

@@ -62,8 +62,8 @@ class Config:
         cfg = parse_cfg(self.file.read_text(encoding="utf-8"))
         if self.name == self.module:
             return cfg
-        changed = cfg.changed(f"INVARIANT {self.violates}") if self.violates else cfg
-        return changed.changed(self.cfg)
+        changed = cfg.override(f"INVARIANT {self.violates}") if self.violates else cfg
+        return changed.override(self.cfg)
 
 
 @attrs.frozen
@@ -95,7 +95,7 @@ class Mutant:
 class Suite:
     """Everything that can be run under one tla/ folder."""
 
-    folder: Path
+    directory: Path
     configs: tuple[Config, ...]
     mutants: tuple[Mutant, ...]
     lint_exempt: Mapping[str, str] = attrs.field(factory=dict)
@@ -109,34 +109,34 @@ class Suite:
         for config in self.configs:
             if config.name == name:
                 return config
-        raise TlaError(f"no config is named {name!r} in the manifests below {self.folder}")
+        raise TlaError(f"no config is named {name!r} in the manifests below {self.directory}")
 
 
-def load_suite(folder: Path, modules: Collection[str] = ()) -> Suite:
-    """Read and check the manifests and mutants below `folder`: all, or those of the named protocol modules.
+def load_suite(directory: Path, modules: Collection[str] = ()) -> Suite:
+    """Read and check the manifests and mutants below `directory`: all, or those of the named protocol modules.
 
     Raises:
         TlaError: names the file, entry and field at fault.
     """
-    paths = sorted(folder.rglob("*.toml"))
+    paths = sorted(directory.rglob("*.toml"))
     if missing := sorted(set(modules) - {path.stem for path in paths}) or ([] if paths else ["*"]):
-        raise TlaError(f"{folder} has no manifest {' or '.join(f'{name}.toml' for name in missing)}")
+        raise TlaError(f"{directory} has no manifest {' or '.join(f'{name}.toml' for name in missing)}")
     configs: list[Config] = []
     lint_exempt: dict[str, str] = {}
     mutants: list[Mutant] = []
     for path in paths:
         data = _read_toml(path)
-        configs += [_config(entry, path) for entry in data.pop("config", [])]
+        configs += [_parse_config(entry, path) for entry in data.pop("config", [])]
         if "lint_exempt" in data:
             lint_exempt[path.stem] = str(data.pop("lint_exempt"))
-        mutants += [_mutant(entry, path) for entry in data.pop("mutant", [])]
-        _refuse_unknown(data, path)
-    suite = Suite(folder, tuple(configs), tuple(mutants), lint_exempt)
+        mutants += [_parse_mutant(entry, path) for entry in data.pop("mutant", [])]
+        _reject_unknown(data, path)
+    suite = Suite(directory, tuple(configs), tuple(mutants), lint_exempt)
     _check_suite(suite)
     mutants = [each for each in mutants if not modules or each.source.stem in modules]
     needed = {each.config for each in mutants}  # a mutant may be judged by the config of another module
     configs = [each for each in configs if not modules or each.source.stem in modules or each.name in needed]
-    return Suite(folder, tuple(configs), tuple(mutants), lint_exempt)
+    return Suite(directory, tuple(configs), tuple(mutants), lint_exempt)
 
 
 def _read_toml(path: Path) -> dict[str, Any]:
@@ -146,18 +146,18 @@ def _read_toml(path: Path) -> dict[str, Any]:
         raise TlaError(f"{path}: {error}") from None
 
 
-def _refuse_unknown(data: Mapping[str, Any], path: Path) -> None:
+def _reject_unknown(data: Mapping[str, Any], path: Path) -> None:
     if data:
         raise TlaError(f"{path}: unknown table {min(data)!r}")
 
 
-def _config(entry: dict[str, Any], path: Path) -> Config:
+def _parse_config(entry: dict[str, Any], path: Path) -> Config:
     where = f"{path}: config {entry.get('name', '(without a name)')!r}"
     if "simulate" in entry:
         entry = {**entry, "simulate": _build(Simulation, entry["simulate"], f"{where}: simulate")}
     config: Config = _build(Config, {**entry, "source": path}, where)
-    _one_of(config.tier, TIERS, f"{where}: tier")
-    _one_of(config.kind, KINDS, f"{where}: kind")
+    _require_one(config.tier, TIERS, f"{where}: tier")
+    _require_one(config.kind, KINDS, f"{where}: kind")
     if not config.why or not (config.bounds or config.kind == "reachability"):
         raise TlaError(f"{where}: bounds and why must say what is bounded and why that is enough")
     if (config.kind in ("reachability", "counterexample")) != bool(config.violates):
@@ -170,10 +170,10 @@ def _config(entry: dict[str, Any], path: Path) -> Config:
     return config
 
 
-def _mutant(entry: dict[str, Any], path: Path) -> Mutant:
+def _parse_mutant(entry: dict[str, Any], path: Path) -> Mutant:
     where = f"{path}: mutant {entry.get('name', '(without a name)')!r}"
     mutant: Mutant = _build(Mutant, {"module": path.stem, "tier": "full", **entry, "source": path}, where)
-    _one_of(mutant.tier, ("quick", "full"), f"{where}: tier")
+    _require_one(mutant.tier, ("quick", "full"), f"{where}: tier")
     return mutant
 
 
@@ -188,7 +188,7 @@ def _build(kind: Any, entry: Mapping[str, Any], where: str) -> Any:
     return kind(**{k: tuple(v) if isinstance(v, list) else v for k, v in entry.items()})
 
 
-def _one_of(value: object, allowed: tuple[str, ...], where: str) -> None:
+def _require_one(value: object, allowed: tuple[str, ...], where: str) -> None:
     if value not in allowed:
         raise TlaError(f"{where} is {value!r}, but must be one of {', '.join(allowed)}")
 
@@ -200,10 +200,10 @@ def _check_suite(suite: Suite) -> None:
             raise TlaError(f"{config.source}: config {config.name!r} is also in {names[config.name]}")
         names[config.name] = config.source
         _check_files(config)
-    for path in sorted(suite.folder.glob("*/*.cfg")):
+    for path in sorted(suite.directory.glob("*/*.cfg")):
         if path.stem not in names or "_" in path.stem:
             raise TlaError(
-                f"{path} is in no manifest: add it, or move it out of {suite.folder.name}/. Variants need no file"
+                f"{path} is in no manifest: add it, or move it out of {suite.directory.name}/. Variants need no file"
             )
     seen: set[tuple[str, str]] = set()
     for mutant in suite.mutants:

@@ -37,7 +37,7 @@ _COVERED = re.compile(r"^<(\w+) (line .+?)>: (\d+):(\d+)")
 _STATE_HEAD = re.compile(r"^(\d+): (?:<(.*?)(?: line .*)?>|(Stuttering)|Back to state.*)$")
 _NUMBER = re.compile(r"[\d,]+")
 _PRINTED = re.compile(r"(?m)^<<.*>>$")
-_REFUSED = re.compile(
+_REJECTED = re.compile(
     r"^(?:\*\*\*Parse Error\*\*\*|Semantic errors:)$(.*?)^(?:Residual|@!@!@)", re.DOTALL | re.MULTILINE
 )
 """Errors of the parser, which stand outside of messages."""
@@ -79,7 +79,7 @@ class Output:
     printed: list[str] = attrs.field(factory=list)  # tuples that the module printed by PrintT
 
 
-def messages(text: str) -> Iterator[Message]:
+def parse_messages(text: str) -> Iterator[Message]:
     """The messages of an output in order. Lines outside of messages are skipped."""
     found = list(START.finditer(text))
     for match in found:
@@ -92,7 +92,7 @@ def parse_output(text: str) -> Output:
     """Read a whole output."""
     out = Output()
     coverage: Counter[tuple[str, str]] = Counter()
-    for message in messages(text):
+    for message in parse_messages(text):
         if message.code == COVERAGE_START:
             coverage.clear()  # only the last block counts: it is the total
         elif message.code == COVERAGE_ACTION and (found := _COVERED.match(message.text)):
@@ -100,8 +100,8 @@ def parse_output(text: str) -> Output:
         else:
             _take(out, message)
     out.printed = _PRINTED.findall(text)
-    if refused := _REFUSED.search(text):
-        out.errors.insert(0, " ".join(refused[1].split())[:600])
+    if rejected := _REJECTED.search(text):
+        out.errors.insert(0, " ".join(rejected[1].split())[:600])
     for (name, _place), count in coverage.items():
         out.coverage[name] = out.coverage.get(name, 0) + count
     return out
@@ -113,19 +113,19 @@ def _take(out: Output, message: Message) -> None:
         out.finished = True
     elif code == SIMULATION_PROGRESS:
         out.simulated = True
-        out.generated = _numbers(message.text.partition(":")[2].partition(":")[2].partition(":")[2])[0]
+        out.generated = _parse_numbers(message.text.partition(":")[2].partition(":")[2].partition(":")[2])[0]
     elif code == COUNTS:
-        out.generated, out.distinct = _numbers(message.text)[:2]
+        out.generated, out.distinct = _parse_numbers(message.text)[:2]
     elif code == DEPTH:
-        out.depth = _numbers(message.text)[0]
+        out.depth = _parse_numbers(message.text)[0]
     elif code == VERSION:
         out.version = message.text
     elif code in (TRACE_STATE, STUTTERING, BACK_TO_STATE):
         _take_state(out, message)
     elif code in _VIOLATIONS:
-        out.violated = out.violated or _violated(message)
+        out.violated = out.violated or _parse_violated(message)
         if code in (INVARIANT_VIOLATED_AT_START, PROPERTY_VIOLATED_AT_START):
-            out.trace.append(TraceState(1, "Initial predicate", variables_of(message.text)))
+            out.trace.append(TraceState(1, "Initial predicate", parse_variables(message.text)))
     elif message.severity in (CLASS_ERROR, CLASS_BUG) and code not in _TRACE_HEADINGS:
         out.errors.append(f"{code}: {' '.join(message.text.split())[:600]}")
 
@@ -141,7 +141,7 @@ _VIOLATIONS = {
 _TRACE_HEADINGS = {2121, 2264}
 
 
-def _violated(message: Message) -> str:
+def _parse_violated(message: Message) -> str:
     if message.code == DEADLOCK:
         return "Deadlock"
     if message.code == TEMPORAL_VIOLATED:
@@ -155,17 +155,17 @@ def _take_state(out: Output, message: Message) -> None:
         out.loop = "stuttering"
         return
     if message.code == BACK_TO_STATE:
-        number = _numbers(message.text)
+        number = _parse_numbers(message.text)
         out.loop = f"back to state {number[0]}" if number else "back to an earlier state"
         return
     head, _, body = message.text.partition("\n")
     match = _STATE_HEAD.match(head)
     number_text = head.partition(":")[0]
     action = match[2] if match and match[2] else head
-    out.trace.append(TraceState(int(number_text), action, variables_of(body)))
+    out.trace.append(TraceState(int(number_text), action, parse_variables(body)))
 
 
-def variables_of(body: str) -> dict[str, str]:
+def parse_variables(body: str) -> dict[str, str]:
     """Split the text of a state into variable and value. A state of one variable has no leading ``/\\``."""
     variables: dict[str, str] = {}
     name = None
@@ -179,5 +179,5 @@ def variables_of(body: str) -> dict[str, str]:
     return variables
 
 
-def _numbers(text: str) -> list[int]:
+def _parse_numbers(text: str) -> list[int]:
     return [int(n.replace(",", "")) for n in _NUMBER.findall(text) if n.strip(",")]

@@ -10,16 +10,16 @@ from harness.modelcheck.tlamodule import blank
 from harness.modelcheck.tools import TlaError, read_text
 
 
-def whole_text(path: Path) -> str:
+def read_whole_text(path: Path) -> str:
     """The text of a module, with the modules of its folder that it extends."""
     text = read_module(path)
-    return text + extended_text(text, path.parent)
+    return text + read_extended_text(text, path.parent)
 
 
-def extended_text(text: str, *folders: Path) -> str:
+def read_extended_text(text: str, *directories: Path) -> str:
     """The texts of the modules in these folders that a module extends, and of those that they extend."""
-    texts = [read_module(path) for path in _named_after("EXTENDS", text, folders)]
-    return "".join([*texts, *(extended_text(each, *folders) for each in texts)])
+    texts = [read_module(path) for path in _find_modules_after("EXTENDS", text, directories)]
+    return "".join([*texts, *(read_extended_text(each, *directories) for each in texts)])
 
 
 def search_path(module: Path, library: Path) -> list[Path]:
@@ -27,13 +27,13 @@ def search_path(module: Path, library: Path) -> list[Path]:
     return [module.parent, *sorted({path.parent for path in library.rglob("*.tla")})]
 
 
-def used_modules(module: Path, *folders: Path) -> dict[Path, str]:
+def read_used_modules(module: Path, *directories: Path) -> dict[Path, str]:
     """Read a module, and the modules in these folders that it extends or instantiates, directly or through others."""
     texts, waiting = dict[Path, str](), [module]
     while waiting:
         if (path := waiting.pop()) not in texts:
             texts[path] = read_module(path)
-            waiting += _named_after("EXTENDS|INSTANCE", texts[path], folders)
+            waiting += _find_modules_after("EXTENDS|INSTANCE", texts[path], directories)
     return texts
 
 
@@ -43,9 +43,9 @@ def names_after(keyword: str, text: str) -> list[str]:
     return re.findall(r"\w+", " ".join(lists))
 
 
-def _named_after(keyword: str, text: str, folders: Sequence[Path]) -> Iterator[Path]:
+def _find_modules_after(keyword: str, text: str, directories: Sequence[Path]) -> Iterator[Path]:
     for name in names_after(keyword, text):
-        yield from [path for folder in folders if (path := folder / f"{name}.tla").is_file()][:1]
+        yield from [path for directory in directories if (path := directory / f"{name}.tla").is_file()][:1]
 
 
 def read_module(path: Path) -> str:

@@ -11,10 +11,10 @@ import attrs
 
 from harness.modelcheck.cfgfile import Cfg
 from harness.modelcheck.manifest import TIERS, Config, Mutant, Suite
-from harness.modelcheck.modules import replace_once, search_path, used_modules
+from harness.modelcheck.modules import read_used_modules, replace_once, search_path
 from harness.modelcheck.tlc import Job, Run
 from harness.modelcheck.tools import TlaError, read_text
-from harness.modelcheck.verdict import Verdict, finding, judge, judge_violation
+from harness.modelcheck.verdict import Verdict, check_run, check_violation, classify_run
 
 _HEAP_MB = {"quick": 1536, "full": 3072, "simulation": 1536}
 _TIMEOUT_S = {"quick": 1200.0, "full": 2400.0, "simulation": 1200.0}
@@ -29,7 +29,7 @@ class Task:
     name: str
     checks: str
     job: Job
-    judge: Callable[[Run], Verdict]
+    check: Callable[[Run], Verdict]
     cost: int = 0
 
 
@@ -58,14 +58,14 @@ def plan(
     for config in suite.configs:
         if config.tier not in tiers:
             continue
-        candidates = [config_task(attrs.evolve(config, coverage=config.coverage and covered))]
+        candidates = [make_config_task(attrs.evolve(config, coverage=config.coverage and covered))]
         if config.kind == "liveness" and not config.violates:
-            candidates += _unfair_tasks(config)
+            candidates += _make_unfair_tasks(config)
         tasks += [task for task in candidates if chosen(task.module, task.name)]
     for mutant in suite.mutants:
         if mutant.tier in tiers and chosen(mutant.module, mutant.name):
             try:
-                tasks.append(mutant_task(suite, mutant))
+                tasks.append(make_mutant_task(suite, mutant))
             except TlaError as error:
                 if stale is None:
                     raise
@@ -78,7 +78,7 @@ def plan(
     return sorted(tasks, key=lambda task: -task.cost)
 
 
-def config_task(config: Config) -> Task:
+def make_config_task(config: Config) -> Task:
     """The task of one config."""
     cfg = config.read()
     checks = config.properties or (*cfg.invariants, *cfg.properties)
@@ -87,31 +87,31 @@ def config_task(config: Config) -> Task:
         module=config.source.stem,
         name=config.name,
         checks=", ".join(checks) or config.violates,
-        job=_job(config, cfg),
-        judge=lambda run: judge(config, cfg, run),
+        job=_make_job(config, cfg),
+        check=lambda run: check_run(config, cfg, run),
         cost=config.generated or 0,
     )
 
 
-def file_task(module: Path, cfg: Cfg, library: Path) -> Task:
+def make_file_task(module: Path, cfg: Cfg, library: Path) -> Task:
     """The task of a model that is in no manifest. Modules that are not beside it come from `library`."""
     job = Job(
         label=f"{module.name}-{zlib.crc32(bytes(module)):08x}",  # modules of one name may be checked at the same time
-        folder=module.parent,
+        directory=module.parent,
         module=module.stem,
         cfg_text=cfg.render(),
         deadlock=cfg.deadlock,
-        overlay={path.name: text for path, text in used_modules(module, *search_path(module, library)).items()},
+        overlay={path.name: text for path, text in read_used_modules(module, *search_path(module, library)).items()},
         timeout_s=_TIMEOUT_S["full"],
     )
     checks = ", ".join((*cfg.invariants, *cfg.properties))
-    return Task("config", module.stem, module.name, checks, job, lambda run: finding(run, cfg, simulated=False))
+    return Task("config", module.stem, module.name, checks, job, lambda run: classify_run(run, cfg, simulated=False))
 
 
-def _job(config: Config, cfg: Cfg) -> Job:
+def _make_job(config: Config, cfg: Cfg) -> Job:
     return Job(
         label=config.name,
-        folder=config.source.parent,
+        directory=config.source.parent,
         module=config.module,
         cfg_text=cfg.render(),
         deadlock=cfg.deadlock,
@@ -123,14 +123,14 @@ def _job(config: Config, cfg: Cfg) -> Job:
     )
 
 
-def _unfair_tasks(config: Config) -> list[Task]:
+def _make_unfair_tasks(config: Config) -> list[Task]:
     """A liveness property that holds without fairness says nothing about progress: each must fail without it."""
     cfg = config.read()
     bare = cfg.without_fairness(config.unfair_init, config.unfair_next)
     tasks, names = [], config.properties or cfg.properties
     for name in names:
-        narrowed = bare.checking_only(name)
-        job = attrs.evolve(_job(config, narrowed), label=f"{config.name}.unfair.{name}", coverage=False)
+        narrowed = bare.restrict_to(name)
+        job = attrs.evolve(_make_job(config, narrowed), label=f"{config.name}.unfair.{name}", coverage=False)
         tasks.append(
             Task(
                 category="unfair",
@@ -138,30 +138,30 @@ def _unfair_tasks(config: Config) -> list[Task]:
                 name=f"{config.name} without fairness" + (f": {name}" if len(names) > 1 else ""),
                 checks=name,
                 job=job,
-                judge=_violation_judge(name, narrowed),
+                check=_make_violation_checker(name, narrowed),
                 cost=(config.generated or 0) // 2,
             )
         )
     return tasks
 
 
-def _violation_judge(name: str, cfg: Cfg) -> Callable[[Run], Verdict]:
-    return lambda run: judge_violation(name, cfg, run)
+def _make_violation_checker(name: str, cfg: Cfg) -> Callable[[Run], Verdict]:
+    return lambda run: check_violation(name, cfg, run)
 
 
-def mutant_task(suite: Suite, mutant: Mutant) -> Task:
+def make_mutant_task(suite: Suite, mutant: Mutant) -> Task:
     """The task of one mutant: its config on the changed module, checking only the property that is to kill it."""
     where = f"{mutant.source}: mutant {mutant.name!r}"
     config = suite.config(mutant.config)
     try:
-        cfg = config.read().checking_only(mutant.killed_by)
+        cfg = config.read().restrict_to(mutant.killed_by)
     except KeyError:
         raise TlaError(f"{where}: {config.name} does not check {mutant.killed_by!r}") from None
     changed = mutate(read_text(mutant.file), mutant, where)
     heap_mb = mutant.heap_mb or config.heap_mb or _HEAP_MB[mutant.tier]
     timeout_s = mutant.timeout_s or config.timeout_s or _TIMEOUT_S[mutant.tier]
     job = attrs.evolve(
-        _job(config, cfg),
+        _make_job(config, cfg),
         label=f"{mutant.module}.mutant.{mutant.name}",
         overlay={mutant.file.name: changed},
         coverage=False,
@@ -175,7 +175,7 @@ def mutant_task(suite: Suite, mutant: Mutant) -> Task:
         name=mutant.name,
         checks=mutant.killed_by,
         job=job,
-        judge=lambda run: judge_violation(mutant.killed_by, cfg, run),
+        check=lambda run: check_violation(mutant.killed_by, cfg, run),
         cost=(config.generated or 0) // 4,
     )
 

@@ -15,7 +15,7 @@ from harness.modelcheck.execute import Outcome
 HEADINGS = ("module", "config", "property", "result", "generated", "distinct", "depth", "time")
 
 
-def result_text(outcome: Outcome) -> str:
+def format_result(outcome: Outcome) -> str:
     """One word for the table; the reasons of a surprise are printed below it."""
     if not outcome.verdict.finished:
         return "NOT FINISHED"
@@ -26,20 +26,20 @@ def result_text(outcome: Outcome) -> str:
     return "pass"
 
 
-def _cells(outcome: Outcome) -> tuple[str, ...]:
+def _format_cells(outcome: Outcome) -> tuple[str, ...]:
     output = outcome.run.output
     numbers = ["" if n is None else f"{n:,}" for n in (output.generated, output.distinct, output.depth)]
     return (
         outcome.task.module,
         outcome.task.name,
         outcome.task.checks,
-        result_text(outcome),
+        format_result(outcome),
         *numbers,
         f"{outcome.run.seconds:.1f} s",
     )
 
 
-def in_order(outcomes: Iterable[Outcome]) -> list[Outcome]:
+def sort_outcomes(outcomes: Iterable[Outcome]) -> list[Outcome]:
     """Module by module: configs, unfair models; then mutants."""
     rank = {"config": 1, "unfair": 2, "mutant": 3}
     return sorted(outcomes, key=lambda o: (rank[o.task.category] == 3, o.task.module, rank[o.task.category]))
@@ -51,16 +51,16 @@ def print_table(outcomes: Sequence[Outcome], console: Console) -> None:
     for column in table.columns[4:]:
         column.justify = "right"
         column.no_wrap = True
-    for outcome in in_order(outcomes):
-        cells = _cells(outcome)
+    for outcome in sort_outcomes(outcomes):
+        cells = _format_cells(outcome)
         style = "green" if outcome.verdict.ok else "bold red"
         table.add_row(*cells[:3], Text(cells[3], style=style), *cells[4:])
     console.print(table)
-    for line in summary_lines(outcomes):
+    for line in format_summary(outcomes):
         console.print(line, highlight=False, markup=False)
 
 
-def summary_lines(outcomes: Sequence[Outcome]) -> list[str]:
+def format_summary(outcomes: Sequence[Outcome]) -> list[str]:
     """The mutants' score, what was run, each surprise with the file that holds TLC's output, and what to do about runs
     that were cut off."""
     mutants = [o for o in outcomes if o.task.category == "mutant"]
@@ -92,7 +92,7 @@ def as_json(outcomes: Sequence[Outcome], notes: Sequence[str], stale: Sequence[s
         "ok": not stale and all(o.verdict.ok for o in outcomes),
         "notes": [*notes, *stale],
         "mutants": {"killed": sum(o.verdict.ok for o in mutants), "total": len(mutants) + len(stale)},
-        "runs": [_run_object(o) for o in in_order(outcomes)],
+        "runs": [_run_object(o) for o in sort_outcomes(outcomes)],
     }
     return json.dumps(document, indent=2)
 

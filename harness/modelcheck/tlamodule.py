@@ -65,15 +65,15 @@ class TlaModule:
 
     @cached_property
     def _variable_pattern(self) -> re.Pattern[str]:
-        return _any_word(self.variables)
+        return _compile_any_word(self.variables)
 
     @cached_property
     def _call_pattern(self) -> re.Pattern[str]:
-        return _any_word(self.definitions)
+        return _compile_any_word(self.definitions)
 
-    def mentions(self, text: str) -> Iterator[Mention]:
+    def find_mentions(self, text: str) -> Iterator[Mention]:
         """All mentions of variables, except below UNCHANGED and as a record's field."""
-        text = _without_unchanged(text)
+        text = _blank_unchanged(text)
         for match in self._variable_pattern.finditer(text):
             after = text[match.end() :]
             before = text[: match.start()].rstrip()
@@ -84,17 +84,17 @@ class TlaModule:
             if before.endswith(".") and not before.endswith(".."):
                 continue
             written = re.match(r"'\s*(?:=(?!>)|\\in\b)", after) is not None
-            yield Mention(match[0], match.start(), _index(match[0], after.removeprefix("'")), written)
+            yield Mention(match[0], match.start(), _parse_index(match[0], after.removeprefix("'")), written)
 
-    def calls(self, text: str) -> Iterator[tuple[str, tuple[str, ...], int]]:
+    def find_calls(self, text: str) -> Iterator[tuple[str, tuple[str, ...], int]]:
         """All operators of this module used in a text: name, arguments, offset."""
-        text = _without_unchanged(text)
+        text = _blank_unchanged(text)
         for match in self._call_pattern.finditer(text):
             if text[: match.start()].endswith((".", "!")) and not text[: match.start()].endswith(".."):
                 continue
             if text[: match.start()].rstrip().endswith(("[", ",")) and re.match(r"\s*\|->", text[match.end() :]):
                 continue  # a field of a record
-            yield match[0], _arguments(text, match.end()), match.start()
+            yield match[0], _parse_arguments(text, match.end()), match.start()
 
 
 def parse_module(text: str) -> TlaModule:
@@ -117,7 +117,7 @@ def parse_module(text: str) -> TlaModule:
     return TlaModule(tuple(text.splitlines()), variables, owners, definitions)
 
 
-def misread_lines(text: str) -> Iterator[str]:
+def find_misread_lines(text: str) -> Iterator[str]:
     """Yield each line with a definition or variables that `parse_module` would miss, or would take out of a LET."""
     clean, depth = blank(text), 0
     read = {match.end() for pattern in (_DEFINITION, _FUNCTION, _VARIABLES) for match in pattern.finditer(clean)}
@@ -173,12 +173,12 @@ def _actors_above(text: str, start: int) -> tuple[Actor, ...]:
     return ()
 
 
-def _any_word(names: Iterable[str]) -> re.Pattern[str]:
+def _compile_any_word(names: Iterable[str]) -> re.Pattern[str]:
     words = sorted(names, key=len, reverse=True)
     return re.compile(rf"(?<![\w@])(?:{'|'.join(map(re.escape, words))})(?!\w)") if words else re.compile(r"(?!)")
 
 
-def _without_unchanged(text: str) -> str:
+def _blank_unchanged(text: str) -> str:
     """Blank what stands under UNCHANGED, and the subscript of [A]_v and <<A>>_v."""
 
     def spaces(match: re.Match[str]) -> str:
@@ -187,7 +187,7 @@ def _without_unchanged(text: str) -> str:
     return re.sub(r"\bUNCHANGED\s*(?:<<[^>]*>>|\w+)", spaces, text)
 
 
-def _index(variable: str, rest: str) -> str | None:
+def _parse_index(variable: str, rest: str) -> str | None:
     """`h` of ``v[h]``, ``v[h].x`` and ``v' = [v EXCEPT ![h] = ...]``; None when the variable is used as a whole."""
     direct = re.match(r"\s*\[\s*(\w+)\s*[\],]", rest)
     if direct:
@@ -220,7 +220,7 @@ def _common_index(text: str) -> str | None:
     return indices.pop() if len(indices) == 1 else None
 
 
-def _arguments(text: str, position: int) -> tuple[str, ...]:
+def _parse_arguments(text: str, position: int) -> tuple[str, ...]:
     match = re.compile(r"\s*\(").match(text, position)
     if not match:
         return ()

@@ -43,7 +43,7 @@ class Job:
     """A task for TLC. `overlay` replaces files of the specification's folder (file name to text)."""
 
     label: str
-    folder: Path
+    directory: Path
     module: str
     cfg_text: str
     deadlock: bool = False
@@ -55,9 +55,9 @@ class Job:
     timeout_s: float = 600.0
     dump: Path | None = None  # where to write the graph of all states, in Graphviz's form with names of actions
 
-    def files(self) -> dict[str, str]:
+    def read_files(self) -> dict[str, str]:
         """Read the modules that TLC gets, by file name. A copied folder may have links to nothing: skip them."""
-        paths = (path for path in self.folder.glob("*.tla") if path.is_file())
+        paths = (path for path in self.directory.glob("*.tla") if path.is_file())
         return {path.name: read_text(path) for path in paths} | dict(self.overlay)
 
 
@@ -73,7 +73,7 @@ class Run:
     """True if an earlier run of the same job on the same specification gave this output."""
 
 
-def violated(run: Run, cfg: Cfg, *, simulated: bool = False) -> str | None:
+def find_violated(run: Run, cfg: Cfg, *, simulated: bool = False) -> str | None:
     """Return the name of the property that a run found violated, or None.
 
     Raises:
@@ -109,12 +109,12 @@ def check_syntax(module: Path) -> None:
         raise TlaError(f"TLC refuses {module.name}: {' '.join(said[start : start + 4])}")
 
 
-def temporal_by_name(module: Path, folders: list[Path]) -> dict[str, bool]:
+def temporal_by_name(module: Path, directories: list[Path]) -> dict[str, bool]:
     """Ask TLC's parser for each definition of a module, inherited ones too, whether it is a temporal formula.
 
-    `folders`: the search path for other modules. Raises TlaError if the parser fails.
+    `directories`: the search path for other modules. Raises TlaError if the parser fails.
     """
-    paths = (word for folder in folders for word in ("-I", str(folder.absolute())))
+    paths = (word for directory in directories for word in ("-I", str(directory.absolute())))
     done = _parse(module, "tla2sany.xml.XMLExporter", "-o", *paths)  # -o: fetch no schema
     text = done.stdout[done.stdout.find("<?xml") :].replace("&#", "")  # strings may have characters that XML forbids
     try:
@@ -150,12 +150,12 @@ def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) ->
     """
     output_file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="callboard-") as name:
-        folder = Path(name)
-        command = _prepare(job, tools, folder)
+        directory = Path(name)
+        command = _prepare(job, tools, directory)
         started = time.monotonic()
         with output_file.open("wb") as sink:
             process = subprocess.Popen(
-                command, cwd=folder / "spec", stdout=sink, stderr=subprocess.STDOUT, start_new_session=True
+                command, cwd=directory / "spec", stdout=sink, stderr=subprocess.STDOUT, start_new_session=True
             )
             try:
                 exit_code = _wait(process, started + job.timeout_s, stop)
@@ -165,14 +165,14 @@ def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) ->
     return Run(exit_code, seconds, parse_output(read_text(output_file)), output_file)
 
 
-def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
-    spec = folder / "spec"
+def _prepare(job: Job, tools: Tools, directory: Path) -> list[str]:
+    spec = directory / "spec"
     spec.mkdir()
-    for file_name, text in job.files().items():
+    for file_name, text in job.read_files().items():
         (spec / file_name).write_text(text, encoding="utf-8")
     (spec / "Run.cfg").write_text(job.cfg_text, encoding="utf-8")
-    (folder / "meta").mkdir()
-    (folder / "tmp").mkdir()
+    (directory / "meta").mkdir()
+    (directory / "tmp").mkdir()
     # Do not use -XX:ArchiveClassesAtExit: with some archives of classes, Java 17 never compiles TLC's evaluator.
     return [
         str(tools.java),
@@ -180,13 +180,13 @@ def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
         *(_short_options(tools) if job.short else []),
         f"-Xmx{job.heap_mb}m",
         "-Xss64m",  # long traces take TLC's recursion deeper than the default of 1 MiB allows
-        f"-Djava.io.tmpdir={folder / 'tmp'}",
+        f"-Djava.io.tmpdir={directory / 'tmp'}",
         "-cp",
         str(tools.jar),
         "tlc2.TLC",
-        *options_of(job),
+        *build_options(job),
         "-metadir",
-        str(folder / "meta"),
+        str(directory / "meta"),
         "-config",
         "Run.cfg",
         f"{job.module}.tla",
@@ -196,13 +196,13 @@ def _prepare(job: Job, tools: Tools, folder: Path) -> list[str]:
 def _short_options(tools: Tools) -> list[str]:
     """Return the JVM's options for a run of seconds. Most of such a run loads classes and touches new memory."""
     options = ["-XX:TieredStopAtLevel=1", "-Xmn32m", "-XX:+UseTransparentHugePages"]
-    if (archive := archive_of(tools)).exists():
+    if (archive := archive_path(tools)).exists():
         options.append(f"-XX:SharedArchiveFile={archive}")
     # A JVM that cannot use huge pages or the archive runs without them. Its warning would be among TLC's output.
     return [*options, "-XX:+IgnoreUnrecognizedVMOptions", "-XX:-PrintWarnings", "-Xlog:disable"]
 
 
-def archive_of(tools: Tools) -> Path:
+def archive_path(tools: Tools) -> Path:
     """Return the place of the archive of TLC's classes. An archive fits only one Java and one jar."""
     files = [(str(path), path.stat().st_mtime_ns) for path in (tools.java, tools.jar)]
     return _ARCHIVES / f"{hashlib.sha256(repr(files).encode()).hexdigest()[:16]}.jsa"
@@ -211,25 +211,25 @@ def archive_of(tools: Tools) -> Path:
 def archive_classes(job: Job, tools: Tools) -> None:
     """Archive the classes that TLC loads for `job`, so that later short runs start sooner. Does nothing if the archive
     exists, or if this Java cannot make one."""
-    archive = archive_of(tools)
+    archive = archive_path(tools)
     if archive.exists():
         return
     _ARCHIVES.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=_ARCHIVES) as name:
-        folder = Path(name)
-        classes, made = folder / "classes.txt", folder / archive.name
-        java, *arguments = _prepare(job, tools, folder)
+        directory = Path(name)
+        classes, made = directory / "classes.txt", directory / archive.name
+        java, *arguments = _prepare(job, tools, directory)
         dump = ["-Xshare:dump", f"-XX:SharedClassListFile={classes}", f"-XX:SharedArchiveFile={made}"]
         for command in (
             [java, "-Xshare:off", f"-XX:DumpLoadedClassList={classes}", *arguments],
             [java, *dump, "-cp", str(tools.jar)],
         ):
-            if subprocess.run(command, cwd=folder / "spec", capture_output=True, check=False).returncode != EXIT_OK:
+            if subprocess.run(command, cwd=directory / "spec", capture_output=True, check=False).returncode != EXIT_OK:
                 return
         made.replace(archive)  # other runs must not see a part of the archive
 
 
-def options_of(job: Job) -> list[str]:
+def build_options(job: Job) -> list[str]:
     """TLC's options, without the paths of this run."""
     # The fingerprint function is fixed so that two runs of the same model are the same run.
     options = ["-tool", "-nowarning", "-checkpoint", "0", "-fp", "0", "-workers", "1"]

@@ -10,7 +10,7 @@ from attrs import define, field, frozen
 
 from harness.modelcheck.tlc import Job, Run, run_once
 from harness.modelcheck.tools import TlaError
-from harness.modelcheck.values import parse_value, tla
+from harness.modelcheck.values import parse_value, to_tla
 
 TIMEOUT_S = 1200.0
 _OF_TRACES = {"traceNumber", "lineNumber"}
@@ -34,7 +34,7 @@ class Trace:
 
 @frozen
 class TraceSpec:
-    """A trace specification: the file of a module that extends the specification, which is in `folder`, and the
+    """A trace specification: the file of a module that extends the specification, which is in `directory`, and the
     generated module TraceData.
 
     From all traces of a run: `constants` of the cfg, as TLA+ text, and `data`, further definitions of TraceData.
@@ -43,7 +43,7 @@ class TraceSpec:
     """
 
     path: Path
-    folder: Path
+    directory: Path
     constants: Callable[[Sequence[Trace]], tuple[str, ...]]
     invariants: tuple[str, ...]
     data: Any = field(default=lambda _traces: {})
@@ -52,7 +52,7 @@ class TraceSpec:
 
 
 @frozen
-class Stuck:
+class Mismatch:
     """The reason why a trace was rejected: the first line that no step takes, and the state before it. `breaks`: the
     invariant that the step would break, if it is that."""
 
@@ -73,7 +73,7 @@ class Stuck:
 
 
 @define
-class Judgement:
+class ValidationResult:
     """The positions of the accepted traces, and the cost."""
 
     accepted: set[int]
@@ -81,23 +81,23 @@ class Judgement:
     states: int
 
 
-def judge(spec: TraceSpec, traces: Sequence[Trace]) -> Judgement:
+def validate_traces(spec: TraceSpec, traces: Sequence[Trace]) -> ValidationResult:
     """Find out which of the traces are behaviours of the specification.
 
     Raises:
         TlaError: TLC came to no result, for instance since a line does not fit the module.
     """
-    judgement = Judgement(set(), 0.0, 0)
-    for chosen in _batches(traces, spec.sources_max):
+    validation = ValidationResult(set(), 0.0, 0)
+    for chosen in _split_batches(traces, spec.sources_max):
         ended = "lineNumber > Len(Traces[traceNumber]) => PrintT(<<traceNumber>>)"
         run = _run(spec, [traces[at] for at in chosen], ended)
-        judgement.accepted |= {chosen[number - 1] for number in _printed(run)}
-        judgement.seconds += run.seconds
-        judgement.states += run.output.distinct or 0
-    return judgement
+        validation.accepted |= {chosen[number - 1] for number in _parse_printed(run)}
+        validation.seconds += run.seconds
+        validation.states += run.output.distinct or 0
+    return validation
 
 
-def _batches(traces: Sequence[Trace], sources_max: int) -> list[list[int]]:
+def _split_batches(traces: Sequence[Trace], sources_max: int) -> list[list[int]]:
     """Positions of traces, so many sources together: changed traces have the constants of the one they came from."""
     sources: dict[int, int] = {}
     batches: dict[int, list[int]] = {}
@@ -107,22 +107,22 @@ def _batches(traces: Sequence[Trace], sources_max: int) -> list[list[int]]:
     return list(batches.values())
 
 
-def diagnose(spec: TraceSpec, trace: Trace) -> Stuck:
+def diagnose(spec: TraceSpec, trace: Trace) -> Mismatch:
     """Find out why a trace is rejected.
 
     Raises:
         TlaError: it is accepted, or TLC came to no result.
     """
-    number = max(_printed(_run(spec, [trace], "PrintT(<<lineNumber>>)")))
+    number = max(_parse_printed(_run(spec, [trace], "PrintT(<<lineNumber>>)")))
     if number > len(trace.lines):
         raise TlaError(f"trace {trace.label} is accepted")
     state = _run(spec, [trace], f"lineNumber # {number}").output.trace[-1].variables
-    before = {name: tla(parse_value(value)) for name, value in state.items() if name not in _OF_TRACES}
+    before = {name: to_tla(parse_value(value)) for name, value in state.items() if name not in _OF_TRACES}
     unsafe = _run(spec, [trace], "TRUE", checking=False).output.violated
-    return Stuck(number, trace.lines[number - 1], before, unsafe)
+    return Mismatch(number, trace.lines[number - 1], before, unsafe)
 
 
-def _printed(run: Run) -> list[int]:
+def _parse_printed(run: Run) -> list[int]:
     """The numbers that a finished run printed."""
     if not run.output.finished or run.output.errors:
         what = run.output.errors[0] if run.output.errors else f"it ended with exit code {run.exit_code}"
@@ -159,7 +159,7 @@ def _run(spec: TraceSpec, traces: Sequence[Trace], report: str, *, checking: boo
     ]
     job = Job(
         label=module,
-        folder=spec.folder,
+        directory=spec.directory,
         module="TraceRun",
         cfg_text="\n".join(cfg) + "\n",
         overlay={
@@ -176,11 +176,11 @@ def _run(spec: TraceSpec, traces: Sequence[Trace], report: str, *, checking: boo
 def _trace_data(spec: TraceSpec, traces: Sequence[Trace]) -> str:
     """The module that trace specifications extend: the traces, and the line to be taken next."""
     rows = ["---- MODULE TraceData ----", "EXTENDS Integers, Sequences, TLC", "VARIABLES traceNumber, lineNumber"]
-    rows += [f"{name} == {tla(value)}" for name, value in spec.data(traces).items()]
+    rows += [f"{name} == {to_tla(value)}" for name, value in spec.data(traces).items()]
     for at, trace in enumerate(traces, start=1):
         if not trace.lines:
             raise TlaError(f"trace {trace.label} has no lines")
-        lines = ",\n  ".join(tla(spec.encode(line, trace, traces)) for line in trace.lines)
+        lines = ",\n  ".join(to_tla(spec.encode(line, trace, traces)) for line in trace.lines)
         rows.append(f"Trace{at} == <<\n  {lines}>>")
     rows.append("Traces == <<" + ", ".join(f"Trace{at}" for at in range(1, len(traces) + 1)) + ">>")
     rows += ["Line == Traces[traceNumber][lineNumber]", "Is(name) == Line.name = name", "===="]

@@ -49,37 +49,37 @@ class _Reader:
         if got != token:
             raise ValueError(f"expected {token!r}, got {got!r}")
 
-    def value(self) -> Value:
+    def read_value(self) -> Value:
         head = self.take()
         match head:
             case "<<":
-                return tuple(self._items(">>"))
+                return tuple(self._read_items(">>"))
             case "{":
-                return frozenset(self._items("}"))
+                return frozenset(self._read_items("}"))
             case "[":
                 return self._record()
             case "(":
-                return self._function()
+                return self._read_function()
         if head.startswith('"'):
             return head[1:-1]
         if re.fullmatch(r"-?\d+", head):
-            return self._number(int(head))
+            return self._read_number(int(head))
         if head in {"TRUE", "FALSE"}:
             return head == "TRUE"
         if re.fullmatch(r"\w+", head):
             return Word(head)
         raise ValueError(f"no value starts with {head!r}")
 
-    def _number(self, number: int) -> Value:
+    def _read_number(self, number: int) -> Value:
         """A number, or the interval that TLC prints for some sets of numbers."""
         if self.peek() != "..":
             return number
         self.take()
         return frozenset(range(number, int(self.take()) + 1))
 
-    def _items(self, closing: str) -> Iterator[Value]:
+    def _read_items(self, closing: str) -> Iterator[Value]:
         while self.peek() != closing:
-            yield self.value()
+            yield self.read_value()
             if self.peek() == ",":
                 self.take()
         self.take()
@@ -89,18 +89,18 @@ class _Reader:
         while self.peek() != "]":
             key = self.take()
             self.expect("|->")
-            found[key] = self.value()
+            found[key] = self.read_value()
             if self.peek() == ",":
                 self.take()
         self.take()
         return found
 
-    def _function(self) -> Record:
+    def _read_function(self) -> Record:
         found = Record()
         while True:
-            key = self.value()
+            key = self.read_value()
             self.expect(":>")
-            found[key] = self.value()
+            found[key] = self.read_value()
             if self.take() == ")":
                 return found
 
@@ -112,24 +112,24 @@ def parse_value(text: str) -> Value:
         ValueError: when the text is not a value as TLC prints it.
     """
     reader = _Reader(text)
-    value = reader.value()
+    value = reader.read_value()
     if reader.peek():
         raise ValueError(f"unexpected {reader.peek()!r} after a value")
     return value
 
 
-def tla(value: Value) -> str:
+def to_tla(value: Value) -> str:
     """A value in TLA+."""
     if isinstance(value, bool):
         return str(value).upper()
     if isinstance(value, str) and not isinstance(value, Word):
         return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
     if isinstance(value, (set, frozenset)):
-        return "{" + ", ".join(sorted(map(tla, value), key=lambda text: (len(text), text))) + "}"
+        return "{" + ", ".join(sorted(map(to_tla, value), key=lambda text: (len(text), text))) + "}"
     if isinstance(value, Mapping):
         if all(isinstance(key, str) and not isinstance(key, Word) for key in value):
-            return "[" + ", ".join(f"{key} |-> {tla(each)}" for key, each in value.items()) + "]"
-        return "(" + " @@ ".join(f"{tla(key)} :> {tla(each)}" for key, each in value.items()) + ")"
+            return "[" + ", ".join(f"{key} |-> {to_tla(each)}" for key, each in value.items()) + "]"
+        return "(" + " @@ ".join(f"{to_tla(key)} :> {to_tla(each)}" for key, each in value.items()) + ")"
     if isinstance(value, (tuple, list)):
-        return "<<" + ", ".join(map(tla, value)) + ">>"
+        return "<<" + ", ".join(map(to_tla, value)) + ">>"
     return str(value)

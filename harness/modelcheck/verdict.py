@@ -6,7 +6,7 @@ import attrs
 
 from harness.modelcheck.cfgfile import Cfg
 from harness.modelcheck.manifest import Config
-from harness.modelcheck.tlc import Run, violated
+from harness.modelcheck.tlc import Run, find_violated
 from harness.modelcheck.tools import TlaError
 
 
@@ -32,35 +32,35 @@ class Verdict:
         return self.finished and not self.surprises
 
 
-def finding(run: Run, cfg: Cfg, *, simulated: bool) -> Verdict:
+def classify_run(run: Run, cfg: Cfg, *, simulated: bool) -> Verdict:
     """What TLC found, before any comparison."""
     if run.exit_code is None:
         return Verdict("timeout")
     try:
-        name = violated(run, cfg, simulated=simulated)
+        name = find_violated(run, cfg, simulated=simulated)
     except TlaError as error:
         return Verdict("error", surprises=(str(error),))
     return Verdict("violated", name) if name else Verdict("pass")
 
 
-def judge(config: Config, cfg: Cfg, run: Run) -> Verdict:
+def check_run(config: Config, cfg: Cfg, run: Run) -> Verdict:
     """Compare a run of a config with what its manifest says."""
-    found = finding(run, cfg, simulated=config.simulate is not None)
+    found = classify_run(run, cfg, simulated=config.simulate is not None)
     if found.surprises or not found.finished:
         return found
     if config.violates:
-        return _judge_violation(found, config.violates)
+        return _check_violation(found, config.violates)
     if found.result == "violated":
         return attrs.evolve(found, surprises=(f"{found.violated} is violated, but the config was to pass",))
     if run.output.distinct == 0:
         return Verdict("error", surprises=("nothing was checked: the model has no initial state",))
-    surprises = [*_uncovered(config, run)]
+    surprises = [*_find_uncovered(config, run)]
     if config.simulate is None:
         surprises += _count_changes(config, run)
     return attrs.evolve(found, surprises=tuple(surprises))
 
 
-def _judge_violation(found: Verdict, expected: str) -> Verdict:
+def _check_violation(found: Verdict, expected: str) -> Verdict:
     if found.result == "pass":
         return attrs.evolve(found, surprises=(f"{expected} holds, but was to be violated",))
     if found.violated != expected:
@@ -68,13 +68,13 @@ def _judge_violation(found: Verdict, expected: str) -> Verdict:
     return found
 
 
-def judge_violation(expected: str, cfg: Cfg, run: Run) -> Verdict:
+def check_violation(expected: str, cfg: Cfg, run: Run) -> Verdict:
     """For mutants and models without fairness: exactly this property must be violated."""
-    found = finding(run, cfg, simulated=False)
-    return found if found.surprises or not found.finished else _judge_violation(found, expected)
+    found = classify_run(run, cfg, simulated=False)
+    return found if found.surprises or not found.finished else _check_violation(found, expected)
 
 
-def _uncovered(config: Config, run: Run) -> list[str]:
+def _find_uncovered(config: Config, run: Run) -> list[str]:
     if not config.coverage:
         return []
     if not run.output.coverage:

@@ -11,13 +11,13 @@ import tla
 import z3
 
 from harness.modelcheck.manifest import Mutant
-from harness.modelcheck.modules import whole_text
+from harness.modelcheck.modules import read_whole_text
 from harness.modelcheck.plan import mutate
 from harness.modelcheck.tlc import check_syntax
 from harness.modelcheck.tools import TlaError
-from harness.proof.reading import Module, Scope, Step
+from harness.proof.evaluator import Module, Scope, Step
 from harness.proof.shapes import Shape
-from harness.proof.symbols import Formula, Value, both, negated, supposed, term
+from harness.proof.symbols import Formula, Value, assume, conjoin, negate, to_term
 
 EFFORT = 50_000_000
 """The most work that z3 spends on one attempt, in z3's units: the same on each computer, however busy."""
@@ -68,19 +68,19 @@ class Obligation:
     def __str__(self) -> str:
         return f"{self.goal} after {self.step}" if self.step else f"{self.goal} from the lemmas"
 
-    def result(self, effort: int = EFFORT) -> str:
+    def solve(self, effort: int = EFFORT) -> str:
         """PROVED if no state has the premises without the goal, REFUTED if some state does."""
         for seed in range(SEEDS):
             solver = z3.Solver()
             solver.set(rlimit=effort, random_seed=seed)
-            solver.add(term(self.premises), term(negated(False if self.formula is None else self.formula)))
+            solver.add(to_term(self.premises), to_term(negate(False if self.formula is None else self.formula)))
             found = solver.check()
             if found != z3.unknown or "incomplete" not in solver.reason_unknown():
                 break
         return PROVED if found == z3.unsat else REFUTED if found == z3.sat else UNKNOWN
 
 
-def obligations(theory: Theory, text: str = "") -> Iterator[Obligation]:
+def generate_obligations(theory: Theory, text: str = "") -> Iterator[Obligation]:
     """Everything that a proof needs: the lemmas hold at the start, each step keeps them, and they imply the theorems.
 
     A lemma that speaks of nothing that a step changes is kept by it, and is left out. `text`: of the modules, if it is
@@ -90,43 +90,46 @@ def obligations(theory: Theory, text: str = "") -> Iterator[Obligation]:
         TlaError: the modules use something that cannot be read here, or an action leaves a variable open.
     """
     now = Scope({name: shape(name, ()) for name, shape in theory.variables.items()})
-    module = Module(text or _text(theory), theory.constants, now.now)
+    module = Module(text or _read_text(theory), theory.constants, now.now)
     if set(module.variables) != set(theory.variables):
         raise TlaError(f"{theory.path.name}: the proof does not know the shapes of all variables")
-    together = assumed = both(*(module.formula(each, now) for each in module.assumptions))
+    together = assumed = conjoin(*(module.evaluate_formula(each, now) for each in module.assumptions))
     lemmas: dict[str, Formula] = {}
-    yield from _demanded(module, True)
+    yield from _iter_side_conditions(module, True)
     for name in theory.lemmas:
-        lemmas[name] = module.named(name, now)
-        yield from _demanded(module, together)
-        together = both(together, lemmas[name])
+        lemmas[name] = module.evaluate_named(name, now)
+        yield from _iter_side_conditions(module, together)
+        together = conjoin(together, lemmas[name])
     for name in theory.theorems:
-        yield Obligation("", name, together, module.named(name, now))
-    yield from _demanded(module, together)
-    for step in _ways(module, theory.init, Scope({}), Step(START)):
-        premises = both(assumed, *step.conditions)
+        yield Obligation("", name, together, module.evaluate_named(name, now))
+    yield from _iter_side_conditions(module, together)
+    for step in _iter_branches(module, theory.init, Scope({}), Step(START)):
+        premises = conjoin(assumed, *step.conditions)
         yield Obligation(START, "", premises)
-        for name, kept in _after(module, theory, step):
+        for name, kept in _iter_postconditions(module, theory, step):
             yield Obligation(START, name, premises, kept)
-    yield from _demanded(module, assumed)
-    for step in _ways(module, theory.step, now, Step()):
-        premises = both(together, *step.conditions)
+    yield from _iter_side_conditions(module, assumed)
+    for step in _iter_branches(module, theory.step, now, Step()):
+        premises = conjoin(together, *step.conditions)
         yield Obligation(step.action, "", premises)
-        for name, kept in _after(module, theory, step):
-            if not term(kept).eq(term(lemmas[name])):
+        for name, kept in _iter_postconditions(module, theory, step):
+            if not to_term(kept).eq(to_term(lemmas[name])):
                 yield Obligation(step.action, name, premises, kept)
-        with supposed(both(*step.conditions)):
+        with assume(conjoin(*step.conditions)):
             for name in theory.of_steps:
                 yield Obligation(
-                    step.action, name, premises, module.of_steps(name, attrs.evolve(now, later=step.later))
+                    step.action,
+                    name,
+                    premises,
+                    module.evaluate_action_property(name, attrs.evolve(now, later=step.later)),
                 )
-    yield from _demanded(module, together)
+    yield from _iter_side_conditions(module, together)
     for place, possible in module.possible.items():
         if not possible:
             yield Obligation(place, "", False)
 
 
-def _ways(module: Module, name: str, scope: Scope, start: Step) -> Iterator[Step]:
+def _iter_branches(module: Module, name: str, scope: Scope, start: Step) -> Iterator[Step]:
     """The ways in which a step can take place, or behaviours can begin."""
     for step in module.steps(tla.parse_expr(name), scope, start):
         if missing := sorted(module.shapes.keys() - step.later.keys()):
@@ -134,26 +137,28 @@ def _ways(module: Module, name: str, scope: Scope, start: Step) -> Iterator[Step
         yield attrs.evolve(step, action=step.action or name)
 
 
-def _after(module: Module, theory: Theory, step: Step) -> Iterator[tuple[str, Formula]]:
+def _iter_postconditions(module: Module, theory: Theory, step: Step) -> Iterator[tuple[str, Formula]]:
     """What the lemmas say of the state after a step."""
     for name in theory.lemmas:
         with module.without_demands():
-            lemma = module.named(name, Scope(step.later))
+            lemma = module.evaluate_named(name, Scope(step.later))
         yield name, lemma
 
 
-def _demanded(module: Module, premises: Formula) -> Iterator[Obligation]:
+def _iter_side_conditions(module: Module, premises: Formula) -> Iterator[Obligation]:
     """What has to hold for the expressions that were read since the last call to have values."""
     demands = dict(module.demands)
     module.demands.clear()
     for place, formulas in demands.items():
-        yield Obligation("", place, premises, both(*{each.get_id(): each for each in map(term, formulas)}.values()))
+        yield Obligation(
+            "", place, premises, conjoin(*{each.get_id(): each for each in map(to_term, formulas)}.values())
+        )
 
 
-def gaps(needed: Iterable[Obligation]) -> Iterator[str]:
+def find_gaps(needed: Iterable[Obligation]) -> Iterator[str]:
     """What cannot be shown."""
     for each in needed:
-        result = each.result()
+        result = each.solve()
         if each.formula is None and result != REFUTED:
             yield f"{each.step}: {'impossible' if result == PROVED else 'nobody knows whether it is possible'}"
         elif each.formula is not None and result != PROVED:
@@ -164,30 +169,30 @@ def prove(theory: Theory) -> Proof:
     """Check everything that a proof needs, and that each step can take place: of an impossible one all would follow.
 
     Raises:
-        TlaError: as `obligations` does.
+        TlaError: as `generate_obligations` does.
         TlaError: TLC's parser refuses the module.
     """
     check_syntax(theory.path)
-    needed = list(obligations(theory))
+    needed = list(generate_obligations(theory))
     steps = {each.step for each in needed if each.formula is None} - {START}
-    actions = set(_ACTION.findall(_text(theory)))
+    actions = set(_ACTION.findall(_read_text(theory)))
     missing = [f"{name}: impossible" for name in sorted(actions - steps)]
-    return Proof(len(needed), steps, [*gaps(needed), *missing])
+    return Proof(len(needed), steps, [*find_gaps(needed), *missing])
 
 
-def gap_after(theory: Theory, mutant: Mutant) -> str | None:
+def find_gap_after(theory: Theory, mutant: Mutant) -> str | None:
     """What can no longer be shown when the mutant has changed the module, or why it cannot be read then, or None.
 
     Raises:
         TlaError: the mutant does not apply.
     """
-    changed = mutate(_text(theory), mutant, f"{mutant.source}: mutant {mutant.name!r}")
+    changed = mutate(_read_text(theory), mutant, f"{mutant.source}: mutant {mutant.name!r}")
     try:
-        needed = (each for each in obligations(theory, changed) if each.formula is not None)
-        return next((str(each) for each in needed if each.result() != PROVED), None)
-    except TlaError as refusal:
-        return str(refusal)
+        needed = (each for each in generate_obligations(theory, changed) if each.formula is not None)
+        return next((str(each) for each in needed if each.solve() != PROVED), None)
+    except TlaError as rejection:
+        return str(rejection)
 
 
-def _text(theory: Theory) -> str:
-    return whole_text(theory.path)
+def _read_text(theory: Theory) -> str:
+    return read_whole_text(theory.path)

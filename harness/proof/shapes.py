@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import z3
 
-from harness.proof.symbols import TEXT_SORT, Either, Function, Kind, Known, Set, Value, sequence, term
+from harness.proof.symbols import TEXT_SORT, Function, Kind, Set, SymbolicSet, UnionSet, Value, sequence, to_term
 
 Arguments = tuple[z3.ExprRef, ...]
 Shape = Callable[[str, Arguments], Value]
@@ -24,28 +24,28 @@ def subset(kind: z3.SortRef | Kind) -> Shape:
     """A set of elements of a sort, or of records of a kind."""
 
     def make(name: str, arguments: Arguments) -> Set:
-        return Known(lambda *elements: _function(name, (*arguments, *elements), z3.BoolSort()), kind)
+        return SymbolicSet(lambda *elements: _function(name, (*arguments, *elements), z3.BoolSort()), kind)
 
     return make
 
 
 def messages(**kinds: Kind) -> Shape:
     """A set of records of several kinds."""
-    return lambda name, arguments: Either(
+    return lambda name, arguments: UnionSet(
         tuple(subset(kind)(f"{name}.{label}", arguments) for label, kind in kinds.items())
     )
 
 
 def function(domain: Set, values: Shape) -> Shape:
     """A function from a set."""
-    return lambda name, arguments: Function(domain, lambda x: values(name, (*arguments, term(x))))
+    return lambda name, arguments: Function(domain, lambda x: values(name, (*arguments, to_term(x))))
 
 
 def growing(values: Shape) -> Shape:
     """A sequence."""
 
     def make(name: str, arguments: Arguments) -> Function:
-        return sequence(NUMBER(f"{name}.Len", arguments), lambda x: values(name, (*arguments, term(x))))
+        return sequence(NUMBER(f"{name}.Len", arguments), lambda x: values(name, (*arguments, to_term(x))))
 
     return make
 

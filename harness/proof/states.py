@@ -9,49 +9,49 @@ import tla
 from harness.modelcheck.cfgfile import Cfg
 from harness.modelcheck.values import Record, State, parse_value
 from harness.modelcheck.values import Value as TlcValue
-from harness.proof.reading import Module, Scope, Step
-from harness.proof.symbols import Function, Listed, Set, Value, elements, table
+from harness.proof.evaluator import Module, Scope, Step
+from harness.proof.symbols import EnumeratedSet, Function, Set, Value, list_elements, table
 
 
-def known(value: TlcValue) -> Value:
+def from_tlc(value: TlcValue) -> Value:
     """A value of TLC."""
     if isinstance(value, frozenset):
-        return Listed(tuple(map(known, value)))
+        return EnumeratedSet(tuple(map(from_tlc, value)))
     if isinstance(value, Record) and all(isinstance(key, str) for key in value):
-        return {key: known(each) for key, each in value.items()}
+        return {key: from_tlc(each) for key, each in value.items()}
     if isinstance(value, (Record, tuple)):
         pairs = value.items() if isinstance(value, Record) else enumerate(value, start=1)
-        return table({key: known(each) for key, each in pairs})
+        return table({key: from_tlc(each) for key, each in pairs})
     return value
 
 
-def plain(value: Value) -> TlcValue:
+def to_tlc(value: Value) -> TlcValue:
     """The value as TLC would give it; nothing may be unknown in it."""
     if isinstance(value, Set):
-        return frozenset(map(plain, elements(value)))
+        return frozenset(map(to_tlc, list_elements(value)))
     if isinstance(value, dict):
-        return Record({key: plain(each) for key, each in value.items()})
+        return Record({key: to_tlc(each) for key, each in value.items()})
     if isinstance(value, Function):
-        pairs = {each: plain(value.apply(each)) for each in elements(value.domain)}
+        pairs = {each: to_tlc(value.apply(each)) for each in list_elements(value.domain)}
         in_a_row = set(pairs) == set(range(1, len(pairs) + 1))
         return tuple(pairs[at] for at in sorted(pairs)) if in_a_row else Record(pairs)
     return value
 
 
-def model(text: str, cfg: Cfg) -> Module:
+def load_model(text: str, cfg: Cfg) -> Module:
     """The modules of a bounded model, with the constants of its configuration."""
     constants: dict[str, Value] = {}
     module = Module(text, constants)
     # Definitions of the module may use the other constants.
     for name, (sign, value) in sorted(cfg.constants.items(), key=lambda item: item[1][0] == "<-"):
         defined = sign == "<-"
-        constants[name] = module.value(tla.parse_expr(value), Scope({})) if defined else known(parse_value(value))
+        constants[name] = module.evaluate(tla.parse_expr(value), Scope({})) if defined else from_tlc(parse_value(value))
     return module
 
 
 def successors(module: Module, next_action: str, state: State) -> Iterator[tuple[str, State]]:
     """Every step from a state: the action's name, and the state after it."""
-    now = Scope({name: known(value) for name, value in state.items()})
+    now = Scope({name: from_tlc(value) for name, value in state.items()})
     for step in module.steps(tla.parse_expr(next_action), now, Step()):
         if all(condition is True for condition in step.conditions):
-            yield step.action, Record({name: plain(value) for name, value in step.later.items()})
+            yield step.action, Record({name: to_tlc(value) for name, value in step.later.items()})

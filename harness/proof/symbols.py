@@ -4,7 +4,7 @@ A number, a truth value, a text and an element of a constant set is a term of z3
 known. A record is a dict. Functions and sets are the classes below; both may be infinite.
 
 Where TLC would refuse to compare or to use two values, because they are of different types, functions here raise
-`Misread`: z3 and Python would go on with numbers in place of truth values.
+`UnsupportedExpression`: z3 and Python would go on with numbers in place of truth values.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _depth = 0
 _suppositions: list[tuple[Sequence[z3.ExprRef], Formula]] = []
 
 
-class Misread(Exception):
+class UnsupportedExpression(Exception):
     """An expression means nothing in TLA+, or something that has no formula here. The text says why."""
 
 
-def term(value: Value) -> z3.ExprRef:
+def to_term(value: Value) -> z3.ExprRef:
     """A value that is no set, function or record as a term.
 
     Raises:
@@ -52,49 +52,51 @@ def term(value: Value) -> z3.ExprRef:
         return z3.IntVal(value)
     if isinstance(value, str):
         return TEXT_SORT.text(_texts.setdefault(value, len(_texts)))
-    raise Misread(f"{shown(value)} stands where a number, a text, a truth value or an element of a constant set has to")
+    raise UnsupportedExpression(
+        f"{describe(value)} stands where a number, a text, a truth value or an element of a constant set has to"
+    )
 
 
-def shown(value: Value) -> str:
+def describe(value: Value) -> str:
     """A value as a message names it."""
     if isinstance(value, dict):
-        return f"[{', '.join(f'{name} |-> {shown(part)}' for name, part in value.items())}]"
+        return f"[{', '.join(f'{name} |-> {describe(part)}' for name, part in value.items())}]"
     if isinstance(value, (Set, Function)):
         return "a set" if isinstance(value, Set) else "a function"
     return f'"{value}"' if isinstance(value, str) else str(value).upper() if isinstance(value, bool) else str(value)
 
 
-def typed(value: Value, sort: z3.SortRef) -> z3.ExprRef:
+def to_sort(value: Value, sort: z3.SortRef) -> z3.ExprRef:
     """A value as a term of this sort.
 
     Raises:
         Misread: it is of another one.
     """
-    found = term(value)
+    found = to_term(value)
     if found.sort() != sort:
-        raise Misread(f"{shown(value)} is of sort {found.sort()}, not {sort}")
+        raise UnsupportedExpression(f"{describe(value)} is of sort {found.sort()}, not {sort}")
     return found
 
 
-def number(value: Value) -> Value:
+def as_number(value: Value) -> Value:
     """The value, which has to be a number."""
-    return value if type(value) is int or isinstance(value, z3.ArithRef) else typed(value, z3.IntSort())
+    return value if type(value) is int or isinstance(value, z3.ArithRef) else to_sort(value, z3.IntSort())
 
 
-def truth(value: Value) -> Formula:
+def as_formula(value: Value) -> Formula:
     """The value, which has to be a truth value."""
-    return value if isinstance(value, (bool, z3.BoolRef)) else typed(value, z3.BoolSort())
+    return value if isinstance(value, (bool, z3.BoolRef)) else to_sort(value, z3.BoolSort())
 
 
-def a_set(value: Value) -> Set:
+def as_set(value: Value) -> Set:
     """The value, which has to be a set."""
     if not isinstance(value, Set):
-        raise Misread(f"{shown(value)} stands where a set has to")
+        raise UnsupportedExpression(f"{describe(value)} stands where a set has to")
     return value
 
 
 @contextmanager
-def supposed(premise: Formula, names: Sequence[z3.ExprRef] = ()) -> Iterator[None]:
+def assume(premise: Formula, names: Sequence[z3.ExprRef] = ()) -> Iterator[None]:
     """What is made within is only of interest where the premise holds, for any values of the names."""
     _suppositions.append((names, premise))
     try:
@@ -103,9 +105,9 @@ def supposed(premise: Formula, names: Sequence[z3.ExprRef] = ()) -> Iterator[Non
         _suppositions.pop()
 
 
-def wherever_read(formula: Formula) -> Formula:
+def under_assumptions(formula: Formula) -> Formula:
     """The formula holds wherever all that is supposed at this moment does."""
-    if isinstance(formula, z3.ExprRef) and any(formula.eq(term(premise)) for _, premise in _suppositions):
+    if isinstance(formula, z3.ExprRef) and any(formula.eq(to_term(premise)) for _, premise in _suppositions):
         return True
     for names, premise in reversed(_suppositions):
         formula = implies(premise, formula)
@@ -114,7 +116,7 @@ def wherever_read(formula: Formula) -> Formula:
     return formula
 
 
-def both(*formulas: Formula) -> Formula:
+def conjoin(*formulas: Formula) -> Formula:
     """All of them hold."""
     if any(each is False for each in formulas):
         return False
@@ -122,12 +124,12 @@ def both(*formulas: Formula) -> Formula:
     return z3.And(open_ones) if len(open_ones) > 1 else (open_ones[0] if open_ones else True)
 
 
-def negated(formula: Formula) -> Formula:
+def negate(formula: Formula) -> Formula:
     """It does not hold."""
     return not formula if isinstance(formula, bool) else z3.Not(formula)
 
 
-def either(*formulas: Formula) -> Formula:
+def disjoin(*formulas: Formula) -> Formula:
     """One of them holds."""
     if any(each is True for each in formulas):
         return True
@@ -142,23 +144,23 @@ def implies(premise: Formula, conclusion: Formula) -> Formula:
     if premise is True:
         return conclusion
     if conclusion is False:
-        return negated(premise)
+        return negate(premise)
     return True if premise.eq(conclusion) else z3.Implies(premise, conclusion)
 
 
-def joined(first: Formula, second: Callable[[], Formula]) -> Formula:
+def conjoin_lazily(first: Formula, second: Callable[[], Formula]) -> Formula:
     """Both hold; the second one need not have a value where the first one is false."""
     if first is False:
         return False
-    with supposed(first):
-        return both(first, second())
+    with assume(first):
+        return conjoin(first, second())
 
 
-def where(premise: Formula, conclusion: Callable[[], Formula]) -> Formula:
+def imply_lazily(premise: Formula, conclusion: Callable[[], Formula]) -> Formula:
     """Where the premise holds, the conclusion does; it need not have a value elsewhere."""
     if premise is False:
         return True
-    with supposed(premise):
+    with assume(premise):
         return implies(premise, conclusion())
 
 
@@ -172,24 +174,24 @@ def equal(left: Value, right: Value) -> Formula:
         return True
     if isinstance(left, dict) and isinstance(right, dict):
         if {type(name) for name in left} != {type(name) for name in right}:
-            raise Misread(f"{shown(left)} is compared with {shown(right)}")
-        return left.keys() == right.keys() and both(*(equal(value, right[name]) for name, value in left.items()))
+            raise UnsupportedExpression(f"{describe(left)} is compared with {describe(right)}")
+        return left.keys() == right.keys() and conjoin(*(equal(value, right[name]) for name, value in left.items()))
     if isinstance(left, Set) and isinstance(right, Set):
-        return both(left.every(right.has), right.every(left.has))
+        return conjoin(left.every(right.has), right.every(left.has))
     if isinstance(left, Function) and isinstance(right, Function):
         if isinstance(left, TlaSequence) and isinstance(right, TlaSequence):
             same_domain = equal(left.length, right.length)
         else:
             same_domain = equal(left.domain, right.domain)
-        return joined(same_domain, lambda: left.domain.every(lambda x: equal(left.apply(x), right.apply(x))))
+        return conjoin_lazily(same_domain, lambda: left.domain.every(lambda x: equal(left.apply(x), right.apply(x))))
     if type(left) is type(right) and isinstance(left, (bool, int, str)):
         return bool(left == right)
     if any(isinstance(each, (dict, Set, Function)) for each in (left, right)):
-        raise Misread(f"{shown(left)} is compared with {shown(right)}")
-    return typed(left, term(right).sort()) == term(right)
+        raise UnsupportedExpression(f"{describe(left)} is compared with {describe(right)}")
+    return to_sort(left, to_term(right).sort()) == to_term(right)
 
 
-def chosen(condition: Formula, then: Value, otherwise: Value) -> Value:
+def if_then_else(condition: Formula, then: Value, otherwise: Value) -> Value:
     """IF condition THEN then ELSE otherwise.
 
     Raises:
@@ -198,23 +200,23 @@ def chosen(condition: Formula, then: Value, otherwise: Value) -> Value:
     if isinstance(condition, bool):
         return then if condition else otherwise
     if isinstance(then, dict) and isinstance(otherwise, dict) and then.keys() == otherwise.keys():
-        return {name: chosen(condition, value, otherwise[name]) for name, value in then.items()}
+        return {name: if_then_else(condition, value, otherwise[name]) for name, value in then.items()}
     if isinstance(then, TlaSequence) and isinstance(otherwise, TlaSequence):
         return sequence(
-            chosen(condition, then.length, otherwise.length),
-            lambda x: chosen(condition, then.apply(x), otherwise.apply(x)),
+            if_then_else(condition, then.length, otherwise.length),
+            lambda x: if_then_else(condition, then.apply(x), otherwise.apply(x)),
         )
     if isinstance(then, Function) and isinstance(otherwise, Function):
         same_domain = equal(then.domain, otherwise.domain) is True
         return Function(
-            then.domain if same_domain else chosen(condition, then.domain, otherwise.domain),
-            lambda x: chosen(condition, then.apply(x), otherwise.apply(x)),
+            then.domain if same_domain else if_then_else(condition, then.domain, otherwise.domain),
+            lambda x: if_then_else(condition, then.apply(x), otherwise.apply(x)),
         )
     if isinstance(then, Set) and isinstance(otherwise, Set):
-        return Either((Where(then, lambda _: condition), Where(otherwise, lambda _: negated(condition))))
+        return UnionSet((FilteredSet(then, lambda _: condition), FilteredSet(otherwise, lambda _: negate(condition))))
     if any(isinstance(each, (dict, Set, Function)) for each in (then, otherwise)):
-        raise Misread(f"this is either {shown(then)} or {shown(otherwise)}")
-    return z3.If(condition, typed(then, term(otherwise).sort()), term(otherwise))
+        raise UnsupportedExpression(f"this is either {describe(then)} or {describe(otherwise)}")
+    return z3.If(condition, to_sort(then, to_term(otherwise).sort()), to_term(otherwise))
 
 
 def fits(value: Value, example: Value) -> Formula:
@@ -224,19 +226,19 @@ def fits(value: Value, example: Value) -> Formula:
         Misread: it has not, whatever is unknown in it.
     """
     if isinstance(example, dict) and isinstance(value, dict) and value.keys() == example.keys():
-        return both(*(fits(value[name], part) for name, part in example.items()))
+        return conjoin(*(fits(value[name], part) for name, part in example.items()))
     if isinstance(example, Set) and isinstance(value, Set):
         return True if value is example else value.every(lambda each: _fits_one(each, example))
     if isinstance(example, TlaSequence) and isinstance(value, TlaSequence):
         return value.domain.every(lambda x: fits(value.apply(x), example.apply(x)))
     if isinstance(example, Function) and isinstance(value, Function):
         same_domain = equal(value.domain, example.domain)
-        return joined(same_domain, lambda: value.domain.every(lambda x: fits(value.apply(x), example.apply(x))))
+        return conjoin_lazily(same_domain, lambda: value.domain.every(lambda x: fits(value.apply(x), example.apply(x))))
     if any(isinstance(each, (dict, Set, Function)) for each in (value, example)):
-        raise Misread(f"{shown(value)} has another shape than {shown(example)}")
+        raise UnsupportedExpression(f"{describe(value)} has another shape than {describe(example)}")
     if isinstance(example, str) and not (isinstance(value, str) and value == example):
-        raise Misread(f"{shown(value)} stands where {shown(example)} has to")
-    typed(value, term(example).sort())
+        raise UnsupportedExpression(f"{describe(value)} stands where {describe(example)} has to")
+    to_sort(value, to_term(example).sort())
     return True
 
 
@@ -245,18 +247,20 @@ def _fits_one(value: Value, whole: Set) -> Formula:
     for _, example in whole.any():
         try:
             return fits(value, example)
-        except Misread:
+        except UnsupportedExpression:
             continue
-    raise Misread(f"no kind of elements that the proof knows of this set has the shape of {shown(value)}")
+    raise UnsupportedExpression(
+        f"no kind of elements that the proof knows of this set has the shape of {describe(value)}"
+    )
 
 
-def member(value: Value, whole: Set) -> Formula:
+def is_member(value: Value, whole: Set) -> Formula:
     """The value is in the set.
 
     Raises:
         Misread: it has a shape that the proof knows of no element of the set.
     """
-    found = a_set(whole).has(value)
+    found = as_set(whole).has(value)
     if found is False and isinstance(value, dict) and not whole.is_listed:
         _fits_one(value, whole)
     return found
@@ -275,10 +279,10 @@ def table(values: Mapping[Value, Value]) -> Function:
 
     def at(place: Value) -> Value:
         if isinstance(place, z3.ExprRef) or place not in values:
-            raise Misread(f"the value at {shown(place)} is not known of this function")
+            raise UnsupportedExpression(f"the value at {describe(place)} is not known of this function")
         return values[place]
 
-    return Function(Listed(tuple(values)), at)
+    return Function(EnumeratedSet(tuple(values)), at)
 
 
 @attrs.frozen(eq=False)
@@ -301,7 +305,7 @@ class Set(ABC):
 
     def some(self, holds: Callable[[Value], Formula]) -> Formula:
         """It holds for one element at least."""
-        return negated(self.every(lambda value: negated(holds(value))))
+        return negate(self.every(lambda value: negate(holds(value))))
 
     @abstractmethod
     def any(self) -> Iterator[tuple[Formula, Value]]:
@@ -313,21 +317,21 @@ class Set(ABC):
         """Whether `any` gives every single element, and not one that stands for many."""
 
 
-def bound(sorts: Sequence[z3.SortRef], premise: Callable[..., Formula], body: Callable[..., Formula]) -> Formula:
+def for_all(sorts: Sequence[z3.SortRef], premise: Callable[..., Formula], body: Callable[..., Formula]) -> Formula:
     """For all values of these sorts, where the premise holds, the body does. Names follow from the nesting, so that
     equal formulas are equal terms."""
     global _depth  # noqa: PLW0603 - z3 wants names, and a formula is built by one thread
     _depth += 1
     try:
         names = [z3.Const(f"x{_depth}.{at}", sort) for at, sort in enumerate(sorts)]
-        with supposed(True, names):
-            formula = where(premise(*names), lambda: body(*names))
+        with assume(True, names):
+            formula = imply_lazily(premise(*names), lambda: body(*names))
     finally:
         _depth -= 1
     return formula if isinstance(formula, bool) else z3.ForAll(names, formula)
 
 
-def unknown(sort: z3.SortRef) -> z3.ExprRef:
+def make_constant(sort: z3.SortRef) -> z3.ExprRef:
     """A constant that nothing is known about."""
     return z3.Const(f"any{next(_fresh)}!", sort)
 
@@ -362,7 +366,7 @@ class Kind:
 
 
 @attrs.frozen(eq=False)
-class Known(Set):
+class SymbolicSet(Set):
     """Some elements: those for which a relation holds. The elements are records of a kind, or of a sort."""
 
     relation: Callable[..., Formula]
@@ -377,39 +381,39 @@ class Known(Set):
 
     def has(self, value: Value) -> Formula:
         if not isinstance(self.kind, Kind):
-            return self.relation(typed(value, self.kind))
+            return self.relation(to_sort(value, self.kind))
         if not isinstance(value, dict):
-            raise Misread(f"{shown(value)} is looked for among records")
+            raise UnsupportedExpression(f"{describe(value)} is looked for among records")
         if value.keys() != self.kind.fields.keys() | self.kind.contents.keys():
             return False
         texts = {name: text for name, text in self.kind.fields.items() if isinstance(text, str)}
-        same_texts = both(*(equal(value[name], text) for name, text in texts.items()))
+        same_texts = conjoin(*(equal(value[name], text) for name, text in texts.items()))
         if same_texts is False:
             return False
         if self.kind.token is not None:
-            return both(same_texts, self.some(lambda each: equal(each, value)))
+            return conjoin(same_texts, self.some(lambda each: equal(each, value)))
         sorts = {name: sort for name, sort in self.kind.fields.items() if not isinstance(sort, str)}
-        return both(same_texts, self.relation(*(typed(value[name], sort) for name, sort in sorts.items())))
+        return conjoin(same_texts, self.relation(*(to_sort(value[name], sort) for name, sort in sorts.items())))
 
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
-        return bound(self._sorts(), self.relation, lambda *names: holds(self._value(*names)))
+        return for_all(self._sorts(), self.relation, lambda *names: holds(self._value(*names)))
 
     def any(self) -> Iterator[tuple[Formula, Value]]:
-        names = [unknown(sort) for sort in self._sorts()]
+        names = [make_constant(sort) for sort in self._sorts()]
         yield self.relation(*names), self._value(*names)
 
 
 @attrs.frozen(eq=False)
-class Either(Set):
+class UnionSet(Set):
     """A union."""
 
     parts: tuple[Set, ...]
 
     def has(self, value: Value) -> Formula:
-        return either(*(part.has(value) for part in self.parts))
+        return disjoin(*(part.has(value) for part in self.parts))
 
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
-        return both(*(part.every(holds) for part in self.parts))
+        return conjoin(*(part.every(holds) for part in self.parts))
 
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for part in self.parts:
@@ -421,21 +425,21 @@ class Either(Set):
 
 
 @attrs.frozen(eq=False)
-class Where(Set):
+class FilteredSet(Set):
     """The elements of a set for which a condition holds."""
 
     whole: Set
     condition: Callable[[Value], Formula]
 
     def has(self, value: Value) -> Formula:
-        return joined(self.whole.has(value), lambda: self.condition(value))
+        return conjoin_lazily(self.whole.has(value), lambda: self.condition(value))
 
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
-        return self.whole.every(lambda value: where(self.condition(value), lambda: holds(value)))
+        return self.whole.every(lambda value: imply_lazily(self.condition(value), lambda: holds(value)))
 
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for inside, value in self.whole.any():
-            yield joined(inside, partial(self.condition, value)), value
+            yield conjoin_lazily(inside, partial(self.condition, value)), value
 
     @property
     def is_listed(self) -> bool:
@@ -458,7 +462,7 @@ class Image(Set):
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for inside, value in self.source.any():
             if inside is not False:
-                with supposed(inside):
+                with assume(inside):
                     made = self.make(value)
                 yield inside, made
 
@@ -468,17 +472,17 @@ class Image(Set):
 
 
 @attrs.frozen(eq=False)
-class Listed(Set):
+class EnumeratedSet(Set):
     """The elements that are written down."""
 
     elements: tuple[Value, ...]
     is_listed = True
 
     def has(self, value: Value) -> Formula:
-        return either(*(equal(value, each) for each in self.elements))
+        return disjoin(*(equal(value, each) for each in self.elements))
 
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
-        return both(*(holds(each) for each in self.elements))
+        return conjoin(*(holds(each) for each in self.elements))
 
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for each in self.elements:
@@ -487,10 +491,10 @@ class Listed(Set):
 
 def numbers(first: Value, last: Value) -> Set:
     """The numbers from the first to the last one."""
-    first, last = number(first), number(last)
+    first, last = as_number(first), as_number(last)
     if isinstance(first, int) and isinstance(last, int):
-        return Listed(tuple(range(first, last + 1)))
-    return Known(lambda x: both(first <= x, x <= last), z3.IntSort())
+        return EnumeratedSet(tuple(range(first, last + 1)))
+    return SymbolicSet(lambda x: conjoin(first <= x, x <= last), z3.IntSort())
 
 
 def sequence(length: Value, at: Callable[[Value], Value]) -> TlaSequence:
@@ -498,7 +502,7 @@ def sequence(length: Value, at: Callable[[Value], Value]) -> TlaSequence:
     return TlaSequence(numbers(1, length), at, length)
 
 
-def elements(whole: Set) -> list[Value]:
+def list_elements(whole: Set) -> list[Value]:
     """The elements of a set in which nothing is unknown, each once.
 
     Raises:
@@ -506,11 +510,11 @@ def elements(whole: Set) -> list[Value]:
     """
     found: list[Value] = []
     if not whole.is_listed:
-        raise Misread("the elements of this set are not known one by one")
+        raise UnsupportedExpression("the elements of this set are not known one by one")
     for inside, value in whole.any():
         same = [equal(value, each) for each in found]
         if not all(isinstance(each, bool) for each in (inside, *same)):
-            raise Misread("it is not known which elements of this set are equal, or in it")
+            raise UnsupportedExpression("it is not known which elements of this set are equal, or in it")
         if inside and not any(same):
             found.append(value)
     return found
@@ -525,26 +529,26 @@ class Functions(Set):
 
     def has(self, value: Value) -> Formula:
         if not isinstance(value, Function):
-            raise Misread(f"{shown(value)} is looked for among functions")
+            raise UnsupportedExpression(f"{describe(value)} is looked for among functions")
         same_domain = equal(value.domain, self.domain)
-        return joined(same_domain, lambda: self.domain.every(lambda x: self.values.has(value.apply(x))))
+        return conjoin_lazily(same_domain, lambda: self.domain.every(lambda x: self.values.has(value.apply(x))))
 
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
         if not self.is_listed:
-            raise Misread("the proof cannot speak of all functions from a set to a set")
-        return both(*(holds(each) for _, each in self.any()))
+            raise UnsupportedExpression("the proof cannot speak of all functions from a set to a set")
+        return conjoin(*(holds(each) for _, each in self.any()))
 
     def any(self) -> Iterator[tuple[Formula, Value]]:
         if self.is_listed:
-            arguments, values = elements(self.domain), elements(self.values)
+            arguments, values = list_elements(self.domain), list_elements(self.values)
             for results in product(values, repeat=len(arguments)):
                 yield True, table(dict(zip(arguments, results, strict=True)))
             return
-        sorts = [{term(each).sort() for _, each in whole.any()} for whole in (self.domain, self.values)]
+        sorts = [{to_term(each).sort() for _, each in whole.any()} for whole in (self.domain, self.values)]
         if any(len(each) != 1 for each in sorts):
-            raise Misread("these functions have arguments or values of several sorts, or none")
+            raise UnsupportedExpression("these functions have arguments or values of several sorts, or none")
         symbol = z3.Function(f"any{next(_fresh)}!", *(each.pop() for each in sorts))
-        function = Function(self.domain, lambda argument: symbol(term(argument)))
+        function = Function(self.domain, lambda argument: symbol(to_term(argument)))
         yield self.has(function), function
 
     @property
@@ -560,28 +564,28 @@ class Subsets(Set):
     is_listed = False
 
     def has(self, value: Value) -> Formula:
-        return a_set(value).every(self.whole.has)
+        return as_set(value).every(self.whole.has)
 
     def every(self, holds: Callable[[Value], Formula]) -> Formula:  # noqa: ARG002
-        raise Misread("the proof cannot speak of all subsets of a set")
+        raise UnsupportedExpression("the proof cannot speak of all subsets of a set")
 
     def any(self) -> Iterator[tuple[Formula, Value]]:
         name = f"any{next(_fresh)}!"
 
         def is_taken(value: Value) -> Formula:
-            parts = list(_parts(value))
+            parts = list(_iter_parts(value))
             relation = z3.Function(
                 ".".join((name, *(at for at, _ in parts))), *(each.sort() for _, each in parts), z3.BoolSort()
             )
             return relation(*(each for _, each in parts))
 
-        yield True, Where(self.whole, is_taken)
+        yield True, FilteredSet(self.whole, is_taken)
 
 
-def _parts(value: Value, place: str = "") -> Iterator[tuple[str, z3.ExprRef]]:
+def _iter_parts(value: Value, place: str = "") -> Iterator[tuple[str, z3.ExprRef]]:
     """The terms of which a value consists, each with its place in the records around it."""
     if isinstance(value, dict):
         for name in sorted(value, key=str):
-            yield from _parts(value[name], f"{place}.{name}")
+            yield from _iter_parts(value[name], f"{place}.{name}")
     else:
-        yield place, term(value)
+        yield place, to_term(value)

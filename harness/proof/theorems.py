@@ -19,9 +19,9 @@ import z3
 from harness.modelcheck.lint import require_clean
 from harness.modelcheck.manifest import Mutant, load_suite
 from harness.modelcheck.tools import TlaError
-from harness.proof.obligations import Theory, gap_after, prove
+from harness.proof.obligations import Theory, find_gap_after, prove
 from harness.proof.shapes import NUMBER, TEXT, TRUTH, Shape, function, growing, messages, one, record, subset
-from harness.proof.symbols import Function, Kind, Known, Listed, numbers
+from harness.proof.symbols import EnumeratedSet, Function, Kind, SymbolicSet, numbers
 
 TLA = Path(__file__).resolve().parents[2] / "tla"
 
@@ -32,8 +32,8 @@ def exclusive() -> Theory:
     number = z3.IntSort()
     nobody = z3.Const("Nobody", incarnation)
     first = z3.Function("FirstMembers", incarnation, z3.BoolSort())
-    slots = Known(lambda _: True, slot)
-    incarnations = Known(lambda each: each != nobody, incarnation)
+    slots = SymbolicSet(lambda _: True, slot)
+    incarnations = SymbolicSet(lambda each: each != nobody, incarnation)
     per_slot: Callable[[Shape], Shape] = lambda shape: function(slots, shape)  # noqa: E731
     per_host: Callable[[Shape], Shape] = lambda shape: function(incarnations, shape)  # noqa: E731
     hosts = subset(incarnation)
@@ -60,15 +60,15 @@ def exclusive() -> Theory:
             "OthersAreClear",
             "OneMemberOfEachName",
         ),
-        theorems=("SingleActivation", "PendingCoversRights", "OneMemberOfEachName"),
+        theorems=("SingleActivation", "PendingCoversGrants", "OneMemberOfEachName"),
         of_steps=("FenceMonotonic", "TableMonotonic"),
         constants={
             "Nobody": nobody,
             "Incarnations": incarnations,
             "Slots": slots,
-            "FirstMembers": Known(lambda each: z3.And(each != nobody, first(each)), incarnation),
+            "FirstMembers": SymbolicSet(lambda each: z3.And(each != nobody, first(each)), incarnation),
             "HostOf": Function(incarnations, z3.Function("HostOf", incarnation, name)),
-            "Nat": Known(lambda each: each >= 0, number),
+            "Nat": SymbolicSet(lambda each: each >= 0, number),
         },
         variables={
             "version": NUMBER,
@@ -84,7 +84,7 @@ def exclusive() -> Theory:
             "waited": hosts,
             "process": per_host(TEXT),
             "table": per_host(record(version=NUMBER, owner=per_slot(one(incarnation)), since=per_slot(NUMBER))),
-            "right": per_host(per_slot(record(live=TRUTH, since=NUMBER, fence=NUMBER))),
+            "grant": per_host(per_slot(record(live=TRUTH, since=NUMBER, fence=NUMBER))),
             "lease": per_host(TRUTH),
             "heard": per_host(NUMBER),
             "over": hosts,
@@ -93,7 +93,7 @@ def exclusive() -> Theory:
                 grant=grant,
                 released=released,
                 request=request,
-                farewell=Kind({"kind": "farewell", "from": incarnation}),
+                deregistration=Kind({"kind": "deregistration", "from": incarnation}),
                 epoch=Kind({"kind": "epoch", "epoch": number}),
             ),
         },
@@ -107,7 +107,7 @@ def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
     """
     host, replica = z3.DeclareSort("Host"), z3.DeclareSort("Replica")
     number = z3.IntSort()
-    hosts, replicas = (Known(lambda _: True, sort) for sort in (host, replica))
+    hosts, replicas = (SymbolicSet(lambda _: True, sort) for sort in (host, replica))
     per_host: Callable[[Shape], Shape] = lambda shape: function(hosts, shape)  # noqa: E731
     per_replica: Callable[[Shape], Shape] = lambda shape: function(replicas, shape)  # noqa: E731
     moment = record(clock=NUMBER, when=NUMBER)
@@ -116,9 +116,9 @@ def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
         lemmas=(
             "OneLeaderForEachEpoch",
             "RemovalsAreKnown",
-            "FarewellsAreTrue",
+            "DeregistrationsAreTrue",
             "SendsAreOld",
-            "AnswersAreToRenewals",
+            "RepliesAreToRenewals",
             "StampsAreOld",
             "ConfirmedBeforeTheNextLeader",
             "AnsweredBeforeTheStamp",
@@ -126,7 +126,7 @@ def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
             "AdmittedInTime",
             "PromptTurnsEndInside",
         ),
-        theorems=("GoneImpliesGateShut", "PromptTurnsEndInside"),
+        theorems=("GoneImpliesLeaseExpired", "PromptTurnsEndInside"),
         of_steps=("EffectsInsideLease", "DrainIsGiven"),
         constants={
             "Hosts": hosts,
@@ -135,7 +135,7 @@ def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
             "Slow": slow,
             "Fast": fast,
             **{name: z3.Int(name) for name in ("Lease", "Drain", "Margin")},
-            "Nat": Known(lambda each: each >= 0, number),
+            "Nat": SymbolicSet(lambda each: each >= 0, number),
         },
         variables={
             "hostClock": per_host(NUMBER),
@@ -147,16 +147,16 @@ def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
             "leads": per_replica(NUMBER),
             "epochBegan": per_replica(NUMBER),
             "round": per_replica(record(state=TEXT, items=subset(Kind({1: host, 2: number})))),
-            "lastAnswer": per_replica(per_host(NUMBER)),
+            "lastReply": per_replica(per_host(NUMBER)),
             "removed": per_replica(subset(host)),
-            "farewells": per_replica(subset(host)),
+            "deregistrations": per_replica(subset(host)),
             "epoch": NUMBER,
             "out": subset(host),
             "declaredGone": subset(host),
             "msgs": messages(
                 renewal=Kind({"kind": "renewal", "from": host, "number": number}),
-                answer=Kind({"kind": "answer", "to": host, "number": number}),
-                farewell=Kind({"kind": "farewell", "from": host}),
+                reply=Kind({"kind": "reply", "to": host, "number": number}),
+                deregistration=Kind({"kind": "deregistration", "from": host}),
             ),
             "paused": per_host(TRUTH),
             "now": NUMBER,
@@ -172,14 +172,14 @@ def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
 def retained() -> Theory:
     """RetainedActors, for any number of hosts and moves."""
     host = z3.DeclareSort("Host")
-    hosts, last = Known(lambda _: True, host), z3.Int("MaxVersion")
+    hosts, last = SymbolicSet(lambda _: True, host), z3.Int("MaxVersion")
     per_version: Callable[[Shape], Shape] = lambda shape: function(numbers(1, last), shape)  # noqa: E731
     per_host: Callable[[Shape], Shape] = lambda shape: function(hosts, shape)  # noqa: E731
-    per_part = function(Listed(("actor", "rest")), NUMBER)
+    per_part = function(EnumeratedSet(("actor", "rest")), NUMBER)
     return Theory(
         path=TLA / "handoff" / "RetainedProof.tla",
-        lemmas=("TypeOK", "VersionsAreMoves", "RightsAreOwners", "ReportsAreTrue", "OthersAreClear", "OwnersAreAlone"),
-        theorems=("SingleActivation", "PendingCoversRights"),
+        lemmas=("TypeOK", "VersionsAreMoves", "HoldersAreOwners", "ReportsAreTrue", "OthersAreClear", "OwnersAreAlone"),
+        theorems=("SingleActivation", "PendingCoversGrants"),
         of_steps=("ReportsStay",),
         constants={"Hosts": hosts, "MaxVersion": last},
         variables={
@@ -189,7 +189,7 @@ def retained() -> Theory:
             "owner": per_version(one(host)),
             "since": per_version(NUMBER),
             "table": per_host(NUMBER),
-            "right": per_host(per_part),
+            "grant": per_host(per_part),
             "alive": per_host(TRUTH),
             "reported": per_host(per_part),
         },
@@ -201,7 +201,7 @@ PAGE = TLA / "Placement.smt2"
 SOLVERS = ("z3", "cvc5")
 
 
-def answers_of(solver: str) -> list[str]:
+def run_solver(solver: str) -> list[str]:
     """What a solver answers to the questions of `PAGE`."""
     if solver == "z3":
         command = [Path(sys.executable).with_name("z3"), PAGE]
@@ -213,10 +213,10 @@ def answers_of(solver: str) -> list[str]:
         searching.setOption(option, "true")
     parser = cvc5.InputParser(searching)
     parser.setFileInput(cvc5.InputLanguage.SMT_LIB_2_6, str(PAGE))
-    answers = ""
+    replies = ""
     while not (command := parser.nextCommand()).isNull():
-        answers += str(command.invoke(searching, parser.getSymbolManager()))
-    return answers.split()
+        replies += str(command.invoke(searching, parser.getSymbolManager()))
+    return replies.split()
 
 
 THEORIES: Mapping[str, Callable[[], Theory]] = {
@@ -226,7 +226,7 @@ THEORIES: Mapping[str, Callable[[], Theory]] = {
 }
 
 
-def mutants_of(name: str, theory: Theory) -> list[Mutant]:
+def list_mutants(name: str, theory: Theory) -> list[Mutant]:
     """The mutants of a module that break what is proved of it."""
     proved = {*theory.theorems, *theory.of_steps}
     return [each for each in load_suite(TLA, [name]).mutants if each.killed_by in proved]
@@ -248,11 +248,11 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
     solvers = () if names else SOLVERS if mutants else ("z3",)
     try:
         require_clean(load_suite(TLA, chosen))
-        dropped = [(name, each) for name in chosen if mutants for each in mutants_of(name, THEORIES[name]())]
+        dropped = [(name, each) for name in chosen if mutants for each in list_mutants(name, THEORIES[name]())]
         click.echo(f"proving {', '.join(chosen)}", err=True)
         with ProcessPoolExecutor() as pool:
             for text, proved in chain(
-                pool.map(_page, solvers), pool.map(_proof, chosen), pool.map(_without_rule, dropped)
+                pool.map(_prove_page, solvers), pool.map(_prove_module, chosen), pool.map(_check_mutant, dropped)
             ):
                 click.echo(text)
                 good &= proved
@@ -262,14 +262,14 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
     sys.exit(0 if good else 1)
 
 
-def _page(solver: str) -> tuple[str, bool]:
+def _prove_page(solver: str) -> tuple[str, bool]:
     """What to print of the proof of the page Placement, and whether it is complete."""
-    proved = set(answers_of(solver)) == {"unsat"}
+    proved = set(run_solver(solver)) == {"unsat"}
     caveat = "written by hand: a change of Placement.tla does not change this result"
     return f"{PAGE.name}: {'proved' if proved else 'NOT PROVED'} by {solver}: OneOwner\n  {caveat}", proved
 
 
-def _proof(name: str) -> tuple[str, bool]:
+def _prove_module(name: str) -> tuple[str, bool]:
     """What to print of a module's proof, and whether it is complete."""
     theory, started = THEORIES[name](), time.monotonic()
     proof = prove(theory)
@@ -282,11 +282,11 @@ def _proof(name: str) -> tuple[str, bool]:
     return "\n".join(lines), not proof.gaps
 
 
-def _without_rule(dropped: tuple[str, Mutant]) -> tuple[str, bool]:
+def _check_mutant(dropped: tuple[str, Mutant]) -> tuple[str, bool]:
     """What to print of a mutant, and whether it leaves a gap in the proof."""
     name, mutant = dropped
     try:
-        gap = gap_after(THEORIES[name](), mutant)
+        gap = find_gap_after(THEORIES[name](), mutant)
     except TlaError as error:  # the other mutants may still fit a changed module
         return f"NOT RUN {error}", False
     return f"{name} with {mutant.name}: {f'{gap} fails, as it has to' if gap else 'CHANGES NOTHING'}", gap is not None

@@ -31,11 +31,11 @@ from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.host import CallSettings, Router
 from callboard.protos.generated import admin_pb2
 from callboard.trace_file import TraceFile
-from callboard.transport.tls import LOOK_S
+from callboard.transport.tls import POLL_INTERVAL_S
 from callboard.version import VERSION
 from harness.cluster.alerts import HOSTS as HOSTS_JOB
 from harness.cluster.alerts import Scraper, Target
-from harness.cluster.certificates import Authority, replica
+from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.hosts import demo_host
 from harness.cluster.processes import (
@@ -46,14 +46,14 @@ from harness.cluster.processes import (
     Ports,
     ProcessError,
     ServerProcess,
-    command,
     kill_all,
+    run_command,
     wait_until,
 )
 from harness.demo.host import NAMESPACE, Counter
 from harness.demo.tour import ACTORS, CALL_TIMEOUT_MS, FLAGS, SLOT_BITS, Outcome, Tour, main, pauses_ms, verify
-from harness.runbooks.earlier_wheel import oldest_compatible_commit, unpacked_wheel
-from harness.tools.documents import terminal_table
+from harness.runbooks.earlier_wheel import find_oldest_compatible_commit, unpack_wheel
+from harness.tools.documents import make_terminal_table
 
 HOSTS = ("h1", "h2", "h3")
 REPLICAS_MAX = 3
@@ -92,7 +92,7 @@ class Rehearsal(Tour):
     """Of each host: for calls, and for metrics."""
     earlier: str | None
     """The commit to which replicas go back."""
-    authority: Authority = Factory(Authority)
+    ca: CertificateAuthority = Factory(CertificateAuthority)
     groups: int = 0
     level: int = KNOWN_FEATURE_LEVEL
     """The feature level that new processes know."""
@@ -102,24 +102,24 @@ class Rehearsal(Tour):
     marks: set[str] = Factory(set)
     """Names of hosts whose cordon the cluster has acknowledged."""
     costs: list[Cost] = Factory(list)
-    scraper: Scraper = Factory(lambda self: Scraper(self._targets), takes_self=True)
+    scraper: Scraper = Factory(lambda self: Scraper(self._iter_targets), takes_self=True)
 
-    async def _events(self) -> None:
-        earlier = await asyncio.to_thread(unpacked_wheel, self.earlier, self.directory) if self.earlier else None
+    async def _run_events(self) -> None:
+        earlier = await asyncio.to_thread(unpack_wheel, self.earlier, self.directory) if self.earlier else None
         with EtcdCluster(self.directory / "etcd") as etcd:
             began_ns = time.monotonic_ns()
-            async with self.scraper.running():
-                await self._planned(earlier)
-                await self._unplanned()
-                await self._later_releases(etcd)
-        for alert, after_s in (await self.scraper.fired()).items():
+            async with self.scraper.run_in_background():
+                await self._run_planned(earlier)
+                await self._run_unplanned()
+                await self._run_later_releases(etcd)
+        for alert, after_s in (await self.scraper.list_fired()).items():
             self.costs[self.event_at(began_ns + after_s * 10**9)].alerts.append(alert.name)
 
-    async def _planned(self, earlier: Path | None) -> None:
+    async def _run_planned(self, earlier: Path | None) -> None:
         async with self.step("no change, to compare"):
             pass
         async with self.step("grow from 1 to 3 replicas"):
-            await self._resize(self.group(3, "--await-restore"))
+            await self._resize(self.make_group(3, "--await-restore"))
         async with self.step("restart replicas and hosts"):
             await self._restart_replicas()
             await self._restart_hosts()
@@ -133,7 +133,7 @@ class Rehearsal(Tour):
         async with self.step("new authority, certificates"):
             await self._rotate()
 
-    async def _unplanned(self) -> None:
+    async def _run_unplanned(self) -> None:
         async with self.step("lose a disk, replace it", OF_A_LOST_REPLICA):
             await self._replace(self.cluster.servers[2])
         async with self.step("fill a disk", OF_A_LOST_REPLICA):
@@ -142,28 +142,28 @@ class Rehearsal(Tour):
             cost.warned = await self._lose_quorum()
             await self._restore()
         async with self.step("lose 3 disks, restore", OF_AN_OUTAGE):
-            await self._operate("backup", self._unused_file(), self.addresses)
-            await self._operate("inspect", self.file)
+            await self._run_cli("backup", self._unused_file(), self.addresses)
+            await self._run_cli("inspect", self.file)
             await self._restore()
 
-    async def _later_releases(self, etcd: EtcdCluster) -> None:
+    async def _run_later_releases(self, etcd: EtcdCluster) -> None:
         async with self.step("next level, flag too early"):
             await self._upgrade_too_early()
         async with self.step("move to etcd"):
-            await self._resize(self.group(3, "--await-restore", *etcd.flags, engine="etcd"))
+            await self._resize(self.make_group(3, "--await-restore", *etcd.flags, engine="etcd"))
         async with self.step("next level too early, etcd"):
             await self._upgrade_too_early()
         async with self.step("shrink to 1, without etcd"):
-            await self._resize(self.group(1, "--await-restore"))
+            await self._resize(self.make_group(1, "--await-restore"))
 
     @asynccontextmanager
     async def step(self, what: str, needed: Collection[str] = ()) -> AsyncIterator[Cost]:
         """An event, which begins with an operator's change. `needed`: the alerts that it may set off."""
         self.costs.append(cost := Cost(needed))
-        async with self.event(what, *HOSTS):
+        async with self.record_event(what, *HOSTS):
             await self._mark()
             yield cost
-        listed = json.loads(await self._operate("members", "--output=json", self.addresses))
+        listed = json.loads(await self._run_cli("members", "--output=json", self.addresses))
         kept = self.marks & {each["name"] for each in listed["marked"]}
         cost.lost, self.marks = len(self.marks - kept), kept
 
@@ -191,11 +191,11 @@ class Rehearsal(Tour):
         """The module of callboard's commands, in the release that knows `level`."""
         return CALLBOARD if self.level == KNOWN_FEATURE_LEVEL else ("harness.runbooks.next_level", str(self.level))
 
-    def _targets(self) -> Iterator[Target]:
-        yield from (Target.of(each, each.address) for each in (*self.former, *self.cluster.servers))
+    def _iter_targets(self) -> Iterator[Target]:
+        yield from (Target.for_replica(each, each.address) for each in (*self.former, *self.cluster.servers))
         yield from (Target(HOSTS_JOB, name, metrics) for name, (_, metrics) in self.host_ports.items())
 
-    def group(self, size: int, *flags: str, engine: str = "pysyncobj", beside: bool = True) -> list[ServerProcess]:
+    def make_group(self, size: int, *flags: str, engine: str = "pysyncobj", beside: bool = True) -> list[ServerProcess]:
         """Replicas of a new group with empty directories, on the ports of the last one or `beside` it. None is
         started."""
         self.groups += 1
@@ -219,20 +219,20 @@ class Rehearsal(Tour):
 
     def certify(self, name: str) -> list[str]:
         """Write a new certificate for the links of a replica; returns the flags that name it."""
-        files = self.authority.write(self.cluster.directory / f"tls-{name}", replica(name))
+        files = self.ca.write(self.cluster.directory / f"tls-{name}", replica_identity(name))
         paths = {"ca": files.ca, "cert": files.certificate, "key": files.key}
         return [f"--raft-tls-{kind}-file={path}" for kind, path in paths.items()]
 
-    async def _operate(self, *arguments: str) -> str:
+    async def _run_cli(self, *arguments: str) -> str:
         """Run a command of callboard that must succeed, and return its output and warnings. Raises ProcessError."""
-        result = await command(*arguments, program=self.program)
+        result = await run_command(*arguments, program=self.program)
         if result.returncode != 0:
             raise ProcessError(f"callboard {' '.join(arguments)}: exit code {result.returncode}: {result.stderr}")
         return result.stdout + result.stderr
 
-    async def _doctor_says(self, text: str) -> None:
+    async def _expect_doctor_finding(self, text: str) -> None:
         async def said() -> bool:
-            return text in " ".join((await command("doctor", self.addresses)).stdout.split())
+            return text in " ".join((await run_command("doctor", self.addresses)).stdout.split())
 
         await wait_until(said, what=f"callboard doctor says {text!r}")
 
@@ -240,7 +240,7 @@ class Rehearsal(Tour):
         """Make a change that only the replicas keep."""
         name = f"spare-{len(self.costs)}-{len(self.marks)}"
         request = admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True)
-        await (await self.cluster.leader()).admin("MarkHost", request.SerializeToString())
+        await (await self.cluster.leader()).call_admin("MarkHost", request.SerializeToString())
         self.marks.add(name)
 
     async def _resize(self, servers: list[ServerProcess]) -> None:
@@ -251,7 +251,7 @@ class Rehearsal(Tour):
             self.cluster.servers = servers
             self.cluster.start()
             to = f"--to={','.join(self.cluster.addresses)}"
-            await self._operate("resize", self._unused_file(), "--yes", f"--address={asked.address}", to)
+            await self._run_cli("resize", self._unused_file(), "--yes", f"--address={asked.address}", to)
             for server in self.former:
                 await server.stop()
         finally:
@@ -271,8 +271,8 @@ class Rehearsal(Tour):
     async def _restart_hosts(self) -> None:
         async def ready(port: int) -> bool:
             with suppress(aiohttp.ClientError):
-                async with aiohttp.request("GET", f"http://{HOST}:{port}/readyz") as answer:
-                    return answer.ok
+                async with aiohttp.request("GET", f"http://{HOST}:{port}/readyz") as reply:
+                    return reply.ok
             return False
 
         for name, (_, metrics) in self.host_ports.items():
@@ -299,7 +299,7 @@ class Rehearsal(Tour):
             await upgrade(server)
         while await self.cluster.leader() is last:
             await self._restart(last)
-        await self._doctor_says(f"waits for {last.name}. -> Run the version")
+        await self._expect_doctor_finding(f"waits for {last.name}. -> Run the version")
         if (await last.status(linearizable=True)).feature_level != before:
             raise ProcessError(f"the feature level is not {before} any more, although {last.name} knows no other")
         await upgrade(last)
@@ -314,11 +314,11 @@ class Rehearsal(Tour):
     async def _replace(self, lost: ServerProcess) -> None:
         ticket = str(self.directory / "ticket")
         self._lose_disk(lost)
-        await self._doctor_says(f"callboard replica replace {lost.name}")
-        await self._operate("replica", "replace", lost.name, ticket, self.addresses)
-        await self._doctor_says(f"callboard replica create --data-dir {lost.data_dir}")
+        await self._expect_doctor_finding(f"callboard replica replace {lost.name}")
+        await self._run_cli("replica", "replace", lost.name, ticket, self.addresses)
+        await self._expect_doctor_finding(f"callboard replica create --data-dir {lost.data_dir}")
         await lost.stop()
-        await self._operate("replica", "create", f"--data-dir={lost.data_dir}", ticket)
+        await self._run_cli("replica", "create", f"--data-dir={lost.data_dir}", ticket)
         lost.start()
         await self.cluster.wait_ready()
 
@@ -339,26 +339,28 @@ class Rehearsal(Tour):
             self._lose_disk(server)
         survivor.start()
         await wait_until(paged, what="the alert CallboardNoLeader")
-        await self._doctor_says(f"stop {survivor.name}, save its state with `callboard backup FILE --data-dir")
+        await self._expect_doctor_finding(
+            f"stop {survivor.name}, save its state with `callboard backup FILE --data-dir"
+        )
         await survivor.stop()
-        return "may be lost" in await self._operate("backup", self._unused_file(), f"--data-dir={survivor.data_dir}")
+        return "may be lost" in await self._run_cli("backup", self._unused_file(), f"--data-dir={survivor.data_dir}")
 
     async def _rotate(self) -> None:
         """First everybody trusts both authorities, then shows a certificate of the new one, then trusts only that. The
         leader restarts at the end, so that links are made anew."""
-        former, self.authority = self.authority, Authority()
+        former, self.ca = self.ca, CertificateAuthority()
         names = [server.name for server in self.cluster.servers]
         for name in names:
             path = self.cluster.directory / f"tls-{name}" / "ca.pem"
-            path.write_bytes(former.certificate_pem + self.authority.certificate_pem)
-        await asyncio.sleep(2 * LOOK_S)
+            path.write_bytes(former.certificate_pem + self.ca.certificate_pem)
+        await asyncio.sleep(2 * POLL_INTERVAL_S)
         for name in names:
             self.certify(name)
             path = self.cluster.directory / f"tls-{name}" / "ca.pem"
-            path.write_bytes(former.certificate_pem + self.authority.certificate_pem)
-        await asyncio.sleep(2 * LOOK_S)
+            path.write_bytes(former.certificate_pem + self.ca.certificate_pem)
+        await asyncio.sleep(2 * POLL_INTERVAL_S)
         for name in names:
-            (self.cluster.directory / f"tls-{name}" / "ca.pem").write_bytes(self.authority.certificate_pem)
+            (self.cluster.directory / f"tls-{name}" / "ca.pem").write_bytes(self.ca.certificate_pem)
         await self._restart(await self.cluster.leader())
 
     async def _fill_disk(self) -> None:
@@ -372,7 +374,7 @@ class Rehearsal(Tour):
         while full.alive:
             number += 1
             request = admin_pb2.CreateNamespaceRequest(name=f"filler-{number}", policy="exclusive")
-            await (await self.cluster.leader()).admin("CreateNamespace", request.SerializeToString())
+            await (await self.cluster.leader()).call_admin("CreateNamespace", request.SerializeToString())
         full.start()
         await self.cluster.wait_ready()
 
@@ -380,14 +382,14 @@ class Rehearsal(Tour):
         """Restore the backup into a new group on the ports of the present one."""
 
         async def restored() -> bool:
-            return (await command("restore", self.file, self.addresses)).returncode == 0
+            return (await run_command("restore", self.file, self.addresses)).returncode == 0
 
         kill_all(self.cluster.servers)
-        self.cluster.servers = self.group(3, "--await-restore", beside=False)
+        self.cluster.servers = self.make_group(3, "--await-restore", beside=False)
         self.cluster.start()
         await wait_until(restored, what="the backup is restored")
 
-    async def judge(self) -> None:
+    async def check(self) -> None:
         """Add lost calls to the costs, and to `failures` what no event may cost."""
         tokens = {actor: set(await self.router.client.actor(Counter, actor).read()) for actor in ACTORS}
         for call in self.calls:
@@ -398,7 +400,7 @@ class Rehearsal(Tour):
                 self.failures.append(f"{event.what}: {cost.lost} acknowledged changes were lost without a warning")
             self.failures += [f"{event.what}: {name} fired without need" for name in cost.needless]
 
-    def table(self) -> Table:
+    def render_table(self) -> Table:
         """What each event cost."""
         failures = [(self.event_at(call.ended_ns), call.failure) for call in self.calls if call.failure]
         failed = Tally(number for number, _ in failures)
@@ -420,7 +422,7 @@ class Rehearsal(Tour):
             "alerts\nneeded",
             "alerts\nneedless",
         )
-        table = terminal_table("what happened", headings, rows)
+        table = make_terminal_table("what happened", headings, rows)
         fired = ", ".join(sorted({name for cost in self.costs for name in cost.alerts}))
         table.caption = (
             "pause: the longest time in which an actor gave no answer. changes lost: acknowledged calls and changes of "
@@ -444,15 +446,15 @@ async def rehearse(directory: Path, console: Console, *, earlier: str | None) ->
     router = Router(cluster=cluster.addresses[0], namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
     rehearsal = Rehearsal(cluster, router, {}, directory, environment, console, host_ports=ports, earlier=earlier)
     try:
-        cluster.servers = rehearsal.group(1, beside=False)
+        cluster.servers = rehearsal.make_group(1, beside=False)
         cluster.start()
         for name in HOSTS:
             rehearsal.make_host(name)
         namespace = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy="exclusive", slot_bits=SLOT_BITS)
-        await (await cluster.leader()).admin("CreateNamespace", namespace.SerializeToString())
+        await (await cluster.leader()).call_admin("CreateNamespace", namespace.SerializeToString())
         async with router:
             await rehearsal.run()
-            await rehearsal.judge()
+            await rehearsal.check()
             return rehearsal, await verify(rehearsal, zombie=False)
     finally:
         kill_all(rehearsal.hosts.values())
@@ -464,4 +466,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     text = "the commit to which replicas go back; by default the oldest one that reads the data of this checkout"
     parser.add_argument("--earlier", metavar="COMMIT", help=text)
-    sys.exit(main("rehearsal", partial(rehearse, earlier=parser.parse_args().earlier or oldest_compatible_commit())))
+    sys.exit(
+        main("rehearsal", partial(rehearse, earlier=parser.parse_args().earlier or find_oldest_compatible_commit()))
+    )

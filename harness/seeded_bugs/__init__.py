@@ -33,9 +33,9 @@ from harness.seeded_bugs import (
     tables,
     values,
 )
-from harness.seeded_bugs.registry import Bug, Needs, put_in
+from harness.seeded_bugs.registry import Bug, Scope, inject_bug
 
-__all__ = ["BUGS", "Bug", "Needs", "put_in"]
+__all__ = ["BUGS", "Bug", "Scope", "inject_bug"]
 
 PARTS = (membership, slots, tables, barrier, handoff, connection, actors, client, stores, values, server, engine)
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}

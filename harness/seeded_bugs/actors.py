@@ -30,7 +30,7 @@ from callboard.host.runtime.reminders.scanner import ReminderScanner
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.table import ActivationTable
 from callboard.host.service import ActorService
-from harness.seeded_bugs.registry import Bug, Needs, Registrar
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
@@ -78,7 +78,7 @@ def late_turns_are_said_not_to_have_run(patched: pytest.MonkeyPatch) -> None:
 def turns_begin_after_the_slot_is_lost(patched: pytest.MonkeyPatch) -> None:
     """Calls that wait are run although their slot has another owner."""
     patched.setattr(Admission, "may_begin", lambda _runtime, _activation: True)
-    patched.setattr(ActivationTable, "refuse_waiting", lambda _runtime, _activation: None)
+    patched.setattr(ActivationTable, "reject_waiting", lambda _runtime, _activation: None)
     original = TurnExecutor._release
 
     def release(self: TurnExecutor, activation: Activation) -> None:
@@ -115,13 +115,13 @@ def early_calls_are_not_woken(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(EarlyCalls, "wake", lambda _runtime: None)
 
 
-@bug("SeenIsStored", needs=Needs.CLUSTER)
+@bug("SeenIsStored", needs=Scope.CLUSTER)
 def results_leave_before_the_save(patched: pytest.MonkeyPatch) -> None:
     """A streamed result goes to its reader before the change that it shows is saved."""
     patched.setattr(PersistentAttribute, "has_changed", lambda _attribute: False)
 
 
-@bug("SeenIsStored", needs=Needs.CLUSTER)
+@bug("SeenIsStored", needs=Scope.CLUSTER)
 def saves_are_dropped(patched: pytest.MonkeyPatch) -> None:
     """Each tenth save returns without writing to the store."""
     original, saves = ActivationContext.save, count(1)
@@ -133,7 +133,7 @@ def saves_are_dropped(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(ActivationContext, "save", save)
 
 
-@bug("SeenIsStored", needs=Needs.CLUSTER)
+@bug("SeenIsStored", needs=Scope.CLUSTER)
 def activations_begin_with_an_empty_state(patched: pytest.MonkeyPatch) -> None:
     """An activation loads the version of its persistent attribute, but not its value: its first save loses the rest."""
 
@@ -144,7 +144,7 @@ def activations_begin_with_an_empty_state(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(PersistentAttribute, "load", load)
 
 
-@bug("DefiniteOrUnknown", needs=Needs.CLUSTER)
+@bug("DefiniteOrUnknown", needs=Scope.CLUSTER)
 def results_come_twice(patched: pytest.MonkeyPatch) -> None:
     """The reader of streamed results gets each of them twice."""
     original = Results.put_nowait
@@ -156,7 +156,7 @@ def results_come_twice(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Results, "put_nowait", arrived)
 
 
-@bug("NothingLeft", needs=Needs.CLUSTER)
+@bug("NothingLeft", needs=Scope.CLUSTER)
 def ended_streams_keep_their_connections(patched: pytest.MonkeyPatch) -> None:
     """A caller does not close its connection to a host when their stream has ended, and dials another one."""
     original = CallStream.__init__
@@ -168,7 +168,7 @@ def ended_streams_keep_their_connections(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(CallStream, "__init__", init)
 
 
-@bug("NothingLeft", needs=Needs.CLUSTER)
+@bug("NothingLeft", needs=Scope.CLUSTER)
 def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
     """A host forgets a call only in the call's task, which never runs if the caller gives the call up at once."""
     original, original_ended, begun = (
@@ -189,7 +189,7 @@ def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(ServerCallStream, "_on_ended", ended)
 
 
-@bug("NoUnexpectedErrors", needs=Needs.CLUSTER)
+@bug("NoUnexpectedErrors", needs=Scope.CLUSTER)
 def loads_do_not_wait_for_saves(patched: pytest.MonkeyPatch) -> None:
     """A load beside a save takes the older version, so that the actor's next save is a conflict with itself."""
     original = ActivationContext.load
@@ -204,7 +204,7 @@ def loads_do_not_wait_for_saves(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(ActivationContext, "load", load)
 
 
-@bug(needs=Needs.CLUSTER)
+@bug(needs=Scope.CLUSTER)
 def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
     """A task dies of an exception that nobody takes."""
     original = Handoff.handle_grant
@@ -220,18 +220,18 @@ def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug(
-    "TurnsInsideRights",
+    "TurnsInsideGrants",
     "SingleActivation",
     "DefiniteOrUnknown",
     origin="Dapr #9514: a busy actor goes on although it moved away",
-    needs=Needs.CLUSTER,
+    needs=Scope.CLUSTER,
 )
-def the_runtime_asks_no_gate(patched: pytest.MonkeyPatch) -> None:
+def the_runtime_skips_the_lease_check(patched: pytest.MonkeyPatch) -> None:
     """Turns begin, write and answer without a look at whether their host still has the slot."""
-    patched.setattr(Admission, "gate_open", lambda *_: True)
+    patched.setattr(Admission, "passes_lease_check", lambda *_: True)
 
 
-@bug("EventuallyServed", needs=Needs.CLUSTER)
+@bug("EventuallyServed", needs=Scope.CLUSTER)
 def leaving_hosts_wait_for_ever(patched: pytest.MonkeyPatch) -> None:
     """A host that has left waits for callers with an older table, of whom none may come."""
 
@@ -241,7 +241,7 @@ def leaving_hosts_wait_for_ever(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(ActorService, "linger", linger)
 
 
-@bug("RemindersFire", needs=Needs.CLUSTER)
+@bug("RemindersFire", needs=Scope.CLUSTER)
 def lost_reminders_are_acknowledged(patched: pytest.MonkeyPatch) -> None:
     """An actor is not told that the store has refused its reminder."""
     original = Reminders.save
@@ -253,7 +253,7 @@ def lost_reminders_are_acknowledged(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Reminders, "save", save)
 
 
-@bug("RemindersFire", needs=Needs.CLUSTER)
+@bug("RemindersFire", needs=Scope.CLUSTER)
 def cancelled_reminders_stay(patched: pytest.MonkeyPatch) -> None:
     """An actor cancels a reminder, and its host deletes nothing."""
 
@@ -263,7 +263,7 @@ def cancelled_reminders_stay(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Reminders, "cancel", cancel)
 
 
-@bug("RemindersFire", needs=Needs.CLUSTER)
+@bug("RemindersFire", needs=Scope.CLUSTER)
 def periods_count_from_the_delivery(patched: pytest.MonkeyPatch) -> None:
     """A periodic reminder comes a little later each time, by the time that its delivery took."""
     patched.setattr(
@@ -271,13 +271,13 @@ def periods_count_from_the_delivery(patched: pytest.MonkeyPatch) -> None:
     )
 
 
-@bug("RemindersFire", needs=Needs.CLUSTER)
+@bug("RemindersFire", needs=Scope.CLUSTER)
 def only_the_first_owner_reminds(patched: pytest.MonkeyPatch) -> None:
     """A host does not look for the reminders that earlier owners of its slots have set."""
     patched.setattr(ReminderScanner, "_start_scan", lambda _reminders: None)
 
 
-@bug(needs=Needs.CLUSTER)
+@bug(needs=Scope.CLUSTER)
 def cancelled_early_calls_leak(patched: pytest.MonkeyPatch) -> None:
     """A call that is cancelled while it waits for a grant still counts towards the limit of waiting calls."""
     original = EarlyCalls.wait

@@ -28,7 +28,7 @@ def take_the_place(patched: pytest.MonkeyPatch, broken: type[BarrierNamespace]) 
             patched.setattr(module, "BarrierNamespace", broken)
 
 
-def instead(
+def register_replacement(
     name: str, *properties: str, origin: str = ""
 ) -> Callable[[type[BarrierNamespace]], type[BarrierNamespace]]:
     """Register a class that takes the protocol's place, as the bug `name`."""
@@ -44,7 +44,7 @@ def instead(
     return register
 
 
-@instead("rounds_are_restarted", "BarrierOrder", origin="Dapr placement: rounds are restarted midway")
+@register_replacement("rounds_are_restarted", "BarrierOrder", origin="Dapr placement: rounds are restarted midway")
 @define(eq=False)
 class RestartsRounds(BarrierNamespace):
     """A change during a round drops the round and begins another (upstream's compressed rounds)."""
@@ -59,7 +59,7 @@ class RestartsRounds(BarrierNamespace):
         super()._advance(now_ms)
 
 
-@instead(
+@register_replacement(
     "death_of_the_last_one_awaited",
     "SlowHostIsolation",
     origin="Dapr placement: a stream that ends in mid-round stalls it",
@@ -76,7 +76,7 @@ class ForgetsToAdvanceWhenTypelessHostDies(BarrierNamespace):
             self._round.waiting.add(stream_id)
 
 
-@instead("timeout_cuts_everyone", "SlowHostIsolation")
+@register_replacement("timeout_cuts_everyone", "SlowHostIsolation")
 @define(eq=False)
 class CutsEveryone(BarrierNamespace):
     """The round timeout closes all streams of the round (upstream before 1.17.3)."""
@@ -88,19 +88,19 @@ class CutsEveryone(BarrierNamespace):
         super()._expire(now_ms)
 
 
-@instead("unlock_without_update", "BarrierOrder")
+@register_replacement("unlock_without_update", "BarrierOrder")
 @define(eq=False)
 class SkipsUpdate(BarrierNamespace):
     """Unlock follows lock."""
 
-    def _order_all(self, running: Round) -> None:
+    def _broadcast_order(self, running: Round) -> None:
         if running.phase is Phase.UPDATE:
             running.phase = Phase.UNLOCK
             running.durations_ms.append(0)
-        super()._order_all(running)
+        super()._broadcast_order(running)
 
 
-@instead("update_before_all_have_locked", "BarrierOrder", origin="Dapr #9514: halted in the wrong phase")
+@register_replacement("update_before_all_have_locked", "BarrierOrder", origin="Dapr #9514: halted in the wrong phase")
 @define(eq=False)
 class ForgetsPhase(BarrierNamespace):
     """The update goes out before everyone has locked."""
@@ -111,7 +111,7 @@ class ForgetsPhase(BarrierNamespace):
         super()._advance_round(running, now_ms)
 
 
-@instead("push_during_a_round", "BarrierOrder")
+@register_replacement("push_during_a_round", "BarrierOrder")
 @define(eq=False)
 class PushesDuringRounds(BarrierNamespace):
     """A host that needs no change gets its table in the middle of a round."""
@@ -122,7 +122,7 @@ class PushesDuringRounds(BarrierNamespace):
             self._push_to_unchanged(now_ms)
 
 
-@instead("table_of_the_version_before", "TableAgreement")
+@register_replacement("table_of_the_version_before", "TableAgreement")
 @define(eq=False)
 class TellsYesterdaysTable(BarrierNamespace):
     """Updates carry the members of the version before."""
@@ -138,7 +138,7 @@ class TellsYesterdaysTable(BarrierNamespace):
         return self._before
 
 
-@instead("push_of_an_old_version", "TableMonotonic", origin="etcd #15271: a watcher travels back in time")
+@register_replacement("push_of_an_old_version", "TableMonotonic", origin="etcd #15271: a watcher travels back in time")
 @define(eq=False)
 class PushesOldVersions(BarrierNamespace):
     """One-shot pushes carry the first version that this leader knew."""
@@ -159,7 +159,7 @@ class PushesOldVersions(BarrierNamespace):
         return self._known.get(version, self._members)
 
 
-@instead("changes_lost_while_committing", "Convergence")
+@register_replacement("changes_lost_while_committing", "Convergence")
 @define(eq=False)
 class ForgetsChangesWhileCommitting(BarrierNamespace):
     """What changed while a batch was in flight is lost."""
@@ -169,17 +169,19 @@ class ForgetsChangesWhileCommitting(BarrierNamespace):
         self._changed = {}
 
 
-@instead("nobody_is_removed", "Convergence", origin="Dapr #7311: a ghost host stays in the table for ever")
+@register_replacement("nobody_is_removed", "Convergence", origin="Dapr #7311: a ghost host stays in the table for ever")
 @define(eq=False)
 class NeverRemoves(BarrierNamespace):
     """Members that left stay in the tables."""
 
-    def _difference(self, name: str) -> SidecarRecord | Removal | None:
-        change = super()._difference(name)
+    def _diff_member(self, name: str) -> SidecarRecord | Removal | None:
+        change = super()._diff_member(name)
         return None if isinstance(change, Removal) else change
 
 
-@instead("grace_without_end", "Convergence", origin="Dapr #7311: a host that died around an election stays")
+@register_replacement(
+    "grace_without_end", "Convergence", origin="Dapr #7311: a host that died around an election stays"
+)
 @define(eq=False)
 class NeverEndsGrace(BarrierNamespace):
     """Members that did not come back after a leader change stay for ever."""
@@ -190,7 +192,7 @@ class NeverEndsGrace(BarrierNamespace):
         self._unseen = unseen
 
 
-@instead("no_timeout", "SlowHostIsolation")
+@register_replacement("no_timeout", "SlowHostIsolation")
 @define(eq=False)
 class NeverTimesOut(BarrierNamespace):
     """A silent host holds a round up for ever."""
@@ -201,7 +203,7 @@ class NeverTimesOut(BarrierNamespace):
         super()._expire(now_ms)
 
 
-@instead("queued_streams_forgotten", "Convergence")
+@register_replacement("queued_streams_forgotten", "Convergence")
 @define(eq=False)
 class ForgetsQueuedStreams(BarrierNamespace):
     """Streams that joined during a round and need no change are never looked at again."""
@@ -223,7 +225,7 @@ def acknowledgement_without_version(patched: pytest.MonkeyPatch) -> None:
     def acknowledged(stream: StreamProgress, phase: Phase, version: int) -> None:
         stream.outstanding = [order for order in stream.outstanding if order.phase.rank > phase.rank]
 
-    patched.setattr(StreamProgress, "acknowledged", acknowledged)
+    patched.setattr(StreamProgress, "on_acknowledged", acknowledged)
 
 
 @bug("BarrierOrder")
@@ -233,7 +235,7 @@ def heartbeat_before_the_write(patched: pytest.MonkeyPatch) -> None:
     def heartbeat(stream: StreamProgress) -> None:
         stream.outstanding = []
 
-    patched.setattr(StreamProgress, "heartbeat", heartbeat)
+    patched.setattr(StreamProgress, "on_heartbeat", heartbeat)
 
 
 @bug("SlowHostIsolation")

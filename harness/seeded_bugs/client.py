@@ -14,9 +14,9 @@ from callboard.host.common.errors import NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import Invocation
 from callboard.host.membership import Membership
 from callboard.host.router import TableWatch
-from callboard.transport import over_grpc
-from callboard.transport.over_grpc import GrpcChannel
-from harness.seeded_bugs.registry import Bug, Needs, Registrar
+from callboard.transport import grpc_transport
+from callboard.transport.grpc_transport import GrpcChannel
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
@@ -36,7 +36,7 @@ def unknown_outcomes_retried(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Client, "_attempt", attempt)
 
 
-@bug(needs=Needs.CLUSTER)
+@bug(needs=Scope.CLUSTER)
 def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
     """A caller whose call no host serves tries again each 20 ms until its deadline. Only the effort shows this."""
     original = Client.__init__
@@ -48,7 +48,7 @@ def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Client, "__init__", init)
 
 
-@bug("Convergence", origin="callboard: a web worker refused half of its users", needs=Needs.CLUSTER)
+@bug("Convergence", origin="callboard: a web worker refused half of its users", needs=Scope.CLUSTER)
 def hosts_that_are_out_keep_their_table(patched: pytest.MonkeyPatch) -> None:
     """The client of a host that is no member any more goes by the host's last table."""
     patched.setattr(Membership, "_is_member", lambda self: True)
@@ -83,7 +83,7 @@ def routers_keep_their_first_table(patched: pytest.MonkeyPatch) -> None:
 def callers_compare_addresses(patched: pytest.MonkeyPatch) -> None:
     """Callers compare the server's address with its certificate, and not whom the certificate speaks for."""
     original = GrpcChannel.__init__
-    patched.setattr(over_grpc, "check", lambda _identity, _expected: None)
+    patched.setattr(grpc_transport, "check", lambda _identity, _expected: None)
 
     def init(self: GrpcChannel, *arguments: Any, **named: Any) -> None:
         original(self, *arguments, **named)

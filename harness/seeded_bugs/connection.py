@@ -16,16 +16,16 @@ bug = Registrar(BUGS)
 @bug("Convergence")
 def frozen_replicas_are_not_left(patched: pytest.MonkeyPatch) -> None:
     """A host waits for ever for the answer of a replica whose stream stays open."""
-    patched.setattr(Connection, "_silent_at_ms", lambda _self, _stream: NEVER_MS)
+    patched.setattr(Connection, "_reply_deadline_ms", lambda _self, _stream: NEVER_MS)
 
 
 @bug("Convergence", origin="callboard c050f9a: a host that stood still left a replica that had answered")
 def stalls_count_as_silence(patched: pytest.MonkeyPatch) -> None:
     """A host that stood still takes its replica for silent, although the answer waits to be read."""
-    patched.setattr(connection, "stood_still", lambda _due_ms, _now_ms: False)
+    patched.setattr(connection, "was_stalled", lambda _due_ms, _now_ms: False)
 
 
 @bug("Convergence")
-def farewells_are_said_once(patched: pytest.MonkeyPatch) -> None:
+def deregistration_is_sent_once(patched: pytest.MonkeyPatch) -> None:
     """A host does not repeat a farewell that no leader has, so that its slots wait for the end of its lease."""
-    patched.setattr(Connection, "_say_farewell", lambda _self, _stream, _now_ms: None)
+    patched.setattr(Connection, "_deregister", lambda _self, _stream, _now_ms: None)

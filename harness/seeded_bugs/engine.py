@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from callboard.consensus.interface import Applied, NotApplied, OutcomeUnknown
+from callboard.consensus.interface import ApplyResult, NotApplied, OutcomeUnknown
 from callboard.consensus.pysyncobj_engine import codec, core, journal, snapshots
 from callboard.consensus.pysyncobj_engine.core import Core
 from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.journal import Journal
 from callboard.consensus.pysyncobj_engine.outbox import Outbox
 from callboard.consensus.pysyncobj_engine.raft_library import LEADER
-from callboard.consensus.pysyncobj_engine.reads import ConfirmedReads, ReadTicket
+from callboard.consensus.pysyncobj_engine.reads import LinearizableReads, ReadTicket
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []
@@ -24,7 +24,7 @@ LOST = (
     "LogMatching", "EngineFailed",
 )  # fmt: skip
 """What breaks when an acknowledged entry is lost, under the names of all who check it."""
-ANSWERS = ("LinearizableMembership", "Linearizability")
+REPLIES = ("LinearizableMembership", "Linearizability")
 
 
 @bug("ElectionSafety")
@@ -97,7 +97,7 @@ def journal_not_synced(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("ElectionSafety", *LOST)
-def answers_leave_before_the_sync(patched: pytest.MonkeyPatch) -> None:
+def replies_leave_before_the_sync(patched: pytest.MonkeyPatch) -> None:
     """Acknowledgements and votes are sent before the sync."""
 
     def transmit(self: Any, peer_id: str, message: codec.Message, *, durable_first: bool) -> bool:
@@ -126,7 +126,7 @@ def followers_cut_first(patched: pytest.MonkeyPatch) -> None:
 
     patched.setattr(GuardedRaft, "_on_append", cut)
     patched.setattr(GuardedRaft, "_on_acknowledge", rewind)
-    patched.setattr(GuardedRaft, "_refuse_divergence", lambda *_arguments: None)
+    patched.setattr(GuardedRaft, "_reject_divergence", lambda *_arguments: None)
 
 
 @bug(*LOST)
@@ -149,12 +149,12 @@ def old_acknowledgements_count(patched: pytest.MonkeyPatch) -> None:
 
     def count(self: Any, node: Any, message: codec.Acknowledge) -> None:
         last = self._journal.last_index
-        original(self, node, _like(message, term=self.term(), next_index=min(message.next_index, last + 1)))
+        original(self, node, _copy_with(message, term=self.term(), next_index=min(message.next_index, last + 1)))
 
     patched.setattr(GuardedRaft, "_on_acknowledge", count)
 
 
-def _like(message: codec.Acknowledge, **changes: Any) -> codec.Acknowledge:
+def _copy_with(message: codec.Acknowledge, **changes: Any) -> codec.Acknowledge:
     """A copy with some fields changed."""
     values = {name: getattr(message, name) for name in message.__struct_fields__}
     return codec.Acknowledge(**{**values, **changes})
@@ -216,7 +216,7 @@ def entries_are_applied_twice(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Core, "apply_entry", apply)
 
 
-@bug(*ANSWERS)
+@bug(*REPLIES)
 def success_is_reported_early(patched: pytest.MonkeyPatch) -> None:
     """Success is reported before the commit."""
     original = Core.take_entries
@@ -225,14 +225,14 @@ def success_is_reported_early(patched: pytest.MonkeyPatch) -> None:
         entries: list[bytes] = original(self)
         for index, proposal in list(self._pending.items()):
             del self._pending[index]
-            proposal.done(Applied(index, None))
+            proposal.done(ApplyResult(index, None))
         return entries
 
     patched.setattr(Core, "take_entries", take)
 
 
-@bug(*ANSWERS)
-def unknown_is_reported_as_refused(patched: pytest.MonkeyPatch) -> None:
+@bug(*REPLIES)
+def unknown_is_reported_as_rejected(patched: pytest.MonkeyPatch) -> None:
     """An unknown outcome is reported as refused."""
 
     def end(self: Any, error: OutcomeUnknown) -> None:
@@ -243,16 +243,16 @@ def unknown_is_reported_as_refused(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Core, "_end_pending", end)
 
 
-@bug(*ANSWERS)
+@bug(*REPLIES)
 def reads_without_quorum(patched: pytest.MonkeyPatch) -> None:
     """Linearizable reads ask nobody."""
 
-    def confirm_read(self: Any, done: Callable[[Any], None]) -> ReadTicket:
+    def read_barrier(self: Any, done: Callable[[Any], None]) -> ReadTicket:
         ticket = ReadTicket(done)
         ticket.finish(self.applied_index)
         return ticket
 
-    patched.setattr(Core, "confirm_read", confirm_read)
+    patched.setattr(Core, "read_barrier", read_barrier)
 
 
 @bug("EveryProposalEnds")
@@ -266,7 +266,7 @@ def waiting_proposals_are_forgotten(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("Convergence")
-def followers_never_answer(patched: pytest.MonkeyPatch) -> None:
+def followers_never_reply(patched: pytest.MonkeyPatch) -> None:
     """Some acknowledgements are never sent."""
     original = Outbox.add
 
@@ -277,15 +277,15 @@ def followers_never_answer(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Outbox, "add", add)
 
 
-@bug(*ANSWERS)
-def remote_reads_are_confirmed_at_once(patched: pytest.MonkeyPatch) -> None:
+@bug(*REPLIES)
+def remote_reads_skip_the_barrier(patched: pytest.MonkeyPatch) -> None:
     """A leader confirms a follower's read without an entry."""
 
-    def add_remote(self: Any, peer_id: str, number: int, answer: Callable[[str, codec.Message], None]) -> None:
+    def add_remote(self: Any, peer_id: str, number: int, reply: Callable[[str, codec.Message], None]) -> None:
         del self
-        answer(peer_id, codec.ReadConfirmed(number, 1))
+        reply(peer_id, codec.ReadIndexReply(number, 1))
 
-    patched.setattr(ConfirmedReads, "add_remote", add_remote)
+    patched.setattr(LinearizableReads, "add_remote", add_remote)
 
 
 @bug("EngineFailed")
@@ -304,13 +304,13 @@ def conflicts_go_back_one_entry_at_a_time(patched: pytest.MonkeyPatch) -> None:
 @bug("Convergence")
 def chunks_are_not_answered(patched: pytest.MonkeyPatch) -> None:
     """V9: a follower does not say that it refuses a chunk of a snapshot."""
-    original = GuardedRaft._answer
+    original = GuardedRaft._reply
 
-    def answer(self: Any, node: Any, next_index: int, *, reset: bool, success: bool) -> None:
+    def reply(self: Any, node: Any, next_index: int, *, reset: bool, success: bool) -> None:
         if success:
             original(self, node, next_index, reset=reset, success=success)
 
-    patched.setattr(GuardedRaft, "_answer", answer)
+    patched.setattr(GuardedRaft, "_reply", reply)
 
 
 @bug("Convergence")
@@ -358,6 +358,6 @@ def _every_reset_counts(patched: pytest.MonkeyPatch) -> None:
     original = GuardedRaft._on_acknowledge
 
     def count(self: Any, node: Any, message: codec.Acknowledge) -> None:
-        original(self, node, _like(message, sequence=codec.LARGEST))
+        original(self, node, _copy_with(message, sequence=codec.LARGEST))
 
     patched.setattr(GuardedRaft, "_on_acknowledge", count)

@@ -10,11 +10,10 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.state import membership, slot_membership, snapshot
-from callboard.core.state import sidecar_membership as sidecars
+from callboard.core.state import membership, sidecar_membership, slot_membership, snapshot
 from callboard.core.state.commands import CommitBatch, Removal
-from callboard.core.state.records import Answer, AnswerCode, ReplicatedState, Session
-from harness.seeded_bugs.registry import Bug, Needs, Registrar
+from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode, Session
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 REPLAYED_S = 4.0
 """Within so long a replica has applied what its journal holds."""
@@ -23,21 +22,21 @@ bug = Registrar(BUGS)
 
 
 @bug("ApplyOnce", origin="Akka.NET #3455: a replayed allocation is applied twice")
-def answers_are_forgotten(patch: pytest.MonkeyPatch) -> None:
+def replies_are_forgotten(patch: pytest.MonkeyPatch) -> None:
     """A repeated command is carried out again."""
-    patch.setattr(membership, "_repetition", lambda _state, _identity: None)
+    patch.setattr(membership, "_check_duplicate", lambda _state, _identity: None)
 
 
 @bug("ApplyOnce")
 def forgotten_requests_run_again(patch: pytest.MonkeyPatch) -> None:
     """A repetition whose answer was forgotten is taken for a new request."""
-    original = membership._repetition
+    original = membership._check_duplicate
 
-    def repetition(state: ReplicatedState, identity: Any) -> Answer | None:
-        answer = original(state, identity)
-        return None if answer is not None and answer.code is AnswerCode.STALE_REQUEST else answer
+    def repetition(state: ReplicatedState, identity: Any) -> CommandResult | None:
+        result = original(state, identity)
+        return None if result is not None and result.code is ResultCode.STALE_REQUEST else result
 
-    patch.setattr(membership, "_repetition", repetition)
+    patch.setattr(membership, "_check_duplicate", repetition)
 
 
 @bug("ApplyOnce")
@@ -45,7 +44,7 @@ def expired_sessions_come_back(patch: pytest.MonkeyPatch) -> None:
     """A command of an expired session opens it again instead of being refused."""
     original = membership.apply
 
-    def apply(state: ReplicatedState, index: int, request: Any) -> tuple[ReplicatedState, Answer]:
+    def apply(state: ReplicatedState, index: int, request: Any) -> tuple[ReplicatedState, CommandResult]:
         number = request.request_id.session
         if 0 < number < state.next_session and number not in state.sessions:
             state = evolve(state, sessions={**state.sessions, number: Session(state.entries_applied)})
@@ -57,7 +56,7 @@ def expired_sessions_come_back(patch: pytest.MonkeyPatch) -> None:
 @bug("ApplyOnce")
 def operators_are_forgotten(patch: pytest.MonkeyPatch) -> None:
     """An operator's request that is repeated at another leader is carried out again."""
-    patch.setattr(membership, "operator_answer", lambda _state, _request_id: None)
+    patch.setattr(membership, "find_operator_result", lambda _state, _request_id: None)
 
 
 @bug("ApplyOnce")
@@ -65,8 +64,10 @@ def any_request_of_an_id_is_the_first(patch: pytest.MonkeyPatch) -> None:
     """Another request under the id of an earlier one gets that one's answer, although nothing was done for it."""
     original = membership._execute_asked
 
-    def execute_asked(state: ReplicatedState, request: Any) -> tuple[ReplicatedState, Answer]:
-        known = None if request.operator is None else membership.operator_answer(state, request.operator.request_id)
+    def execute_asked(state: ReplicatedState, request: Any) -> tuple[ReplicatedState, CommandResult]:
+        known = (
+            None if request.operator is None else membership.find_operator_result(state, request.operator.request_id)
+        )
         return original(state, request) if known is None else (state, known.answer)
 
     patch.setattr(membership, "_execute_asked", execute_asked)
@@ -75,25 +76,25 @@ def any_request_of_an_id_is_the_first(patch: pytest.MonkeyPatch) -> None:
 @bug("GenerationExact")
 def version_always_rises(patch: pytest.MonkeyPatch) -> None:
     """The version rises although no table changed."""
-    for module in (sidecars, slot_membership):
+    for module in (sidecar_membership, slot_membership):
         patch.setattr(module, "_tables_differ", lambda _before, _after: True)
 
 
 @bug("GenerationExact", "TableAgreement")
 def version_never_rises(patch: pytest.MonkeyPatch) -> None:
     """The version stays although a table changed."""
-    for module in (sidecars, slot_membership):
+    for module in (sidecar_membership, slot_membership):
         patch.setattr(module, "_tables_differ", lambda _before, _after: False)
 
 
 @bug("GenerationExact")
-def floor_is_lost(patch: pytest.MonkeyPatch) -> None:
+def high_water_mark_is_lost(patch: pytest.MonkeyPatch) -> None:
     """A namespace that is deleted and created again starts with versions that were used before."""
     original = membership._delete_namespace
 
-    def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, Answer]:
-        state, answer = original(state, command)
-        return evolve(state, deleted_namespaces={}), answer
+    def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, CommandResult]:
+        state, result = original(state, command)
+        return evolve(state, deleted_namespaces={}), result
 
     patch.setattr(membership, "_delete_namespace", mutant)
 
@@ -102,8 +103,8 @@ def floor_is_lost(patch: pytest.MonkeyPatch) -> None:
 def generation_keeps_counters(patch: pytest.MonkeyPatch) -> None:
     """After a restore, versions go on in the old generation."""
 
-    def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, Answer]:
-        return evolve(state, generation=command.generation), Answer(AnswerCode.OK, command.generation)
+    def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, CommandResult]:
+        return evolve(state, generation=command.generation), CommandResult(ResultCode.OK, command.generation)
 
     patch.setattr(membership, "_raise_generation", mutant)
 
@@ -111,15 +112,15 @@ def generation_keeps_counters(patch: pytest.MonkeyPatch) -> None:
 @bug("LinearizableMembership", origin="Akka #28093: a deposed coordinator's late write takes effect")
 def any_epoch_may_write(patch: pytest.MonkeyPatch) -> None:
     """A deposed leader's batch takes effect."""
-    patch.setattr(membership, "_refuse_epoch", lambda _state, _epoch: None)
+    patch.setattr(membership, "_reject_epoch", lambda _state, _epoch: None)
 
 
 @bug("LinearizableMembership")
 def removal_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
     """A late removal hits a newer incarnation."""
-    original = sidecars.commit_batch
+    original = sidecar_membership.commit_batch
 
-    def mutant(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, Answer]:
+    def mutant(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, CommandResult]:
         namespace = state.namespaces.get(command.namespace)
         present = namespace.members if namespace else {}
         removals = tuple(
@@ -129,18 +130,18 @@ def removal_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
         )
         return original(state, evolve(command, removals=removals))
 
-    patch.setattr(sidecars, "commit_batch", mutant)
+    patch.setattr(sidecar_membership, "commit_batch", mutant)
 
 
 @bug("LinearizableMembership")
 def incarnations_start_again(patch: pytest.MonkeyPatch) -> None:
     """An incarnation is issued twice."""
-    original = sidecars.commit_batch
+    original = sidecar_membership.commit_batch
 
-    def mutant(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, Answer]:
+    def mutant(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, CommandResult]:
         return original(evolve(state, next_incarnation=1), command)
 
-    patch.setattr(sidecars, "commit_batch", mutant)
+    patch.setattr(sidecar_membership, "commit_batch", mutant)
 
 
 @bug("LinearizableMembership")
@@ -148,17 +149,17 @@ def restored_epochs_start_again(patch: pytest.MonkeyPatch) -> None:
     """After a restore, epochs of the former life are used again."""
     original = membership._begin_restore
 
-    def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, Answer]:
-        after, answer = original(state, command)
-        return (evolve(after, epoch=state.epoch) if after is not state else after), answer
+    def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, CommandResult]:
+        after, result = original(state, command)
+        return (evolve(after, epoch=state.epoch) if after is not state else after), result
 
     patch.setattr(membership, "_begin_restore", mutant)
 
 
 @bug("LinearizableMembership")
-def groups_go_on_after_their_end(patch: pytest.MonkeyPatch) -> None:
+def groups_continue_after_their_end(patch: pytest.MonkeyPatch) -> None:
     """A group of replicas changes members although another group has gone on with its state."""
-    patch.setattr(membership, "refused_for_a_move", lambda _state, _command: None)
+    patch.setattr(membership, "reject_during_move", lambda _state, _command: None)
 
 
 @bug("DurableMembership", "ReplicaAgreement", "ApplyOnce")
@@ -178,23 +179,23 @@ def state_depends_on_the_replica(patch: pytest.MonkeyPatch) -> None:
         started.append(1)
         return decode(data)
 
-    def start_epoch(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, Answer]:
-        after, answer = original(state, command)
-        return (evolve(after, epoch_holder=f"{after.epoch_holder}#{len(started)}") if started else after), answer
+    def start_epoch(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, CommandResult]:
+        after, result = original(state, command)
+        return (evolve(after, epoch_holder=f"{after.epoch_holder}#{len(started)}") if started else after), result
 
     patch.setattr(snapshot, "decode_state", decode_state)
     patch.setattr(membership, "_start_epoch", start_epoch)
 
 
-@bug("ReplicaAgreement", "ApplyOnce", needs=Needs.PROCESSES)
-def restarted_replicas_forget_answers(patch: pytest.MonkeyPatch) -> None:
+@bug("ReplicaAgreement", "ApplyOnce", needs=Scope.PROCESSES)
+def restarted_replicas_forget_replies(patch: pytest.MonkeyPatch) -> None:
     """A replica that starts again forgets the answers of sessions that its log holds."""
     original, begun = membership._remember, time.monotonic()
     again = any((Path(argument) / "journal").exists() for argument in sys.argv)
 
-    def remember(state: Any, identity: Any, answer: Any) -> Any:
+    def remember(state: Any, identity: Any, reply: Any) -> Any:
         if again and time.monotonic() - begun < REPLAYED_S:
             return state
-        return original(state, identity, answer)
+        return original(state, identity, reply)
 
     patch.setattr(membership, "_remember", remember)

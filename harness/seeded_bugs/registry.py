@@ -16,7 +16,7 @@ from callboard.server import state_machine
 Prepare = Callable[[pytest.MonkeyPatch], None]
 
 
-class Needs(Enum):
+class Scope(Enum):
     """The least that has to run for a bug to show."""
 
     PART = "part"
@@ -42,7 +42,7 @@ class Bug:
     origin: str = ""
     policy: Policy = Policy.EXCLUSIVE
     """Of the namespace."""
-    needs: Needs = Needs.PART
+    needs: Scope = Scope.PART
 
     @property
     def part(self) -> str:
@@ -55,7 +55,7 @@ IMPORTED = {"apply": membership, "decode_state": snapshot, "encode_state": snaps
 
 
 @contextmanager
-def put_in(bug: Bug) -> Iterator[None]:
+def inject_bug(bug: Bug) -> Iterator[None]:
     """Let this process have the bug meanwhile."""
     with pytest.MonkeyPatch.context() as patched:
         bug.prepare(patched)
@@ -71,7 +71,7 @@ class Registrar:
     bugs: list[Bug]
 
     def __call__(
-        self, *properties: str, origin: str = "", policy: Policy = Policy.EXCLUSIVE, needs: Needs = Needs.PART
+        self, *properties: str, origin: str = "", policy: Policy = Policy.EXCLUSIVE, needs: Scope = Scope.PART
     ) -> Callable[[Prepare], Prepare]:
         """Register the decorated function under its name; the first line of its docstring says what the bug is."""
 

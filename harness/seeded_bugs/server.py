@@ -11,20 +11,20 @@ from attrs import evolve
 
 from callboard.consensus.interface import Engine, OutcomeUnknown, ProposalError
 from callboard.core.state.commands import UNPROTECTED, Request
-from callboard.core.state.records import Answer, ReplicatedState
-from callboard.core.state.slot_records import NativeNamespace, slot_of
+from callboard.core.state.records import CommandResult, ReplicatedState
+from callboard.core.state.slot_records import HostNamespace, slot_of
 from callboard.protos.generated import admin_pb2
 from callboard.server import group
-from callboard.server.admin import changes as admin_changes
+from callboard.server.admin import changes
 from callboard.server.admin.changes import AdminChanges
 from callboard.server.admin.service import AdminService
-from callboard.server.hosts import views as native_views
+from callboard.server.hosts import views
 from callboard.server.hosts.stream import HostSender
 from callboard.server.hosts.watches import Watch, Watches
-from callboard.server.leader import epoch as leader_epoch
+from callboard.server.leader import epoch
 from callboard.server.leader.epoch import LeaderEpoch
 from callboard.server.leader.proposer import Proposer
-from callboard.server.leader.quorum_checks import LeadershipChecks
+from callboard.server.leader.quorum_checks import QuorumChecks
 from callboard.server.replica import Replica
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
@@ -41,7 +41,7 @@ def only_the_newest_watch_is_told(patched: pytest.MonkeyPatch) -> None:
     opened, original = Watches.open, Watch.changes
     newest: dict[str, Watch] = {}
 
-    def open_watch(self: Watches, name: str, namespace: NativeNamespace) -> Watch:
+    def open_watch(self: Watches, name: str, namespace: HostNamespace) -> Watch:
         newest[name] = opened(self, name, namespace)
         return newest[name]
 
@@ -61,20 +61,20 @@ def relays_wait_longer_for_each_leader(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(HostSender, "used", property(lambda _: False, lambda _, __: None), raising=False)
 
 
-@bug("GoneImpliesGateShut")
+@bug("GoneImpliesLeaseExpired")
 def leaders_serve_after_the_end_of_their_group(patched: pytest.MonkeyPatch) -> None:
     """A group of replicas renews leases although the cluster has moved into another one."""
-    original = leader_epoch.restore_awaited
+    original = epoch.restore_awaited
 
     def awaited(state: ReplicatedState, settings: ServerSettings) -> str | None:
         return original(evolve(state, successor=None), settings)
 
-    patched.setattr(leader_epoch, "restore_awaited", awaited)
+    patched.setattr(epoch, "restore_awaited", awaited)
     patched.setattr(group, "restore_awaited", awaited)
 
 
 @bug()
-def new_leaders_refuse_changes(patched: pytest.MonkeyPatch) -> None:
+def new_leaders_reject_changes(patched: pytest.MonkeyPatch) -> None:
     """A new leader changes no marks of hosts for its first 25 s."""
     original, asked_first = AdminChanges._change, dict[int, float]()
 
@@ -92,7 +92,7 @@ def new_leaders_refuse_changes(patched: pytest.MonkeyPatch) -> None:
 @bug("DefiniteOrUnknown")
 def unknown_changes_are_said_not_to_be_made(patched: pytest.MonkeyPatch) -> None:
     """An operator hears that nothing was changed, though the outcome of the leader's proposal is unknown."""
-    patched.setattr(admin_changes, "NotApplied", ProposalError)
+    patched.setattr(changes, "NotApplied", ProposalError)
 
 
 @bug("LinearizableMembership", origin="etcd #20418: a paused leader answers reads by itself")
@@ -108,7 +108,7 @@ def reads_ask_no_quorum(patched: pytest.MonkeyPatch) -> None:
 @bug("OwnerAgreement")
 def lookups_count_slots_wrongly(patched: pytest.MonkeyPatch) -> None:
     """A replica that is asked for an actor's owner takes each namespace for one with the default number of slots."""
-    patched.setattr(native_views, "slot_of", lambda kind, name, bits: slot_of(kind, name, bits - 1))
+    patched.setattr(views, "slot_of", lambda kind, name, bits: slot_of(kind, name, bits - 1))
 
 
 @bug("NoUnexpectedErrors")
@@ -142,7 +142,7 @@ def retries_have_no_number(patched: pytest.MonkeyPatch) -> None:
     """A command of unknown outcome is proposed again without its number."""
     original = Proposer._propose_with_retries
 
-    async def attempts(self: Proposer, request: Request) -> tuple[Answer, int]:
+    async def attempts(self: Proposer, request: Request) -> tuple[CommandResult, int]:
         once = copy(self)
         once._limits = evolve(self._limits, attempts_max=1)
         try:
@@ -153,19 +153,19 @@ def retries_have_no_number(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Proposer, "_propose_with_retries", attempts)
 
 
-@bug("GoneImpliesGateShut", "SingleActivation")
+@bug("GoneImpliesLeaseExpired", "SingleActivation")
 def an_earlier_entry_confirms_the_leader(patched: pytest.MonkeyPatch) -> None:
     """Who asks whether the leader still leads is answered by the entry that is on its way already."""
-    original = LeadershipChecks._confirm
+    original = QuorumChecks._confirm
 
-    async def confirm(self: LeadershipChecks) -> bool:
+    async def confirm(self: QuorumChecks) -> bool:
         confirmed = await original(self)
         late, self._waiting = self._waiting, []
-        for answer in late:
-            answer(confirmed)
+        for reply in late:
+            reply(confirmed)
         return confirmed
 
-    patched.setattr(LeadershipChecks, "_confirm", confirm)
+    patched.setattr(QuorumChecks, "_confirm", confirm)
 
 
 @bug()

@@ -11,10 +11,10 @@ from attrs import evolve
 
 from callboard.core.state import slot_assignment, slot_membership, snapshot, store_owners
 from callboard.core.state.commands import ConfirmClear, RaiseFences, RemoveTombstones
-from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.records import CommandResult, ResultCode
 from callboard.core.state.slot_assignment import Candidate
-from callboard.core.state.slot_records import NativeNamespace, SlotRights, SlotTable
-from harness.seeded_bugs.registry import Bug, Needs, Registrar
+from callboard.core.state.slot_records import HostNamespace, SlotGrants, SlotTable
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
@@ -33,7 +33,7 @@ def _assign_with(patched: pytest.MonkeyPatch, **changed: Any) -> None:
 
 
 @bug("MinimalMovement")
-def leaves_deal_anew(patched: pytest.MonkeyPatch) -> None:
+def leaves_reshuffle(patched: pytest.MonkeyPatch) -> None:
     """When somebody leaves, slots move between hosts that stay."""
     original = slot_assignment.assign
 
@@ -57,7 +57,7 @@ def joins_get_only_what_is_free(patched: pytest.MonkeyPatch) -> None:
 @bug("OwnerAgreement", origin="Akka.NET #6973: members are ordered differently at a handover")
 def ties_go_to_the_younger(patched: pytest.MonkeyPatch) -> None:
     """Hosts that are equally loaded are ordered the wrong way round."""
-    original = slot_assignment._hand_out
+    original = slot_assignment._assign_free_slots
 
     def hand_out(owners: Any, free: Any, receivers: Sequence[Candidate], caps: Any, keeps: Any) -> None:
         """Negate every incarnation, so that of equally loaded hosts the younger one comes first."""
@@ -66,11 +66,11 @@ def ties_go_to_the_younger(patched: pytest.MonkeyPatch) -> None:
         original(found, free, turned, {-k: v for k, v in caps.items()}, {-k: v for k, v in keeps.items()})
         owners[:] = [abs(owner) for owner in found]
 
-    patched.setattr(slot_assignment, "_hand_out", hand_out)
+    patched.setattr(slot_assignment, "_assign_free_slots", hand_out)
 
 
 @bug("MinimalMovement", "OwnerAgreement")
-def restarts_deal_anew(patched: pytest.MonkeyPatch) -> None:
+def restarts_reshuffle(patched: pytest.MonkeyPatch) -> None:
     """A host that restarts under its name does not get its slots back."""
     _assign_with(patched, successors={})
 
@@ -97,26 +97,26 @@ def who_is_removed_has_no_successor(patched: pytest.MonkeyPatch) -> None:
 @bug("Balance")
 def draining_hosts_keep_everything(patched: pytest.MonkeyPatch) -> None:
     """A host that is to give up its slots keeps them."""
-    original = slot_assignment._caps
+    original = slot_assignment._compute_caps
 
     def caps(candidates: Any, receivers: Any, counts: Mapping[int, int], slots: int) -> dict[int, int]:
         kept = {host.incarnation: counts[host.incarnation] for host in candidates if host.draining}
         return {**original(candidates, receivers, counts, slots), **kept}
 
-    patched.setattr(slot_assignment, "_caps", caps)
+    patched.setattr(slot_assignment, "_compute_caps", caps)
 
 
 @bug("TableAgreement", "SingleActivation")
 def since_is_not_touched(patched: pytest.MonkeyPatch) -> None:
     """The version of the last change of owner stays the first one."""
-    original = slot_assignment._table
+    original = slot_assignment._build_table
 
     def table(before: SlotTable, owners: list[int], version: int) -> SlotTable:
         after = original(before, owners, version)
         since = tuple(old or new for old, new in zip(before.since, after.since, strict=True))
         return after if after is before else SlotTable(after.owners, since)
 
-    patched.setattr(slot_assignment, "_table", table)
+    patched.setattr(slot_assignment, "_build_table", table)
 
 
 @bug("GenerationExact", "TableAgreement")
@@ -126,7 +126,7 @@ def new_addresses_keep_the_version(patched: pytest.MonkeyPatch) -> None:
 
     def commit_batch(state: Any, command: Any) -> Any:
         before = state.native[command.namespace]
-        after, answer = original(state, command)
+        after, result = original(state, command)
         namespace = after.native[command.namespace]
         same = {k: m.incarnation for k, m in before.members.items()} == {
             k: m.incarnation for k, m in namespace.members.items()
@@ -134,8 +134,8 @@ def new_addresses_keep_the_version(patched: pytest.MonkeyPatch) -> None:
         if same and namespace.tables == before.tables and namespace.version != before.version:
             kept = evolve(namespace, version=before.version)
             after = evolve(after, native={**after.native, command.namespace: kept})
-            answer = evolve(answer, number=before.version.wire)
-        return after, answer
+            result = evolve(result, number=before.version.wire)
+        return after, result
 
     patched.setattr(slot_membership, "commit_batch", commit_batch)
 
@@ -143,7 +143,7 @@ def new_addresses_keep_the_version(patched: pytest.MonkeyPatch) -> None:
 @bug("OneStore")
 def any_store_may_join(patched: pytest.MonkeyPatch) -> None:
     """A host that keeps state in another store becomes a member all the same."""
-    patched.setattr(slot_membership, "store_problem", lambda *_: None)
+    patched.setattr(slot_membership, "find_store_problem", lambda *_: None)
 
 
 @bug("OneStore")
@@ -154,9 +154,9 @@ def stores_of_the_removed_count(patched: pytest.MonkeyPatch) -> None:
     def commit_batch(state: Any, command: Any) -> Any:
         namespace = state.native[command.namespace]
         for host in command.upserts:
-            problem = store_owners.store_problem(namespace.policy, namespace.members, host)
+            problem = store_owners.find_store_problem(namespace.policy, namespace.members, host)
             if problem is not None:
-                return state, Answer(AnswerCode.CONFLICT, detail=problem)
+                return state, CommandResult(ResultCode.CONFLICT, detail=problem)
         return original(state, command)
 
     patched.setattr(slot_membership, "commit_batch", commit_batch)
@@ -176,13 +176,13 @@ def weights_are_ignored(patched: pytest.MonkeyPatch) -> None:
 @bug("Balance")
 def shares_are_rounded_down(patched: pytest.MonkeyPatch) -> None:
     """Some slots belong to nobody, since no host may take more than its share rounded down."""
-    original = slot_assignment._caps
+    original = slot_assignment._compute_caps
 
     def caps(candidates: Any, receivers: Sequence[Candidate], counts: Any, slots: int) -> dict[int, int]:
         found = original(candidates, receivers, counts, slots)
         return {key: cap - 1 if len(receivers) > 2 and cap else cap for key, cap in found.items()}
 
-    patched.setattr(slot_assignment, "_caps", caps)
+    patched.setattr(slot_assignment, "_compute_caps", caps)
 
 
 @bug("OwnerAgreement", "GenerationExact", "Balance")
@@ -191,17 +191,17 @@ def cordoned_hosts_receive(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Candidate, "receives", property(lambda self: not self.draining))
 
 
-@bug("ReplicaAgreement", needs=Needs.CLUSTER)
+@bug("ReplicaAgreement", needs=Scope.CLUSTER)
 def replicas_deal_differently(patched: pytest.MonkeyPatch) -> None:
     """Free slots are dealt in an order of which no other replica knows."""
     calls = count(hash("callboard"))  # another number in each process
-    original = slot_assignment._hand_out
+    original = slot_assignment._assign_free_slots
 
     def hand_out(owners: list[int], free: list[int], *rest: Any) -> None:
         start = next(calls) % 7919 % max(1, len(free))
         original(owners, [*free[start:], *free[:start]], *rest)
 
-    patched.setattr(slot_assignment, "_hand_out", hand_out)
+    patched.setattr(slot_assignment, "_assign_free_slots", hand_out)
 
 
 # -- rights ----------------------------------------------------------------------------------------------
@@ -214,11 +214,11 @@ def since_of_every_slot_rises(patched: pytest.MonkeyPatch) -> None:
     def table(before: SlotTable, owners: list[int], version: int) -> SlotTable:
         return before if tuple(owners) == before.owners else SlotTable(tuple(owners), (version,) * len(owners))
 
-    patched.setattr(slot_assignment, "_table", table)
+    patched.setattr(slot_assignment, "_build_table", table)
 
 
 @bug("OwnerAgreement", "TableAgreement", "SingleActivation")
-def restarted_hosts_go_on_with_old_rights(patched: pytest.MonkeyPatch) -> None:
+def restarted_hosts_keep_old_grants(patched: pytest.MonkeyPatch) -> None:
     """Slots that a restarted host gets back do not count as moved."""
     original = slot_assignment.assign
 
@@ -229,15 +229,15 @@ def restarted_hosts_go_on_with_old_rights(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(slot_membership, "assign", assign)
 
 
-def _with_pending(
+def _patch_pending(
     patched: pytest.MonkeyPatch, of: Callable[[SlotTable, int, tuple[int, ...]], tuple[int, ...]]
 ) -> None:
-    original = slot_membership._moved
+    original = slot_membership._record_moves
 
     def moved(
-        namespace: NativeNamespace, before: SlotTable, after: SlotTable, rights: SlotRights, fence: int
-    ) -> SlotRights:
-        found = original(namespace, before, after, rights, fence)
+        namespace: HostNamespace, before: SlotTable, after: SlotTable, grants: SlotGrants, fence: int
+    ) -> SlotGrants:
+        found = original(namespace, before, after, grants, fence)
         pending = {
             slot: kept
             for slot, givers in found.pending.items()
@@ -245,19 +245,19 @@ def _with_pending(
         }
         return evolve(found, pending=pending)
 
-    patched.setattr(slot_membership, "_moved", moved)
+    patched.setattr(slot_membership, "_record_moves", moved)
 
 
 @bug("OwnerAgreement", "SingleActivation")
 def pending_is_replaced(patched: pytest.MonkeyPatch) -> None:
     """A slot that moves again waits for its last owner only, and not for those before."""
-    _with_pending(patched, lambda before, slot, givers: (before.owners[slot],) if before.owners[slot] else ())
+    _patch_pending(patched, lambda before, slot, givers: (before.owners[slot],) if before.owners[slot] else ())
 
 
 @bug("OwnerAgreement", "SingleActivation")
 def the_last_owner_is_not_waited_for(patched: pytest.MonkeyPatch) -> None:
     """A slot that moves waits for all earlier owners but the last one."""
-    _with_pending(patched, lambda before, slot, givers: tuple(each for each in givers if each != before.owners[slot]))
+    _patch_pending(patched, lambda before, slot, givers: tuple(each for each in givers if each != before.owners[slot]))
 
 
 @bug("FenceMonotonic", "OwnerAgreement")
@@ -271,9 +271,9 @@ def fences_rise_for_whoever_asks(patched: pytest.MonkeyPatch) -> None:
     """A request to raise fences counts although they have risen since."""
     original = slot_membership.raise_fences
 
-    def raise_fences(namespace: NativeNamespace, command: RaiseFences) -> tuple[NativeNamespace, Answer]:
+    def raise_fences(namespace: HostNamespace, command: RaiseFences) -> tuple[HostNamespace, CommandResult]:
         spans = tuple(
-            evolve(span, fence=namespace.rights[span.actor_type].fences[span.first]) for span in command.spans
+            evolve(span, fence=namespace.grants[span.actor_type].fences[span.first]) for span in command.spans
         )
         return original(namespace, evolve(command, spans=spans))
 
@@ -301,7 +301,7 @@ def incarnations_used_again(patched: pytest.MonkeyPatch) -> None:
 @bug("LinearizableMembership", "SingleActivation")
 def the_removed_are_forgotten(patched: pytest.MonkeyPatch) -> None:
     """Nobody waits for the last lease of a removed host, since the log does not keep its incarnation."""
-    patched.setattr(slot_membership, "_with_tombstones", lambda namespace, removed, reason: namespace.tombstones)
+    patched.setattr(slot_membership, "_add_tombstones", lambda namespace, removed, reason: namespace.tombstones)
 
 
 @bug("OwnerAgreement", "SingleActivation")
@@ -309,7 +309,7 @@ def confirmations_of_other_versions_count(patched: pytest.MonkeyPatch) -> None:
     """A slot counts as released although it has moved again since the release."""
     original = slot_membership.confirm_clear
 
-    def confirm(namespace: NativeNamespace, command: ConfirmClear) -> tuple[NativeNamespace, Answer]:
+    def confirm(namespace: HostNamespace, command: ConfirmClear) -> tuple[HostNamespace, CommandResult]:
         spans = tuple(
             evolve(span, first=slot, count=1, since=namespace.tables[span.actor_type].since[slot])
             for span in command.spans
@@ -325,13 +325,13 @@ def members_taken_for_tombstones(patched: pytest.MonkeyPatch) -> None:
     """A host counts as gone although it is still a member."""
     original = slot_membership.remove_tombstones
 
-    def remove_tombstones(namespace: NativeNamespace, command: RemoveTombstones) -> tuple[NativeNamespace, Answer]:
-        found, answer = original(namespace, command)
-        gone, rights = set(command.incarnations), {}
-        for kind, kept in found.rights.items():
+    def remove_tombstones(namespace: HostNamespace, command: RemoveTombstones) -> tuple[HostNamespace, CommandResult]:
+        found, result = original(namespace, command)
+        gone, grants = set(command.incarnations), {}
+        for kind, kept in found.grants.items():
             left = {slot: tuple(each for each in waits if each not in gone) for slot, waits in kept.pending.items()}
-            rights[kind] = evolve(kept, pending={slot: waits for slot, waits in left.items() if waits})
-        return evolve(found, rights=rights), answer
+            grants[kind] = evolve(kept, pending={slot: waits for slot, waits in left.items() if waits})
+        return evolve(found, grants=grants), result
 
     patched.setattr(slot_membership, "remove_tombstones", remove_tombstones)
 
@@ -339,8 +339,8 @@ def members_taken_for_tombstones(patched: pytest.MonkeyPatch) -> None:
 @bug("ReplicaAgreement")
 def snapshots_forget_who_is_waited_for(patched: pytest.MonkeyPatch) -> None:
     """A replica that restarts from a snapshot takes all slots for released."""
-    original = snapshot._stored_table
-    patched.setattr(snapshot, "_stored_table", lambda table, rights: evolve(original(table, rights), pending={}))
+    original = snapshot._to_stored_table
+    patched.setattr(snapshot, "_to_stored_table", lambda table, grants: evolve(original(table, grants), pending={}))
 
 
 @bug("FenceMonotonic", "OwnerAgreement")

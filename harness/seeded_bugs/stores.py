@@ -9,49 +9,49 @@ import pytest
 from attrs import evolve
 
 from callboard.core.state import slot_membership, store_owners
-from callboard.core.state.slot_records import NativeNamespace, StoreFloor
-from callboard.host.stores import base as stores
+from callboard.core.state.slot_records import HostNamespace, StoreOwnership
+from callboard.host.stores import base
 from callboard.host.stores.base import ActorKey, MemoryStore, Stored
 from callboard.host.stores.sqlite import SqliteStore
-from harness.seeded_bugs.registry import Bug, Needs, Registrar
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
 
 
 @bug("StoreHasOneCluster", origin="etcd #16028: after a restore revisions begin below those that clients remember")
-def fences_begin_anew(patched: pytest.MonkeyPatch) -> None:
+def fences_restart(patched: pytest.MonkeyPatch) -> None:
     """A cluster does not look at the floor of the store that it takes."""
-    original = store_owners._taking
+    original = store_owners._claim_store
 
-    def taking(namespace: NativeNamespace, store_id: str, found: StoreFloor, *rest: Any) -> NativeNamespace:
+    def taking(namespace: HostNamespace, store_id: str, found: StoreOwnership, *rest: Any) -> HostNamespace:
         return original(namespace, store_id, evolve(found, fence=0), *rest)
 
-    patched.setattr(store_owners, "_taking", taking)
+    patched.setattr(store_owners, "_claim_store", taking)
 
 
 @bug("StoreHasOneCluster")
 def a_store_that_was_left_is_anothers(patched: pytest.MonkeyPatch) -> None:
     """A cluster that comes back to a store, which nobody else took, waits for the leases of another cluster."""
-    original = store_owners._taking
+    original = store_owners._claim_store
 
-    def taking(namespace: NativeNamespace, store_id: str, found: StoreFloor, *rest: Any) -> NativeNamespace:
+    def taking(namespace: HostNamespace, store_id: str, found: StoreOwnership, *rest: Any) -> HostNamespace:
         return original(namespace, store_id, evolve(found, owner=found.owner and "another"), *rest)
 
-    patched.setattr(store_owners, "_taking", taking)
+    patched.setattr(store_owners, "_claim_store", taking)
 
 
 @bug("StoreHasOneCluster")
-def a_store_that_was_left_keeps_its_floor(patched: pytest.MonkeyPatch) -> None:
+def a_store_that_was_left_keeps_its_ownership(patched: pytest.MonkeyPatch) -> None:
     """A cluster that comes back to a store in a later generation does not raise the floor there."""
-    original = store_owners._taking
+    original = store_owners._claim_store
 
-    def taking(namespace: NativeNamespace, store_id: str, found: StoreFloor, *rest: Any) -> NativeNamespace:
+    def taking(namespace: HostNamespace, store_id: str, found: StoreOwnership, *rest: Any) -> HostNamespace:
         after = original(namespace, store_id, found, *rest)
         left = [each for each in namespace.stores if (each.store_id, each.floor.owner) == (store_id, found.owner)]
         return evolve(after, stores=(*after.stores[:-1], left[0])) if left else after
 
-    patched.setattr(store_owners, "_taking", taking)
+    patched.setattr(store_owners, "_claim_store", taking)
 
 
 @bug("StoreHasOneCluster")
@@ -73,13 +73,14 @@ def reads_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(SqliteStore, "load", lambda store, key, fence: sqlite(store, key, 0))
 
 
-@bug("FenceMonotonic", needs=Needs.CLUSTER)
+@bug("FenceMonotonic", needs=Scope.CLUSTER)
 def stores_compare_only_versions(patched: pytest.MonkeyPatch) -> None:
     """A store lets the older fences of its cluster pass. Version conflicts still stop most late writes."""
-    original = stores.find_fence_error
-    for module in ("stores", "sqlite"):
+    original = base.find_fence_error
+    for module in ("base", "sqlite"):
         patched.setattr(
-            f"callboard.host.{module}.find_fence_error", lambda key, fence, _, floor: original(key, fence, 0, floor)
+            f"callboard.host.stores.{module}.find_fence_error",
+            lambda key, fence, _, min_fence: original(key, fence, 0, min_fence),
         )
 
 
@@ -110,21 +111,21 @@ def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
 @bug("StoreHasOneCluster")
 def clusters_take_stores_in_turns(patched: pytest.MonkeyPatch) -> None:
     """A cluster that lost its store goes on as if it still had it."""
-    patched.setattr(store_owners, "lost_store_problem", lambda *_: None)
+    patched.setattr(store_owners, "find_lost_store_problem", lambda *_: None)
 
 
 @bug("SingleActivation")
 def leases_of_the_other_cluster_are_forgotten(patched: pytest.MonkeyPatch) -> None:
     """A cluster that takes a store over grants its slots at once."""
-    original = slot_membership._moved
+    original = slot_membership._record_moves
 
-    def moved(namespace: NativeNamespace, *rest: Any) -> Any:
+    def moved(namespace: HostNamespace, *rest: Any) -> Any:
         return original(evolve(namespace, tombstones={}), *rest)
 
-    patched.setattr(slot_membership, "_moved", moved)
+    patched.setattr(slot_membership, "_record_moves", moved)
 
 
-@bug("DefiniteOrUnknown", needs=Needs.CLUSTER)
+@bug("DefiniteOrUnknown", needs=Scope.CLUSTER)
 def the_store_reads_from_a_lagging_copy(patched: pytest.MonkeyPatch) -> None:
     """An actor that is activated within a second after a write does not see that write."""
     original, former = MemoryStore.save, dict[ActorKey, tuple[float, Stored]]()

@@ -80,7 +80,7 @@ def _result_digest(view: TableView, delta: TableDelta) -> bytes:
     patched = {kind: table for kind, table in origin.tables.items() if kind not in delta.types_gone}
     for change in delta.changes:
         for kind in change.actor_types:
-            old = patched.get(kind, tables._blank(delta.slot_bits))
+            old = patched.get(kind, tables._make_blank_table(delta.slot_bits))
             patched[kind] = tables._patch_table(old, change.ranges)
     return make_view(delta.to_version, delta.slot_bits, hosts, patched).digest
 
@@ -88,7 +88,7 @@ def _result_digest(view: TableView, delta: TableDelta) -> bytes:
 @bug("Convergence", origin="etcd #17529: events are lost on a slow stream")
 def gaps_are_skipped(patched: pytest.MonkeyPatch) -> None:
     """Who missed more changes than are kept gets only those that are."""
-    original = TableFeed.path
+    original = TableFeed.find_deltas
 
     def path(self: TableFeed, version: int, digest: bytes | None = None) -> list[TableDelta]:
         found = original(self, version, digest)
@@ -96,4 +96,4 @@ def gaps_are_skipped(patched: pytest.MonkeyPatch) -> None:
             return [step for _, step in self._steps if step.from_version > version]
         return found
 
-    patched.setattr(TableFeed, "path", path)
+    patched.setattr(TableFeed, "find_deltas", path)

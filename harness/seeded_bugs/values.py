@@ -1,4 +1,4 @@
-"""Bugs of how state, arguments and results are encoded. The checks of `callboard.testing.drawn` find them."""
+"""Bugs of how state, arguments and results are encoded. The checks of `callboard.testing.property_checks` find them."""
 
 from __future__ import annotations
 

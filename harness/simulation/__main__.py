@@ -20,9 +20,9 @@ from typing import Any
 import click
 from attrs import asdict, evolve
 
-from harness.seeded_bugs import BUGS, Needs, put_in
+from harness.seeded_bugs import BUGS, Scope, inject_bug
 from harness.simulation.campaign import Totals, run_seeds
-from harness.simulation.effort import FAULTS_MIN, Medians, compared, effort_rows
+from harness.simulation.effort import FAULTS_MIN, Medians, compare, effort_rows
 from harness.simulation.plan import Plan, draw
 from harness.simulation.run import Result, run_plan
 from harness.simulation.shrink import shrink
@@ -36,7 +36,7 @@ BASELINE = Path(__file__).with_name("effort_baseline.json")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Processes.")
 @click.option(
     "--bug",
-    type=click.Choice([name for name, each in BUGS.items() if each.needs is not Needs.PROCESSES]),
+    type=click.Choice([name for name, each in BUGS.items() if each.needs is not Scope.PROCESSES]),
     metavar="NAME",
     help="Seed this bug of harness/seeded_bugs into callboard; stop at the first violation.",
 )
@@ -62,15 +62,15 @@ def main(  # noqa: PLR0917 - one parameter per option
     if update_baseline and (bug or seed is not None):
         raise click.UsageError("--update-baseline cannot be combined with --bug or --seed")
     if seed is not None:
-        with put_in(BUGS[bug]) if bug else nullcontext():
-            result = _one(_reduced(draw(seed, embedded=embedded), faults), log=log, shrinks=shrinks)
-        click.echo(_described(result))
+        with inject_bug(BUGS[bug]) if bug else nullcontext():
+            result = _run_one(_reduce_plan(draw(seed, embedded=embedded), faults), log=log, shrinks=shrinks)
+        click.echo(_describe(result))
         sys.exit(bool(result.violated))
     if log or shrinks or faults:
         raise click.UsageError("--log, --shrink and --faults need --seed")
-    totals = _campaign(_range(seeds), jobs, bug or "", embedded=embedded)
+    totals = _run_campaign(_parse_range(seeds), jobs, bug or "", embedded=embedded)
     summary = totals.summary()
-    click.echo(_table({name: value for name, value in summary.items() if name != "effort"}))
+    click.echo(_format_table({name: value for name, value in summary.items() if name != "effort"}))
     is_near = _show_effort(summary["effort"], embedded=embedded)
     if update_baseline and not summary["violations"]:
         _write_baseline(summary["effort"], embedded=embedded)
@@ -80,7 +80,7 @@ def main(  # noqa: PLR0917 - one parameter per option
 
 def _write_baseline(effort: Medians, *, embedded: bool) -> None:
     """Replace the baseline of one engine, with one line per kind of fault so that the diff is readable."""
-    if not compared(effort, effort)[0]:
+    if not compare(effort, effort)[0]:
         raise click.UsageError(f"--update-baseline needs more --seeds: no kind of fault occurred {FAULTS_MIN} times")
     commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=BASELINE.parent, text=True).strip()
     baselines = json.loads(BASELINE.read_text(encoding="utf-8"))
@@ -100,7 +100,7 @@ def _show_effort(effort: Medians, *, embedded: bool) -> bool:
     click.echo("effort of a fault, median (baseline):")
     for kind, *cells in [["", "calls again", "connections", "bytes", "ms for a table"], *effort_rows(effort, recorded)]:
         click.echo(f"  {kind:19}{cells[0]:>12}{cells[1]:>12}{cells[2]:>18}{cells[3]:>17}")
-    count, far = compared(effort, recorded)
+    count, far = compare(effort, recorded)
     click.echo(f"effort: {len(far)} of {count} medians are far from the baseline of {baseline['commit']}")
     click.echo(f"  (medians of fewer than {FAULTS_MIN} faults are not compared)")
     for line in far:
@@ -108,7 +108,7 @@ def _show_effort(effort: Medians, *, embedded: bool) -> bool:
     return not far
 
 
-def _range(text: str) -> range:
+def _parse_range(text: str) -> range:
     first, dash, last = text.partition("-")
     try:
         seeds = range(int(first), int(last if dash else first) + 1)
@@ -119,7 +119,7 @@ def _range(text: str) -> range:
     return seeds
 
 
-def _reduced(plan: Plan, faults: str | None) -> Plan:
+def _reduce_plan(plan: Plan, faults: str | None) -> Plan:
     if faults is None:
         return plan
     try:
@@ -130,7 +130,7 @@ def _reduced(plan: Plan, faults: str | None) -> Plan:
         raise click.BadParameter(text, param_hint="--faults") from None
 
 
-def _one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
+def _run_one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
     if shrinks:
         smaller = shrink(plan)
         numbers = [str(plan.faults.index(fault)) for fault in smaller.faults if fault in plan.faults]
@@ -149,13 +149,13 @@ def _one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
     return run_plan(plan, say=click.echo if log else None)
 
 
-def _described(result: Result) -> str:
+def _describe(result: Result) -> str:
     passed = "no violation was found, but linearizability is undecided" if result.undecided else "every property held"
     said = f"{result.violated}: {result.text}" if result.violated else passed
     return f"seed {result.seed}: {said}\n{result.simulated_s:.1f} s simulated, digest {result.digest}"
 
 
-def _campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Totals:
+def _run_campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Totals:
     totals = Totals(embedded)
     for result in run_seeds(seeds, jobs=jobs, bug=bug, embedded=embedded):
         totals.results.append(result)
@@ -170,19 +170,19 @@ def _campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Totals:
     return totals
 
 
-def _table(summary: dict[str, Any]) -> str:
+def _format_table(summary: dict[str, Any]) -> str:
     """`summary` with one line a figure. Faults and perturbations are followed by how many of them had an effect."""
     lines = []
     for name, value in summary.items():
         if isinstance(value, dict):
             heading = f"{name} (all / with an effect)" if name in {"faults", "perturbations"} else name
-            lines += [f"{heading}:", *(f"  {key}: {_words(each, ' / ')}" for key, each in value.items())]
+            lines += [f"{heading}:", *(f"  {key}: {_format_value(each, ' / ')}" for key, each in value.items())]
         else:
-            lines.append(f"{name}: {_words(value, ', ')}")
+            lines.append(f"{name}: {_format_value(value, ', ')}")
     return "\n".join(lines)
 
 
-def _words(value: Any, between: str) -> str:
+def _format_value(value: Any, between: str) -> str:
     return (between.join(map(str, value)) or "none") if isinstance(value, list) else str(value)
 
 

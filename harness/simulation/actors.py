@@ -21,7 +21,7 @@ class PlannedError(Exception):
     """An actor raises it because a caller asked for that."""
 
 
-def _process() -> HostProcess:
+def _get_process() -> HostProcess:
     process = current_process()
     assert isinstance(process, HostProcess)
     return process
@@ -34,24 +34,24 @@ class RecordedTurn:
     """
 
     def __init__(self, actor: Actor, what: str, *, token: str = "", chain: str = "") -> None:
-        self._process = process = _process()
+        self._process = process = _get_process()
         self._actor = f"{actor.context.actor_type}/{actor.context.actor_id}"
         self._fence = actor.context.fence
-        self._right = cast("ActivationContext", actor.context)._activation.right  # noqa: SLF001 - not public
+        self._grant = cast("ActivationContext", actor.context)._activation.grant  # noqa: SLF001 - not public
         self._incarnation = process.incarnation
         self._fields = {"method": what, "token": token, "chain": chain}
         self._begun_ns = self._ended_ns = process.recorder.now_ns()
 
     def __enter__(self) -> Self:
-        if not self._process.right_holds(self._right):
+        if not self._process.grant_holds(self._grant):
             text = f"{self._process.name} begins a turn of {self._actor}, and has lost the slot"
-            self._process.world.violate("TurnsInsideRights", text)
+            self._process.world.report_violation("TurnsInsideGrants", text)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.goes_on()
+        self.mark_running()
         self._process.recorder.note(
             "turn",
             actor=self._actor,
@@ -63,9 +63,9 @@ class RecordedTurn:
             **self._fields,
         )
 
-    def goes_on(self) -> None:
+    def mark_running(self) -> None:
         """The turn still runs. If its right has ended, the turn counts up to the last time at which it had not."""
-        if self._process.right_holds(self._right):
+        if self._process.grant_holds(self._grant):
             self._ended_ns = self._process.recorder.now_ns()
 
 
@@ -79,7 +79,7 @@ async def _work(turn: RecordedTurn, hold_ms: int, resists: bool) -> None:
         except asyncio.CancelledError:
             if not resists:
                 raise
-        turn.goes_on()
+        turn.mark_running()
 
 
 class Ledger(Actor):
@@ -105,7 +105,7 @@ class Ledger(Actor):
             await _work(turn, hold_ms, ending == "resists")
             values = [*self.values, value]
             await self.context.save(json.dumps(values).encode())
-            turn.goes_on()
+            turn.mark_running()
             self.values = values
             if ending == "raises":
                 raise PlannedError(token)
@@ -129,11 +129,11 @@ class Notebook(Actor):
     async def on_activate(self) -> None:
         """Load the pages. Fails now and then."""
         with RecordedTurn(self, "on_activate"):
-            process = _process()
+            process = _get_process()
             if process.host.process.random.random() < 0.1:
                 raise PlannedError("on_activate")
             self.pages = json.loads(await self.context.load() or b"{}")
-            self.name = f"{process.name} {process.recorder.process()}"
+            self.name = f"{process.name} {process.recorder.new_process()}"
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
         """Save what was written since the last time."""
@@ -163,11 +163,11 @@ class Notebook(Actor):
     async def leave_task(self, token: str) -> None:
         """Start a task that outlives the turn, and calls another actor."""
         with RecordedTurn(self, "leave_task", token=token):
-            process = _process()
-            process.background.add(task := asyncio.ensure_future(self._background(process)))
+            process = _get_process()
+            process.background.add(task := asyncio.ensure_future(self._run_background(process)))
             task.add_done_callback(process.background.discard)
 
-    async def _background(self, process: HostProcess) -> None:
+    async def _run_background(self, process: HostProcess) -> None:
         await asyncio.sleep(0.1)
         with suppress(CallError):
             await process.host.client.actor(Notebook, self.context.actor_id, timeout_ms=300).write("", saves=False)
@@ -220,11 +220,11 @@ class Relay(Actor):
             await _work(turn, 2, resists=False)
             if not path:
                 return 1
-            process = _process()
+            process = _get_process()
             kind, _, actor_id = path[0].partition("/")
             following = process.host.client.actor(RELAYS[kind], actor_id)
             turns = await following.pass_on(path[1:], token)
-            turn.goes_on()
+            turn.mark_running()
             return turns + 1
 
 
@@ -265,7 +265,7 @@ class Alarm(Actor):
     async def on_reminder(self, name: str, payload: bytes) -> None:
         """Take a moment, and record the delivery. The periodic reminder cancels itself after some deliveries."""
         with RecordedTurn(self, "on_reminder") as turn:
-            process = _process()
+            process = _get_process()
             times = {"begun_ns": process.recorder.now_ns(), "due_ms": round(1000 * self.context.due.timestamp())}
             await _work(turn, 8, resists=False)
             process.note(

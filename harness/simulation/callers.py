@@ -18,12 +18,12 @@ from callboard.host.common.results import AHEAD_MAX
 from harness.checkers.history import Outcome
 from harness.simulation.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, ticket
 from harness.simulation.perturbations import Perturbation
-from harness.simulation.quiet import Waste
+from harness.simulation.retry_checker import Waste
 
 if TYPE_CHECKING:
     from harness.simulation.world import World
 
-PATIENCE_MS = (2, 5, 50, 500, 4000)
+CALL_TIMEOUTS_MS = (2, 5, 50, 500, 4000)
 """How long callers of notebooks wait. The shortest times end about when the answer comes."""
 GIVES_UP_PERCENT = 3
 """Of the calls: for their end the caller does not wait."""
@@ -42,7 +42,7 @@ class Caller:
     _process: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._process = self.world.recorder.process()
+        self._process = self.world.recorder.new_process()
         self.patient |= self.world.plan.quiet is not None
 
     async def call_while(self, wanted: Callable[[], bool]) -> None:
@@ -50,7 +50,7 @@ class Caller:
         work: dict[Callable[[str], Awaitable[object]], int] = {self.append: 42, self.read: 8, self._write: 14}
         work |= {self._pass_on: 10, self._remind: 8, self._tick: 4, self._issue: 8, self._watch: 6}
         while wanted():
-            await self.world.callers_go_on.wait()
+            await self.world.callers_continue.wait()
             await asyncio.sleep(self.random.randint(*self.world.plan.think_ms) / 1000)
             if wanted():
                 (call,) = self.random.choices(list(work), list(work.values()))
@@ -73,32 +73,33 @@ class Caller:
             ending = "raises"
         if padding:
             ending = " " * padding
-        ledger, value = self.client.actor(Ledger, actor_id), self.world.recorder.process()
+        ledger, value = self.client.actor(Ledger, actor_id), self.world.recorder.new_process()
         call = lambda token: ledger.append(value, token, hold_ms, ending)  # noqa: E731
-        return (await self.do("append", f"list/{actor_id}", value, call))[0]
+        return (await self.record_operation("append", f"list/{actor_id}", value, call))[0]
 
     async def read(self, actor_id: str) -> tuple[Outcome, Any]:
         """Read a list."""
         ledger = self.client.actor(Ledger, actor_id)
-        return await self.do("read", f"list/{actor_id}", None, ledger.read)
+        return await self.record_operation("read", f"list/{actor_id}", None, ledger.read)
 
     # -- notebooks and relays ------------------------------------------------------------------------------------------
 
     async def _write(self, actor_id: str) -> None:
         random, key = self.random, f"Notebook/{actor_id}"
         notebook = self.client.actor(
-            Notebook, actor_id, timeout_ms=None if self.patient else random.choice(PATIENCE_MS)
+            Notebook, actor_id, timeout_ms=None if self.patient else random.choice(CALL_TIMEOUTS_MS)
         )
         write = partial(notebook.write, saves=random.random() < 0.5)
         match random.randrange(5):
             case 0:
-                await self.do("leave_task", key, None, notebook.leave_task)
+                await self.record_operation("leave_task", key, None, notebook.leave_task)
             case 1:
-                await self._beside(
-                    self.do("write", key, None, write), lambda other: other.do("look", key, None, notebook.look)
+                await self._call_concurrently(
+                    self.record_operation("write", key, None, write),
+                    lambda other: other.record_operation("look", key, None, notebook.look),
                 )
             case _:
-                await self.do("write", key, None, write)
+                await self.record_operation("write", key, None, write)
 
     async def _pass_on(self, _actor_id: str) -> None:
         random = self.random
@@ -108,28 +109,30 @@ class Caller:
             path.sort()
         path += path[: random.randrange(2)]
         first, _, actor_id = path[0].partition("/")
-        await self.do("pass_on", path[0], path, partial(self.client.actor(RELAYS[first], actor_id).pass_on, path[1:]))
+        await self.record_operation(
+            "pass_on", path[0], path, partial(self.client.actor(RELAYS[first], actor_id).pass_on, path[1:])
+        )
 
     # -- reminders and timers ------------------------------------------------------------------------------------------
 
     async def _remind(self, actor_id: str) -> None:
         """Set a reminder. If it is due soon, replace or cancel it at about the time of its delivery."""
         random, alarm, key = self.random, self.client.actor(Alarm, actor_id), f"Alarm/{actor_id}"
-        name, due_ms = f"n{self.world.recorder.process()}", random.choice([20, 20, 500, 3000])
-        outcome, _ = await self.do("remind", key, name, partial(alarm.remind, name, due_ms))
+        name, due_ms = f"n{self.world.recorder.new_process()}", random.choice([20, 20, 500, 3000])
+        outcome, _ = await self.record_operation("remind", key, name, partial(alarm.remind, name, due_ms))
         if outcome is Outcome.OK and due_ms == 20:
             await asyncio.sleep(random.randrange(10, 35) / 1000)
             if random.random() < 0.7:
-                await self.do("remind", key, name, partial(alarm.replace, name, random.choice([0, 50])))
+                await self.record_operation("remind", key, name, partial(alarm.replace, name, random.choice([0, 50])))
             else:
-                await self.do("forget", key, name, partial(alarm.forget, name))
+                await self.record_operation("forget", key, name, partial(alarm.forget, name))
 
     async def _tick(self, actor_id: str) -> None:
         alarm = self.client.actor(Alarm, actor_id)
         if self.random.random() < 0.5:
-            await self.do("tick", f"Alarm/{actor_id}", None, partial(alarm.tick, 30, 400))
+            await self.record_operation("tick", f"Alarm/{actor_id}", None, partial(alarm.tick, 30, 400))
         else:
-            await self.do("beat", f"Alarm/{actor_id}", None, alarm.beat)
+            await self.record_operation("beat", f"Alarm/{actor_id}", None, alarm.beat)
 
     # -- tickets -------------------------------------------------------------------------------------------------------
 
@@ -138,13 +141,17 @@ class Caller:
         random, tickets = self.random, self.client.actor(Tickets, actor_id)
         issue = partial(tickets.issue, random.randint(1, 3), random.choice([0, 3]), random.random() < 0.2)
         reading = self._read("issue", actor_id, issue)
-        await (self._beside(reading, lambda other: other._watch(actor_id)) if random.random() < 0.5 else reading)  # noqa: SLF001
+        await (
+            self._call_concurrently(reading, lambda other: other._watch(actor_id))  # noqa: SLF001
+            if random.random() < 0.5
+            else reading
+        )
 
     async def _watch(self, actor_id: str) -> None:
         tickets = self.client.actor(Tickets, actor_id)
         if self.random.random() < 0.4:
-            _, newest = await self.do("newest", f"Tickets/{actor_id}", None, tickets.newest)
-            self._see(actor_id, newest or "")
+            _, newest = await self.record_operation("newest", f"Tickets/{actor_id}", None, tickets.newest)
+            self._check_seen_is_stored(actor_id, newest or "")
         else:
             count, pause_ms = (AHEAD_MAX + 4, 0) if self.random.random() < 0.1 else (4, 2)
             await self._read("watch", actor_id, partial(tickets.watch, count, pause_ms))
@@ -158,10 +165,10 @@ class Caller:
             count = 0
             async with aclosing(cast("AsyncGenerator[str]", stream(token))) as results:
                 async for result in results:
-                    self._see(actor_id, result)
+                    self._check_seen_is_stored(actor_id, result)
                     if function == "issue" and result != (expected := ticket(token, count)):
                         text = f"operation {token} repeats or skips a streamed result: {result}, not {expected}"
-                        self.world.violate("DefiniteOrUnknown", text)
+                        self.world.report_violation("DefiniteOrUnknown", text)
                     if count == leaves_after < 2:
                         break
                     if count == slow_after:
@@ -169,9 +176,9 @@ class Caller:
                     count += 1
             return count
 
-        await self.do(function, f"Tickets/{actor_id}", None, read, Perturbation.READER)
+        await self.record_operation(function, f"Tickets/{actor_id}", None, read, Perturbation.READER)
 
-    def _see(self, actor_id: str, seen: str) -> None:
+    def _check_seen_is_stored(self, actor_id: str, seen: str) -> None:
         """`SeenIsStored`, at the moment at which this caller gets a ticket."""
         key, store = ActorKey(self.world.plan.namespace, "Tickets", actor_id), self.world.store
         store.seen[seen] = key
@@ -180,13 +187,15 @@ class Caller:
 
     # -- for all calls -------------------------------------------------------------------------------------------------
 
-    async def _beside(self, own: Coroutine[Any, Any, Any], other: Callable[[Caller], Coroutine[Any, Any, Any]]) -> None:
+    async def _call_concurrently(
+        self, own: Coroutine[Any, Any, Any], other: Callable[[Caller], Coroutine[Any, Any, Any]]
+    ) -> None:
         """Make an own call while another caller of the same process makes one."""
         async with asyncio.TaskGroup() as calls:
             calls.create_task(own)
             calls.create_task(other(Caller(self.world, self.client, self.random)))
 
-    async def do(
+    async def record_operation(
         self,
         function: str,
         key: str,
@@ -207,9 +216,11 @@ class Caller:
             text = f"{type(error).__name__}: {error}"[:200]
             recorder.complete(number, outcome, error=text)
             if not PLANNED_ERRORS.search(text):
-                world.quiet.wasted(Waste.CUT_SHORT if function == "watch" else Waste.FAILED, f"{function}: {text}")
+                world.quiet.record_waste(
+                    Waste.CUT_SHORT if function == "watch" else Waste.FAILED, f"{function}: {text}"
+                )
             if outcome is Outcome.INFO:
-                self._process = recorder.process()
+                self._process = recorder.new_process()
             return outcome, None
         recorder.complete(number, Outcome.OK, result)
         return Outcome.OK, result

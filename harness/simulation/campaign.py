@@ -13,9 +13,9 @@ from typing import Any
 from attrs import define, field
 
 from callboard.cli.dependent import exit_with_parent
-from harness.seeded_bugs import BUGS, put_in
-from harness.simulation.effort import medians
-from harness.simulation.goals import goals
+from harness.seeded_bugs import BUGS, inject_bug
+from harness.simulation.effort import compute_medians
+from harness.simulation.goals import list_goals
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.plan import QuietKind, draw
 from harness.simulation.run import Result, run_plan
@@ -27,7 +27,7 @@ def run_seed(seed: int, bug: str = "", *, embedded: bool = False) -> Result:
     Raises:
         RuntimeError: the simulator itself failed.
     """
-    with put_in(BUGS[bug]) if bug else nullcontext():
+    with inject_bug(BUGS[bug]) if bug else nullcontext():
         try:
             return run_plan(draw(seed, embedded=embedded))
         except Exception as error:
@@ -75,9 +75,9 @@ class Totals:
                 *(kind.value for kind in Perturbation if not changed[kind]),
             ],
             "quiet runs": {kind.value: sum(each.quiet == kind for each in results) for kind in QuietKind},
-            "effort": medians(effort for each in results for effort in each.efforts),
-            "goals": {goal: rare[goal] for goal in goals(embedded=self.embedded)},
-            "never met": [goal for goal in goals(embedded=self.embedded) if not rare[goal]],
+            "effort": compute_medians(effort for each in results for effort in each.efforts),
+            "goals": {goal: rare[goal] for goal in list_goals(embedded=self.embedded)},
+            "never met": [goal for goal in list_goals(embedded=self.embedded) if not rare[goal]],
             "owner_changes": sum(each.owner_changes for each in results),
             "leader_changes": sum(each.leader_changes for each in results),
             "settled_ms": {"p50": settled[len(settled) // 2], "max": settled[-1]} if settled else {},

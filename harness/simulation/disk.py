@@ -45,7 +45,7 @@ class _File:
             kept = self.unsynced[: choice.randint(0, len(self.unsynced))]
             if kept and kept[-1][1]:
                 offset, data = kept.pop()
-                kept.append((offset, _torn(offset, data, choice)))
+                kept.append((offset, _tear_write(offset, data, choice)))
         else:
             kept = [change for change in self.unsynced if choice.random() < 0.5]
         self.content = bytearray(self.durable)
@@ -56,7 +56,7 @@ class _File:
         self.unsynced.clear()
 
 
-def _torn(offset: int, data: bytes, choice: random.Random) -> bytes:
+def _tear_write(offset: int, data: bytes, choice: random.Random) -> bytes:
     """Return what a power failure leaves of a write: a beginning, or all but one sector, which reads as zeros."""
     if choice.random() < 0.7:
         return data[: choice.randint(0, len(data))]
@@ -66,7 +66,7 @@ def _torn(offset: int, data: bytes, choice: random.Random) -> bytes:
     return data[: start - offset] + bytes(stop - start) + data[stop - offset :]
 
 
-def works(_operation: str, _name: str) -> int | None:
+def no_fault(_operation: str, _name: str) -> int | None:
     """See `SimDisk.fault`."""
     return None
 
@@ -83,7 +83,7 @@ class SimDisk:
         self.dead = False
         self.writes = 0
         """Changes so far: writes, syncs, and changes of names."""
-        self.fault: Callable[[str, str], int | None] = works
+        self.fault: Callable[[str, str], int | None] = no_fault
         """Tells of an operation (the name of its method) on a file with which error number it fails, if it does."""
         self.failed = False
         """Whether an operation failed since the process started."""
@@ -104,7 +104,7 @@ class SimDisk:
         def fault(name: str, _file: str) -> int | None:
             if name != operation:
                 return None
-            self.fault = works
+            self.fault = no_fault
             return number
 
         self.fault = fault
@@ -123,7 +123,7 @@ class SimDisk:
 
     def damage(self, name: str) -> None:
         """Change a byte in the middle of a file, as a failing medium does."""
-        file = self._file(name)
+        file = self._get_file(name)
         file.content[len(file.content) // 2] ^= 0x55
         file.durable = bytes(file.content)
 
@@ -161,13 +161,13 @@ class SimDisk:
 
     # -- names
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         """See `Disk`."""
         return sorted(self._names)
 
     def rename(self, old: str, new: str) -> None:
         """See `Disk`."""
-        file = self._file(old)
+        file = self._get_file(old)
         if self._change("rename", new):
             self._die()
         del self._names[old]
@@ -178,7 +178,7 @@ class SimDisk:
 
     def remove(self, name: str) -> None:
         """See `Disk`."""
-        self._file(name)
+        self._get_file(name)
         if self._change("remove", name):
             self._die()
         del self._names[name]
@@ -196,7 +196,7 @@ class SimDisk:
     def read(self, name: str) -> bytes:
         """See `Disk`."""
         self._begin("read", name)
-        return bytes(self._file(name).content)
+        return bytes(self._get_file(name).content)
 
     def create(self, name: str) -> SimHandle:
         """See `Disk`."""
@@ -209,7 +209,7 @@ class SimDisk:
     def append(self, name: str) -> SimHandle:
         """See `Disk`."""
         self._begin("append", name)
-        return SimHandle(self, self._file(name))
+        return SimHandle(self, self._get_file(name))
 
     def write(self, file: _File, data: bytes) -> None:
         """Append to an open file. If that fails, or if the process dies in the middle, a part is there."""
@@ -229,7 +229,7 @@ class SimDisk:
             self._die()
         file.sync()
 
-    def _file(self, name: str) -> _File:
+    def _get_file(self, name: str) -> _File:
         if name not in self._names:
             raise FileNotFoundError(name)
         return self._names[name]

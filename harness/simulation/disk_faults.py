@@ -8,9 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from callboard.consensus.pysyncobj_engine import replace
-from harness.simulation.disk import works
+from harness.simulation.disk import no_fault
 from harness.simulation.embedded import EmbeddedGroup
-from harness.simulation.faults import Faults, Running, Undo
+from harness.simulation.faults import ActiveFault, Faults, Undo
 from harness.simulation.goals import DiskGoal
 
 if TYPE_CHECKING:
@@ -30,27 +30,27 @@ class DiskFaults(Faults):
 
     # -- power ---------------------------------------------------------------------------------------------------------
 
-    def _cut_power(self, running: Running, replica: ReplicaProcess) -> Undo | None:
+    def _cut_power(self, running: ActiveFault, replica: ReplicaProcess) -> Undo | None:
         if replica.alive:
             self._group.disks[replica.name].power_lost = True
         return self._kill_replica(running, replica)
 
-    def power_replica(self, running: Running) -> Undo | None:
+    def power_replica(self, running: ActiveFault) -> Undo | None:
         """A replica loses its power, and what its disk had not synced."""
-        return self._cut_power(running, self._replica(running.fault))
+        return self._cut_power(running, self._pick_replica(running.fault))
 
-    def power_leader(self, running: Running) -> Undo | None:
+    def power_leader(self, running: ActiveFault) -> Undo | None:
         """The leader loses its power."""
-        return self._cut_power(running, self._leader(running))
+        return self._cut_power(running, self._pick_leader(running))
 
-    def power_all(self, running: Running) -> Undo:
+    def power_all(self, running: ActiveFault) -> Undo:
         """All replicas lose their power at once."""
         undone = [self._cut_power(running, replica) for replica in list(self.world.replicas.values())]
         return lambda: [undo() for undo in undone if undo is not None]
 
-    def die_writing(self, running: Running) -> Undo:
+    def die_writing(self, running: ActiveFault) -> Undo:
         """A replica ends in the middle of a coming write: by itself, with its power, or with the power of all."""
-        replica = (self.world.leader() if running.fault.other % 2 else None) or self._replica(running.fault)
+        replica = (self.world.leader() if running.fault.other % 2 else None) or self._pick_replica(running.fault)
         disk, before = self._group.disks[replica.name], self.world.rare[DiskGoal.DIED_WRITING]
         disk.power_lost, disk.all_lose_power = running.fault.other % 3 > 0, running.fault.other % 3 > 1
         disk.crash_after(running.fault.other // 6 % 20)
@@ -64,14 +64,14 @@ class DiskFaults(Faults):
 
     # -- disks ---------------------------------------------------------------------------------------------------------
 
-    async def break_disk(self, running: Running) -> None:
+    async def break_disk(self, running: ActiveFault) -> None:
         """A write or a sync of a replica's disk fails: the replica gives up, and is started again."""
-        replica = self._replica(running.fault)
+        replica = self._pick_replica(running.fault)
         disk = self._group.disks[replica.name]
         self.world.excused[replica.name] += 1
         disk.fail_next(*(("write", errno.ENOSPC) if running.fault.other % 2 else ("sync", errno.EIO)))
         await asyncio.sleep(running.fault.for_ms / 1000)
-        disk.fault = works
+        disk.fault = no_fault
         # Perhaps another fault has started the replica anew meanwhile, and its process could not read the disk.
         while self._group.disks[replica.name].failed and self.world.replicas[replica.name].alive:
             running.effects += 1
@@ -79,12 +79,12 @@ class DiskFaults(Faults):
             await asyncio.sleep(PAUSE_S)
         self.world.excused[replica.name] -= 1
 
-    async def replace_disk(self, running: Running) -> None:
+    async def replace_disk(self, running: ActiveFault) -> None:
         """A replica loses its disk, and operators replace the replica as `callboard replica --help` tells."""
         if self._replica_lost:
             return
         self._replica_lost = True
-        lost = self._replica(running.fault).name
+        lost = self._pick_replica(running.fault).name
         survivors = [name for name in self.world.replica_names if name != lost]
         await self._stop(lost)
         self._group.lose_disk(lost)

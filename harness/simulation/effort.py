@@ -49,19 +49,19 @@ class Meter:
 
     def begin(self, fault: Fault) -> None:
         """Measure the effort of a fault that begins now."""
-        before, begun_s = self._counts(), self.world.now_s()
+        before, begun_s = self._read_counts(), self.world.now_s()
 
         def end() -> None:
-            counts = {measure: count - before[measure] for measure, count in self._counts().items()}
+            counts = {measure: count - before[measure] for measure, count in self._read_counts().items()}
             self._measured.append((fault.kind, counts, begun_s, self.world.now_s()))
 
         self.world.loop.call_later((fault.for_ms + AFTER_MS) / 1000, end)
 
-    def _counts(self) -> Effort:
+    def _read_counts(self) -> Effort:
         network = self.world.network
-        return {RETRIED: self.world.retried(), CONNECTIONS: network.dialled.total(), BYTES: network.replica_bytes}
+        return {RETRIED: self.world.count_retries(), CONNECTIONS: network.dialled.total(), BYTES: network.replica_bytes}
 
-    def efforts(self) -> list[tuple[str, Effort]]:
+    def list_efforts(self) -> list[tuple[str, Effort]]:
         """Return the kind and the effort of each fault."""
         found = []
         for kind, counts, begun_s, ended_s in self._measured:
@@ -70,7 +70,7 @@ class Meter:
         return found
 
 
-def medians(efforts: Iterable[tuple[str, Effort]]) -> Medians:
+def compute_medians(efforts: Iterable[tuple[str, Effort]]) -> Medians:
     """Return the medians of the efforts of faults."""
     values: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for kind, effort in efforts:
@@ -94,7 +94,7 @@ def effort_rows(effort: Medians, beside: Medians | None = None) -> Iterator[list
         yield [kind, *cells]
 
 
-def compared(present: Medians, recorded: Medians) -> tuple[int, list[str]]:
+def compare(present: Medians, recorded: Medians) -> tuple[int, list[str]]:
     """Return how many medians could be compared with the recorded ones, and a line for each that is far from it."""
     count, far = 0, []
     for kind, measures in present.items():

@@ -13,13 +13,13 @@ from typing import Any, Protocol, TypeVar
 from callboard.consensus.disk import Disk, write_atomically
 from callboard.consensus.interface import EngineStartError, Peer, StateMachine
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
+from callboard.consensus.pysyncobj_engine.environment import Environment
 from callboard.consensus.pysyncobj_engine.identity import Directory
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
-from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.tracing import TraceSink
 from callboard.testing.virtual_time import Process, VirtualLoop, call_outside
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.disk import SimDisk, works
+from harness.simulation.disk import SimDisk, no_fault
 from harness.simulation.goals import DiskGoal
 from harness.simulation.plan import RESTART_MS
 from harness.simulation.raft_checkers import Checkers
@@ -48,10 +48,10 @@ class Owner(Protocol):
     def random(self, what: str) -> Random:
         """A generator for one purpose."""
 
-    def saw(self, situation: DiskGoal) -> None:
+    def record_goal(self, situation: DiskGoal) -> None:
         """Count a coverage goal that the run has met."""
 
-    def violate(self, name: str, text: str) -> None:
+    def report_violation(self, name: str, text: str) -> None:
         """Learn that a property does not hold."""
 
     def kill_replica(self, name: str) -> None:
@@ -114,16 +114,16 @@ class EmbeddedGroup:
         return max(leaders)[1] if leaders else None
 
     def _new_disk(self, name: str) -> ReplicaDisk:
-        return ReplicaDisk(partial(self._died, name), partial(self._synced, name))
+        return ReplicaDisk(partial(self._on_died, name), partial(self._on_synced, name))
 
     def _revive(self, disk: ReplicaDisk) -> None:
         disk.revive(power_lost=disk.power_lost, choice=self._random)
         disk.power_lost = False
 
-    def engine(self, name: str, state_machine: StateMachine) -> PysyncobjEngine:
+    def build_engine(self, name: str, state_machine: StateMachine) -> PysyncobjEngine:
         """Build the engine for one start of a replica, over what its disk has kept."""
         self._revive(self.disks[name])
-        self._checkers.started(name)
+        self._checkers.on_started(name)
         options = PysyncobjOptions(
             data_dir=Path(name),
             replica_id=name,
@@ -133,14 +133,14 @@ class EmbeddedGroup:
             allow_plaintext=True,
             **self._options,
         )
-        surroundings = Surroundings(
+        environment = Environment(
             random=self._world.random(f"engine of {name} {call_outside(self._world.loop.time)}"),
             open_directory=self._open_directory,
             connect=partial(self._tcp.connect, name),
             listener=partial(TcpListener, self._tcp, name),
             trace=self.trace(f"replica {name}"),
         )
-        self._engines[name] = PysyncobjEngine(options, state_machine, surroundings)
+        self._engines[name] = PysyncobjEngine(options, state_machine, environment)
         return self._engines[name]
 
     def _open_directory(
@@ -152,17 +152,17 @@ class EmbeddedGroup:
         except OSError as error:
             raise EngineStartError(f"the data directory {path} cannot be used: {error}") from error
 
-    def _died(self, name: str) -> None:
+    def _on_died(self, name: str) -> None:
         """A replica ends in the middle of a write. Whatever supervises replicas starts them again."""
         world = self._world
-        world.saw(DiskGoal.DIED_WRITING)
+        world.record_goal(DiskGoal.DIED_WRITING)
         for other, disk in self.disks.items():
             if other == name or (self.disks[name].all_lose_power and world.replicas[other].alive):
                 disk.power_lost |= other != name
                 world.kill_replica(other)
                 world.loop.call_later(RESTART_MS / 1000, world.start_replica, other)
 
-    def _synced(self, name: str) -> None:
+    def _on_synced(self, name: str) -> None:
         """Check a replica's log after each sync: a replica syncs before it tells others anything."""
         engine, process = self._engines.get(name), self._world.replicas[name]
         view = None if engine is None else engine.inspect()
@@ -171,9 +171,9 @@ class EmbeddedGroup:
             try:
                 self._checkers.observe(name, view)
             except PropertyViolation as violation:
-                self._world.violate(violation.name, violation.text)
+                self._world.report_violation(violation.name, violation.text)
             if self._checkers.matching.cuts > cuts:
-                self._world.saw(DiskGoal.ENTRIES_DROPPED)
+                self._world.record_goal(DiskGoal.ENTRIES_DROPPED)
         if self._slow_ms.get(name) and not process.frozen:
             process.freeze()
             self._world.loop.call_later(self._slow_ms[name] / 1000, process.thaw)
@@ -185,7 +185,7 @@ class EmbeddedGroup:
         leader = self.leader
         return leader is not None and leader != name and sum(self._tcp.reset(leader, each) for each in self.disks) > 0
 
-    def failed(self, name: str) -> None:
+    def on_crash(self, name: str) -> None:
         """Learn that the process of a replica ended."""
         self.disks[name].kill()
         self._engines.pop(name, None)
@@ -201,11 +201,11 @@ class EmbeddedGroup:
     def operate(self, name: str, command: Callable[[Path], Result]) -> Result:
         """Run an operator's command on the directory of a replica that does not run. Its disk works meanwhile."""
         disk = self.disks[name]
-        disk.fault = works
+        disk.fault = no_fault
         self._revive(disk)
         with TemporaryDirectory() as place:
             path = Path(place)
-            for file in disk.names():
+            for file in disk.list_files():
                 (path / file).write_bytes(disk.read(file))
             result = command(path)
             for changed in sorted(path.iterdir()):

@@ -24,10 +24,10 @@ from harness.checkers.history import Outcome
 from harness.simulation.actors import Ledger
 from harness.simulation.callers import Caller
 from harness.simulation.goals import Goal
-from harness.simulation.impostor import Victim, lie
+from harness.simulation.impostor import Victim, impersonate
 from harness.simulation.operators import Operator, back_up, change, move, restore
 from harness.simulation.plan import Fault
-from harness.simulation.quiet import ELECTION
+from harness.simulation.retry_checker import ELECTION
 from harness.simulation.rival import take_store
 from harness.simulation.sidecars import TYPE_SETS
 
@@ -50,7 +50,7 @@ ARGUMENTS_BYTES = 1000
 
 
 @define(eq=False)
-class Running:
+class ActiveFault:
     """A fault that has begun. `effects`: how often it changed something."""
 
     fault: Fault
@@ -65,8 +65,8 @@ class Faults:
     """Each kind of fault is a method of this class, which returns how to end the fault, if that has to be done."""
 
     world: World
-    begun: list[Running] = field(init=False, factory=list)
-    _cuts: dict[Running, frozenset[Pair]] = field(init=False, factory=dict)
+    begun: list[ActiveFault] = field(init=False, factory=list)
+    _cuts: dict[ActiveFault, frozenset[Pair]] = field(init=False, factory=dict)
     _tasks: set[asyncio.Task[None]] = field(init=False, factory=set)
     _replica_lost: bool = field(init=False, default=False)
     """Whether a replica, or its disk, was lost already: the log bears the loss of a minority."""
@@ -80,7 +80,7 @@ class Faults:
     def _begin(self, fault: Fault) -> None:
         if self.world.over:
             return
-        running = Running(fault)
+        running = ActiveFault(fault)
         self.begun.append(running)
         self.world.recorder.note("fault", what=fault.kind, target=fault.target, other=fault.other, for_ms=fault.for_ms)
         self.world.meter.begin(fault)
@@ -93,7 +93,7 @@ class Faults:
             running.undo = begun
             self.world.loop.call_later(fault.for_ms / 1000, self._end, running)
 
-    def _end(self, running: Running) -> None:
+    def _end(self, running: ActiveFault) -> None:
         undo, running.undo = running.undo, None
         if undo is not None and not self.world.over:
             self.world.recorder.note("healed_fault", what=running.fault.kind)
@@ -114,22 +114,22 @@ class Faults:
 
     # -- whom a fault concerns -----------------------------------------------------------------------------------------
 
-    def _replica(self, fault: Fault) -> ReplicaProcess:
+    def _pick_replica(self, fault: Fault) -> ReplicaProcess:
         names = self.world.replica_names
         return self.world.replicas[names[fault.target % len(names)]]
 
-    def _leader(self, running: Running) -> ReplicaProcess:
+    def _pick_leader(self, running: ActiveFault) -> ReplicaProcess:
         leader = self.world.leader()
         running.no_leader = leader is None
-        return leader or self._replica(running.fault)
+        return leader or self._pick_replica(running.fault)
 
-    def _host(self, fault: Fault) -> HostProcess | None:
+    def _pick_host(self, fault: Fault) -> HostProcess | None:
         hosts = [host for host in self.world.living_hosts() if not host.leaving]
         return hosts[fault.target % len(hosts)] if hosts else None
 
     # -- the network ---------------------------------------------------------------------------------------------------
 
-    def _cut(self, running: Running, pairs: Iterable[Pair]) -> Undo:
+    def _cut(self, running: ActiveFault, pairs: Iterable[Pair]) -> Undo:
         """Hold back what the first of each pair sends to the second."""
         network = self.world.network
         cut = frozenset((sender, receiver) for sender, receiver in pairs if sender != receiver)
@@ -149,67 +149,67 @@ class Faults:
 
         return heal
 
-    def _around(self, node: str, others: Iterable[str]) -> list[Pair]:
+    def _list_links(self, node: str, others: Iterable[str]) -> list[Pair]:
         return [pair for other in others for pair in ((node, other), (other, node))]
 
-    def _halves(self, fault: Fault) -> tuple[list[str], list[str]]:
+    def _pick_halves(self, fault: Fault) -> tuple[list[str], list[str]]:
         nodes = self.world.nodes()
         chosen = {node for at, node in enumerate(nodes) if fault.other >> (at % 16) & 1}
         return [node for node in nodes if node in chosen], [node for node in nodes if node not in chosen]
 
-    def isolate_replica(self, running: Running) -> Undo:
+    def isolate_replica(self, running: ActiveFault) -> Undo:
         """One replica is cut off from everybody."""
-        return self._cut(running, self._around(self._replica(running.fault).name, self.world.nodes()))
+        return self._cut(running, self._list_links(self._pick_replica(running.fault).name, self.world.nodes()))
 
-    def isolate_leader(self, running: Running) -> Undo:
+    def isolate_leader(self, running: ActiveFault) -> Undo:
         """The leader is cut off from everybody."""
-        return self._cut(running, self._around(self._leader(running).name, self.world.nodes()))
+        return self._cut(running, self._list_links(self._pick_leader(running).name, self.world.nodes()))
 
-    def cut_peers(self, running: Running) -> Undo:
+    def cut_peers(self, running: ActiveFault) -> Undo:
         """The leader is cut off from the other replicas, but hosts reach it."""
-        return self._cut(running, self._around(self._leader(running).name, self.world.replica_names))
+        return self._cut(running, self._list_links(self._pick_leader(running).name, self.world.replica_names))
 
-    def halves(self, running: Running) -> Undo:
+    def halves(self, running: ActiveFault) -> Undo:
         """Two halves of all processes do not reach each other."""
-        one, other = self._halves(running.fault)
-        return self._cut(running, [pair for node in one for pair in self._around(node, other)])
+        one, other = self._pick_halves(running.fault)
+        return self._cut(running, [pair for node in one for pair in self._list_links(node, other)])
 
-    def ring(self, running: Running) -> Undo:
+    def ring(self, running: ActiveFault) -> Undo:
         """Two replicas do not reach each other, though both reach the third."""
         names = self.world.replica_names
         first = running.fault.target % len(names)
-        return self._cut(running, self._around(names[first], [names[(first + 1) % len(names)]]))
+        return self._cut(running, self._list_links(names[first], [names[(first + 1) % len(names)]]))
 
-    def one_way(self, running: Running) -> Undo:
+    def one_way(self, running: ActiveFault) -> Undo:
         """Drop all messages from one half of the processes to the other."""
-        one, other = self._halves(running.fault)
+        one, other = self._pick_halves(running.fault)
         return self._cut(running, [(sender, receiver) for sender in one for receiver in other])
 
-    def deaf_leader(self, running: Running) -> Undo:
+    def deaf_leader(self, running: ActiveFault) -> Undo:
         """The leader hears nobody, but the others hear the leader."""
-        leader = self._leader(running).name
+        leader = self._pick_leader(running).name
         return self._cut(running, [(node, leader) for node in self.world.nodes()])
 
-    def cut_host(self, running: Running) -> Undo | None:
+    def cut_host(self, running: ActiveFault) -> Undo | None:
         """A host reaches no replica, but callers reach the host."""
-        host = self._host(running.fault)
-        return None if host is None else self._cut(running, self._around(host.node, self.world.replica_names))
+        host = self._pick_host(running.fault)
+        return None if host is None else self._cut(running, self._list_links(host.node, self.world.replica_names))
 
-    def one_replica(self, running: Running) -> Undo | None:
+    def one_replica(self, running: ActiveFault) -> Undo | None:
         """A host reaches one replica only."""
-        host, kept = self._host(running.fault), running.fault.other % self.world.plan.replicas
+        host, kept = self._pick_host(running.fault), running.fault.other % self.world.plan.replicas
         if host is None:
             return None
         others = [name for at, name in enumerate(self.world.replica_names) if at != kept]
-        return self._cut(running, self._around(host.node, others))
+        return self._cut(running, self._list_links(host.node, others))
 
-    def unreachable_host(self, running: Running) -> Undo | None:
+    def unreachable_host(self, running: ActiveFault) -> Undo | None:
         """Nobody but the replicas reaches a host."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         others = [node for node in self.world.nodes() if node not in self.world.replicas]
-        return None if host is None else self._cut(running, self._around(host.node, others))
+        return None if host is None else self._cut(running, self._list_links(host.node, others))
 
-    def slow_node(self, running: Running) -> Undo:
+    def slow_node(self, running: ActiveFault) -> Undo:
         """Messages of one node take long."""
         nodes, network = self.world.nodes(), self.world.network
         node = nodes[running.fault.target % len(nodes)]
@@ -223,25 +223,25 @@ class Faults:
 
         return mend
 
-    def reset_node(self, running: Running) -> None:
+    def reset_node(self, running: ActiveFault) -> None:
         """All connections of one node break."""
         nodes = self.world.nodes()
         self._reset(running, [nodes[running.fault.target % len(nodes)]])
 
-    def reset_all(self, running: Running) -> None:
+    def reset_all(self, running: ActiveFault) -> None:
         """All connections break."""
         self._reset(running, self.world.nodes())
 
-    def _reset(self, running: Running, nodes: Iterable[str]) -> None:
+    def _reset(self, running: ActiveFault, nodes: Iterable[str]) -> None:
         for node in nodes:
             for other in self.world.nodes():
                 running.effects += self.world.network.reset(node, other)
 
     # -- the store -----------------------------------------------------------------------------------------------------
 
-    def _fault_of_store(self, running: Running, **wrong: object) -> Undo | None:
+    def _inject_store_fault(self, running: ActiveFault, **wrong: object) -> Undo | None:
         """Something is wrong between the store and one host, or all hosts."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         nodes = list(self.world.store_faults) if running.fault.other % 2 else [host.node] if host is not None else []
         faults = [self.world.store_faults[node] for node in nodes if node in self.world.store_faults]
         before = sum(each.effects for each in faults)
@@ -257,25 +257,25 @@ class Faults:
 
         return mend
 
-    def slow_store(self, running: Running) -> Undo | None:
+    def slow_store(self, running: ActiveFault) -> Undo | None:
         """Accesses to the store take long, often longer than a drain."""
-        return self._fault_of_store(running, slow_ms=100 + running.fault.other % 900)
+        return self._inject_store_fault(running, slow_ms=100 + running.fault.other % 900)
 
-    def store_away(self, running: Running) -> Undo | None:
+    def store_away(self, running: ActiveFault) -> Undo | None:
         """The store does not answer."""
-        return self._fault_of_store(running, away=True)
+        return self._inject_store_fault(running, away=True)
 
-    def store_refuses(self, running: Running) -> Undo | None:
+    def store_rejects(self, running: ActiveFault) -> Undo | None:
         """The store answers every access with an error."""
-        return self._fault_of_store(running, refuses=True)
+        return self._inject_store_fault(running, rejects=True)
 
-    def store_loses_answers(self, running: Running) -> Undo | None:
+    def store_loses_replies(self, running: ActiveFault) -> Undo | None:
         """The store does what it is asked, and many answers are lost."""
-        return self._fault_of_store(running, loses_answers_percent=40)
+        return self._inject_store_fault(running, loses_replies_percent=40)
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
-    def _freeze(self, running: Running, process: Process | None) -> Undo | None:
+    def _freeze(self, running: ActiveFault, process: Process | None) -> Undo | None:
         if process is None or not process.alive or process.frozen:
             return None
         process.freeze()
@@ -287,21 +287,21 @@ class Faults:
 
         return thaw
 
-    def freeze_host(self, running: Running) -> Undo | None:
+    def freeze_host(self, running: ActiveFault) -> Undo | None:
         """A host's process stands still, for less or more than its lease."""
-        return self._freeze(running, self._host(running.fault))
+        return self._freeze(running, self._pick_host(running.fault))
 
-    def freeze_replica(self, running: Running) -> Undo | None:
+    def freeze_replica(self, running: ActiveFault) -> Undo | None:
         """A replica's process stands still."""
-        return self._freeze(running, self._replica(running.fault))
+        return self._freeze(running, self._pick_replica(running.fault))
 
-    def freeze_leader(self, running: Running) -> Undo | None:
+    def freeze_leader(self, running: ActiveFault) -> Undo | None:
         """The leader's process stands still."""
-        return self._freeze(running, self._leader(running))
+        return self._freeze(running, self._pick_leader(running))
 
-    def kill_host(self, running: Running) -> Undo | None:
+    def kill_host(self, running: ActiveFault) -> Undo | None:
         """A host dies; a new process takes its name and address later."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         if host is None:
             return None
         running.effects += 1
@@ -313,38 +313,38 @@ class Faults:
 
         return restart
 
-    def twin(self, running: Running) -> None:
+    def twin(self, running: ActiveFault) -> None:
         """A second process starts under the name of a host that still runs."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         if host is not None:
             running.effects += 1
-            self.world.saw(Goal.TWIN)
+            self.world.record_goal(Goal.TWIN)
             self.world.start_host(host.name, elsewhere=True)
 
-    def replace_host(self, running: Running) -> Undo | None:
+    def replace_host(self, running: ActiveFault) -> Undo | None:
         """A host is cut off from the replicas, and another process takes its name meanwhile."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         if host is None:
             return None
         self.world.start_host(host.name, elsewhere=True)
-        return self._cut(running, self._around(host.node, self.world.replica_names))
+        return self._cut(running, self._list_links(host.node, self.world.replica_names))
 
-    def _kill_replica(self, running: Running, process: ReplicaProcess) -> Undo | None:
+    def _kill_replica(self, running: ActiveFault, process: ReplicaProcess) -> Undo | None:
         if not process.alive:
             return None
         running.effects += 1
         self.world.kill_replica(process.name)
         return lambda: self.world.start_replica(process.name)
 
-    def kill_replica(self, running: Running) -> Undo | None:
+    def kill_replica(self, running: ActiveFault) -> Undo | None:
         """A replica dies and comes back."""
-        return self._kill_replica(running, self._replica(running.fault))
+        return self._kill_replica(running, self._pick_replica(running.fault))
 
-    def kill_leader(self, running: Running) -> Undo | None:
+    def kill_leader(self, running: ActiveFault) -> Undo | None:
         """The leader dies and comes back."""
-        return self._kill_replica(running, self._leader(running))
+        return self._kill_replica(running, self._pick_leader(running))
 
-    def kill_all(self, running: Running) -> Undo | None:
+    def kill_all(self, running: ActiveFault) -> Undo | None:
         """All replicas and all hosts die at once, and come back."""
         undone = [self._kill_replica(running, replica) for replica in self.world.replicas.values()]
         hosts = self.world.living_hosts()
@@ -361,18 +361,18 @@ class Faults:
 
         return restart
 
-    async def stop_replica(self, running: Running) -> None:
+    async def stop_replica(self, running: ActiveFault) -> None:
         """A replica stops in good order, and is started again."""
         leader = self.world.leader() if running.fault.other % 2 else None
-        await self._restart_replica(running, leader or self._replica(running.fault))
+        await self._restart_replica(running, leader or self._pick_replica(running.fault))
 
-    async def _restart_replica(self, running: Running, replica: ReplicaProcess) -> None:
+    async def _restart_replica(self, running: ActiveFault, replica: ReplicaProcess) -> None:
         if replica.alive and not replica.frozen and await self.world.stop_replica(replica.name):
             running.effects += 1
             await asyncio.sleep(running.fault.for_ms / 1000)
             self.world.start_replica(replica.name)
 
-    async def rolling_restart(self, running: Running) -> None:
+    async def rolling_restart(self, running: ActiveFault) -> None:
         """All replicas, or all hosts, are stopped in good order and started again, one after another."""
         if running.fault.other % 2:
             for replica in list(self.world.replicas.values()):
@@ -385,22 +385,22 @@ class Faults:
                 self.world.stop_host(host, for_good=False)
                 await asyncio.sleep(1)
 
-    def slow_disk(self, running: Running) -> Undo:
+    def slow_disk(self, running: ActiveFault) -> Undo:
         """A replica's disk takes long to sync."""
-        name = self._replica(running.fault).name
+        name = self._pick_replica(running.fault).name
         self.world.log_of(name).slow_down(name, SLOW_DISK_MS)
         running.effects += 1
         return lambda: self.world.log_of(name).slow_down(name, 0)
 
-    def elect(self, running: Running) -> None:
+    def elect(self, running: ActiveFault) -> None:
         """A replica stands for election at once."""
-        name = self._replica(running.fault).name
-        self.world.quiet.excuse(ELECTION)
+        name = self._pick_replica(running.fault).name
+        self.world.quiet.exempt(ELECTION)
         running.effects += self.world.log_of(name).elect(name)
 
-    def set_clock(self, running: Running) -> Undo | None:
+    def set_clock(self, running: ActiveFault) -> Undo | None:
         """The wall clock of a host jumps, by minutes, back or forth, and later it is right again."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         if host is None:
             return None
         running.effects += 1
@@ -413,67 +413,67 @@ class Faults:
 
     # -- sidecars ------------------------------------------------------------------------------------------------------
 
-    def _sidecar(self, fault: Fault) -> SidecarProcess | None:
+    def _pick_sidecar(self, fault: Fault) -> SidecarProcess | None:
         sidecars = self.world.sidecars.processes
         return sidecars[fault.target % len(sidecars)] if sidecars else None
 
-    def start_sidecar(self, running: Running) -> None:
+    def start_sidecar(self, running: ActiveFault) -> None:
         """A new sidecar."""
         running.effects += 1
         self.world.start_sidecar(f"s{self.world.plan.sidecars + len(self.begun)}")  # no other has this name
 
-    async def stop_sidecar(self, running: Running) -> None:
+    async def stop_sidecar(self, running: ActiveFault) -> None:
         """A sidecar stops in good order."""
-        sidecar = self._sidecar(running.fault)
+        sidecar = self._pick_sidecar(running.fault)
         if sidecar is not None and not sidecar.frozen:
             running.effects += 1
             self.world.sidecars.stop(sidecar)
             await asyncio.sleep(STOP_S)
             self.world.kill_sidecar(sidecar)
 
-    def kill_sidecar(self, running: Running) -> Undo | None:
+    def kill_sidecar(self, running: ActiveFault) -> Undo | None:
         """A sidecar dies and comes back."""
-        sidecar = self._sidecar(running.fault)
+        sidecar = self._pick_sidecar(running.fault)
         if sidecar is None:
             return None
         running.effects += 1
         self.world.kill_sidecar(sidecar)
         return lambda: self.world.start_sidecar(sidecar.name)
 
-    def freeze_sidecar(self, running: Running) -> Undo | None:
+    def freeze_sidecar(self, running: ActiveFault) -> Undo | None:
         """A sidecar stands still."""
-        return self._freeze(running, self._sidecar(running.fault))
+        return self._freeze(running, self._pick_sidecar(running.fault))
 
-    def change_types(self, running: Running) -> None:
+    def change_types(self, running: ActiveFault) -> None:
         """The application of a sidecar hosts other actor types."""
-        sidecar = self._sidecar(running.fault)
+        sidecar = self._pick_sidecar(running.fault)
         if sidecar is not None:
             types = TYPE_SETS[running.fault.other % len(TYPE_SETS)]
             running.effects += sidecar.sidecar.protocol.spec.actor_types != types
             self.world.sidecars.change_types(sidecar, types)
 
-    def reset_sidecar(self, running: Running) -> None:
+    def reset_sidecar(self, running: ActiveFault) -> None:
         """The streams of a sidecar break."""
-        sidecar = self._sidecar(running.fault)
+        sidecar = self._pick_sidecar(running.fault)
         if sidecar is not None:
             self._reset(running, [sidecar.name])
 
     # -- members -------------------------------------------------------------------------------------------------------
 
-    def join(self, running: Running) -> None:
+    def join(self, running: ActiveFault) -> None:
         """A new host joins."""
         if len(self.world.hosts) < self.world.plan.hosts + 3:
             running.effects += 1
             self.world.start_host(f"n{len(self.world.lives)}")
 
-    def leave(self, running: Running) -> None:
+    def leave(self, running: ActiveFault) -> None:
         """A host leaves in good order."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         if host is not None and host.waits_for_signals and not host.frozen and len(self.world.hosts) > 2:
             running.effects += 1
             self.world.stop_host(host)
 
-    def storm(self, running: Running) -> None:
+    def storm(self, running: ActiveFault) -> None:
         """Hosts come and die at once."""
         random = Random(running.fault.other)
         for host in list(self.world.hosts.values()):
@@ -484,9 +484,9 @@ class Faults:
         for _ in range(random.randrange(2, 4)):
             self.join(running)
 
-    async def mark(self, running: Running) -> None:
+    async def mark(self, running: ActiveFault) -> None:
         """An operator cordons, drains or weighs a host, and takes that back later."""
-        host, other = self._host(running.fault), running.fault.other
+        host, other = self._pick_host(running.fault), running.fault.other
         if host is None:
             return
         what, value = (("cordoned", 1), ("draining", 1), ("weight", WEIGHT_DEFAULT + 1 + other % 200))[other % 3]
@@ -495,30 +495,30 @@ class Faults:
         await asyncio.sleep(running.fault.for_ms / 1000)
         await operator.mark(host.name, what, 0)
 
-    async def lie(self, running: Running) -> None:
+    async def lie(self, running: ActiveFault) -> None:
         """A process that is no member keeps saying that a host which serves has left."""
-        host, world, random = self._host(running.fault), self.world, Random(running.fault.other)
+        host, world, random = self._pick_host(running.fault), self.world, Random(running.fault.other)
         until_s = world.loop.time() + running.fault.for_ms / 1000
         while host is not None and host.incarnation and world.loop.time() < until_s:
             namespace = world.namespace()
             version = 0 if namespace is None else namespace.version.wire
             victim = Victim(world.plan.namespace, world.plan.policy.value, host.name, host.incarnation, version)
             address = random.choice(world.cluster.split(","))
-            channel = world.network.wire("liar").dial(address, message_bytes=1 << 22)
+            channel = world.network.transport("liar").dial(address, message_bytes=1 << 22)
             with suppress(StatusError, TimeoutError):
                 async with asyncio.timeout(LIE_S):
-                    ended = await lie(channel, victim, random.choice(["liar", host.name]))
+                    ended = await impersonate(channel, victim, random.choice(["liar", host.name]))
                 running.effects += ended.startswith("PERMISSION_DENIED")
             await channel.close()
             await asyncio.sleep(0.2)
 
-    async def remove(self, running: Running) -> None:
+    async def remove(self, running: ActiveFault) -> None:
         """An operator removes a host that lives, which joins again."""
-        host = self._host(running.fault)
+        host = self._pick_host(running.fault)
         if host is not None and await change(self.world, "RemoveHost", host=host.name):
             running.effects += 1
 
-    async def restore_backup(self, running: Running) -> None:
+    async def restore_backup(self, running: ActiveFault) -> None:
         """All replicas lose their disks. Operators restore a backup into new ones, while the hosts keep dialling."""
         world = self.world
         content = None if world.store_taken or self._replica_lost else await back_up(world)
@@ -529,32 +529,34 @@ class Faults:
         world.lose_cluster()
         running.effects += await restore(world, content)
 
-    async def large_call(self, running: Running) -> None:
+    async def large_call(self, running: ActiveFault) -> None:
         """A router sends a call of the largest size, or of a larger one, which its client has to refuse."""
         world, fault = self.world, running.fault
         router = world.routers[fault.target % len(world.routers)]
         caller = Caller(world, router.router.client, world.random(f"large call {world.now_ns()}"))
         too_large = fault.other % 2 == 1
         padding = PAYLOAD_BYTES_MAX + (1 if too_large else -ARGUMENTS_BYTES)
-        called = await world.done_in(router, caller.append(str(fault.target % world.plan.actors), padding=padding))
+        called = await world.run_until_done(
+            router, caller.append(str(fault.target % world.plan.actors), padding=padding)
+        )
         if called is None:
             return
         running.effects += called.result() is (Outcome.FAIL if too_large else Outcome.OK)
         if too_large and called.result() is not Outcome.FAIL:
-            world.violate("DefiniteOrUnknown", f"a call that is too large has the outcome {called.result()}")
+            world.report_violation("DefiniteOrUnknown", f"a call that is too large has the outcome {called.result()}")
 
-    async def other_namespace(self, running: Running) -> None:
+    async def other_namespace(self, running: ActiveFault) -> None:
         """A host of another namespace joins for a while: the leader renews its lease with those of the others."""
         world = self.world
         process = Process(f"other{len(world.others)}")
         world.others.append(process)
-        visit = await world.done_in(process, self._visit(process, running.fault.for_ms))
+        visit = await world.run_until_done(process, self._visit(process, running.fault.for_ms))
         running.effects += visit is not None and visit.result()
 
     async def _visit(self, process: Process, for_ms: int) -> bool:
         """The program of a host of another namespace. Returns whether it has joined."""
         world, node = self.world, process.name
-        system = System(world.network.wire(node), world.loop, world.random(node), process_id=int)
+        system = System(world.network.transport(node), world.loop, world.random(node), process_id=int)
         host = Host(
             listen=f"{node}:7301",
             cluster=world.cluster,
@@ -570,7 +572,7 @@ class Faults:
             return False
         return True
 
-    async def move_cluster(self, running: Running) -> None:
+    async def move_cluster(self, running: ActiveFault) -> None:
         """An operator moves the cluster into another group of replicas. The former ones run until the end."""
         world = self.world
         if self._replica_lost or world.store_taken or world.plan.sidecars or not isinstance(world.log, SharedLog):
@@ -580,7 +582,7 @@ class Faults:
         await move(world, former, world.start_new_group())
         running.effects += 1
 
-    async def lose_store(self, running: Running) -> None:
+    async def lose_store(self, running: ActiveFault) -> None:
         """Another placement cluster takes the state store for a while. Then an operator gives the store back."""
         world = self.world
         if world.plan.policy is Policy.EXCLUSIVE and not world.store_taken and not self._replica_lost:
@@ -590,9 +592,9 @@ class Faults:
 
     # -- what never comes right ----------------------------------------------------------------------------------------
 
-    def lose_replica(self, running: Running) -> None:
+    def lose_replica(self, running: ActiveFault) -> None:
         """A replica dies or is cut off, and never comes back. The others are a majority."""
-        replica, world = self._replica(running.fault), self.world
+        replica, world = self._pick_replica(running.fault), self.world
         if self._replica_lost:
             return
         self._replica_lost = True
@@ -601,11 +603,11 @@ class Faults:
         if running.fault.other % 2 or world.plan.sidecars:  # Dapr's sidecars never leave a replica that is only silent
             world.kill_replica(replica.name)
         else:
-            self._cut(running, self._around(replica.name, world.nodes()))
+            self._cut(running, self._list_links(replica.name, world.nodes()))
 
-    def lose_host(self, running: Running) -> None:
+    def lose_host(self, running: ActiveFault) -> None:
         """A host hangs, or is cut off from all replicas, and never comes back."""
-        host, world = self._host(running.fault), self.world
+        host, world = self._pick_host(running.fault), self.world
         if host is None or len(world.living_hosts()) < 3 or world.hosts.keys() <= {host.name}:  # the others leave
             return
         running.effects += 1
@@ -615,11 +617,11 @@ class Faults:
         if running.fault.other % 2 and not host.frozen:  # the end of another fault would thaw it
             host.freeze()
         else:
-            self._cut(running, self._around(host.node, world.replica_names))
+            self._cut(running, self._list_links(host.node, world.replica_names))
 
-    def lose_link(self, running: Running) -> None:
+    def lose_link(self, running: ActiveFault) -> None:
         """One replica never hears a host again, or is never heard by the host."""
-        host, replica = self._host(running.fault), self._replica(running.fault).name
+        host, replica = self._pick_host(running.fault), self._pick_replica(running.fault).name
         if host is not None:
             running.effects += 1
             self.world.short_of_a_link.add(host.name)

@@ -7,9 +7,9 @@ from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
 from callboard.core.hosts.connection import ConnectionEffect
-from callboard.core.hosts.host import NativeHost
-from callboard.core.hosts.host_events import Ended, EndReason, Granted, NotAdmitted, Right, TableInstalled
-from callboard.core.hosts.messages import Held, SlotRun
+from callboard.core.hosts.host import HostProtocol
+from callboard.core.hosts.host_events import Ended, EndReason, Granted, HeldGrant, NotAdmitted, TableInstalled
+from callboard.core.hosts.messages import HeldSpan, SlotRun
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.host import Host
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class SimulatedHost(Host):
-    """Checks each answer that the host's state machine gives to the runtime of actors: `TurnsInsideRights`,
+    """Checks each answer that the host's state machine gives to the runtime of actors: `TurnsInsideGrants`,
     `DrainIsGiven`, and `DuplicateWindow` for hosts that are cut off."""
 
     process: HostProcess
@@ -39,39 +39,39 @@ class SimulatedHost(Host):
 
     # -- what the cluster tells the host -------------------------------------------------------------------------------
 
-    def carry_out(self, effect: ConnectionEffect) -> None:
+    def apply_effect(self, effect: ConnectionEffect) -> None:
         """Record what the host's protocol decides about tables and slots, and carry it out."""
         if isinstance(effect, Granted):
-            self._granted(effect)
-        super().carry_out(effect)
+            self._on_granted(effect)
+        super().apply_effect(effect)
         if isinstance(effect, TableInstalled):
-            self._installs()
+            self._record_table()
         elif isinstance(effect, Ended):
-            self._loses(effect)
+            self._on_grant_ended(effect)
 
-    def _installs(self) -> None:
+    def _record_table(self) -> None:
         if self.view is not None:
             incarnation, version = self.process.incarnation, self.view.version
             before = self._installed[1] if self._installed[0] == incarnation else 0
             if self._installed[0] not in {0, incarnation}:
-                self.process.world.saw(Goal.REJOINED)
+                self.process.world.record_goal(Goal.REJOINED)
             if before and version > before + 1:
-                self.process.world.saw(Goal.TABLE_GAP)
+                self.process.world.record_goal(Goal.TABLE_GAP)
             self.process.world.check_table(self.name, before, self.view)
             self._installed = incarnation, version
 
-    def _granted(self, effect: Granted) -> None:
+    def _on_granted(self, effect: Granted) -> None:
         for span in effect.spans:
-            self._held.update(dict.fromkeys(_places(span), span.fence))
+            self._held.update(dict.fromkeys(_list_slots(span), span.fence))
             slots = {"actor_type": span.actor_type, "first": span.first, "count": span.count}
             self.process.note("granted", **slots, since=span.since, fence=span.fence)
         call_outside(self.process.world.check_grant, self.process, effect)
 
-    def _loses(self, effect: Ended) -> None:
+    def _on_grant_ended(self, effect: Ended) -> None:
         if effect.reason is EndReason.LEASE:
-            self.process.world.saw(Goal.LEASE_OVER if self.policy is Policy.EXCLUSIVE else Goal.ISOLATED)
+            self.process.world.record_goal(Goal.LEASE_OVER if self.policy is Policy.EXCLUSIVE else Goal.ISOLATED)
         for span in effect.spans:
-            for place in _places(span):
+            for place in _list_slots(span):
                 self._held.pop(place, None)
             slots = {"actor_type": span.actor_type, "first": span.first, "count": span.count}
             self.process.note("ended", **slots, reason=effect.reason.value)
@@ -83,64 +83,64 @@ class SimulatedHost(Host):
         """Checks what the state machine answers."""
         return self
 
-    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> Right | NotAdmitted:
-        """See `NativeHost`."""
+    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> HeldGrant | NotAdmitted:
+        """See `HostProtocol`."""
         protocol = self.runner.protocol
         admitted = protocol.admit(actor_type, slot, now_ms, actor_id)
         if admitted is NotAdmitted.NOT_GRANTED:
-            self.process.world.saw(Goal.EARLY_CALL)
+            self.process.world.record_goal(Goal.EARLY_CALL)
         elif admitted is NotAdmitted.NOT_OWNER:
-            self.process.world.saw(Goal.LATE_CALL)
-        elif isinstance(admitted, Right):
+            self.process.world.record_goal(Goal.LATE_CALL)
+        elif isinstance(admitted, HeldGrant):
             assert protocol.view is not None
             table = protocol.view.tables[actor_type]
             if (table.owners[slot], table.since[slot]) != (protocol.incarnation, admitted.since):
-                self._violate(
-                    "TurnsInsideRights", f"admits a turn of {actor_type}/{slot}, which its table gives to others"
+                self._report_violation(
+                    "TurnsInsideGrants", f"admits a turn of {actor_type}/{slot}, which its table gives to others"
                 )
             times = protocol.settings
             self._check_lease(protocol, now_ms + times.drain_ms + times.margin_ms, "DrainIsGiven")
             call_outside(self.process.world.check_admission, self.process, actor_type, slot, actor_id)
         return admitted
 
-    def gate_open(self, right: Right, now_ms: int) -> bool:
-        """See `NativeHost`."""
+    def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:
+        """See `HostProtocol`."""
         protocol = self.runner.protocol
-        if not protocol.gate_open(right, now_ms):
-            self.process.world.saw(Goal.GATE_SHUT)
+        if not protocol.passes_lease_check(grant, now_ms):
+            self.process.world.record_goal(Goal.LEASE_CHECK_FAILED)
             return False
-        if self._held.get((right.actor_type, right.slot)) != right.fence and not protocol.retains(right):
-            self._violate("TurnsInsideRights", f"lets an effect pass under a right that has ended: {right}")
-        self._check_lease(protocol, now_ms, "TurnsInsideRights")
+        if self._held.get((grant.actor_type, grant.slot)) != grant.fence and not protocol.retains(grant):
+            self._report_violation("TurnsInsideGrants", f"lets an effect pass under a right that has ended: {grant}")
+        self._check_lease(protocol, now_ms, "TurnsInsideGrants")
         return True
 
-    def admits_within(self, right: Right, now_ms: int) -> bool:
-        """See `NativeHost`."""
-        return self.runner.protocol.admits_within(right, now_ms)
+    def admits_within(self, grant: HeldGrant, now_ms: int) -> bool:
+        """See `HostProtocol`."""
+        return self.runner.protocol.admits_within(grant, now_ms)
 
     def retained_by(self, actor_type: str, slot: int, actor_id: str) -> HostEntry | None:
-        """See `NativeHost`."""
+        """See `HostProtocol`."""
         return self.runner.protocol.retained_by(actor_type, slot, actor_id)
 
     def lease_remaining_ms(self, now_ms: int) -> int | None:
-        """See `NativeHost`."""
+        """See `HostProtocol`."""
         return self.runner.protocol.lease_remaining_ms(now_ms)
 
-    def _check_lease(self, protocol: NativeHost, until_ms: int, name: str) -> None:
+    def _check_lease(self, protocol: HostProtocol, until_ms: int, name: str) -> None:
         """The host may act up to this time of its clock, because a replica answered a renewal that is new enough."""
         times, base_ms = protocol.settings, protocol._base_ms  # noqa: SLF001 - what no application needs to know
         limit_ms = times.lease_ms if self.policy is Policy.EXCLUSIVE else times.max_isolation_ms
         if limit_ms and (base_ms is None or until_ms >= base_ms + limit_ms):
             text = f"acts up to {until_ms} ms, {limit_ms} ms or more after the last renewal that was answered"
-            self._violate(name if self.policy is Policy.EXCLUSIVE else "DuplicateWindow", text)
+            self._report_violation(name if self.policy is Policy.EXCLUSIVE else "DuplicateWindow", text)
         elif base_ms is not None and self.policy is Policy.EXCLUSIVE:
             call_outside(self.process.world.check_lease, self.process, base_ms)
 
-    def _violate(self, name: str, text: str) -> None:
-        self.process.world.violate(name, f"{self.name} {text}")
+    def _report_violation(self, name: str, text: str) -> None:
+        self.process.world.report_violation(name, f"{self.name} {text}")
 
 
-def _places(span: Held | SlotRun) -> list[tuple[str, int]]:
+def _list_slots(span: HeldSpan | SlotRun) -> list[tuple[str, int]]:
     return [(span.actor_type, slot) for slot in range(span.first, span.first + span.count)]
 
 
@@ -166,7 +166,7 @@ class HostProcess(Process):
         return self.world.recorder
 
     @property
-    def protocol(self) -> NativeHost | None:
+    def protocol(self) -> HostProtocol | None:
         """The state machine that decides what the host may do; None before the host begins to join."""
         host = getattr(self, "host", None)
         return None if host is None or not host.membership.has_started else host.runner.protocol
@@ -191,28 +191,28 @@ class HostProcess(Process):
             kind, namespace=self.host.namespace, host=self.host.name, incarnation=self.incarnation, **fields
         )
 
-    def right_holds(self, right: Right) -> bool:
+    def grant_holds(self, grant: HeldGrant) -> bool:
         """Return whether effects of a turn under this right may leave the host now."""
-        return self.protocol is not None and self.protocol.gate_open(right, self.now_ms())
+        return self.protocol is not None and self.protocol.passes_lease_check(grant, self.now_ms())
 
     def holds(self, actor_type: str, slot: int) -> bool:
         """Return whether turns of this slot may have effects now."""
         if self.protocol is None:
             return False
-        right = self.protocol._rights.live.get(actor_type, {}).get(slot)  # noqa: SLF001 - what no application needs to know
-        return right is not None and self.right_holds(right)
+        grant = self.protocol._held_grants.live.get(actor_type, {}).get(slot)  # noqa: SLF001 - what no application needs to know
+        return grant is not None and self.grant_holds(grant)
 
     def retained(self, actor_type: str, slot: int) -> frozenset[str]:
         """Actors of a slot that this host has let go of, whose turns may still have effects."""
         if self.protocol is None or self.lease_is_over():
             return frozenset()
-        found = self.protocol._rights.retained.items()  # noqa: SLF001 - what no application needs to know
-        ids = (ids for right, ids in found if (right.actor_type, right.slot) == (actor_type, slot))
+        found = self.protocol._held_grants.retained.items()  # noqa: SLF001 - what no application needs to know
+        ids = (ids for grant, ids in found if (grant.actor_type, grant.slot) == (actor_type, slot))
         return frozenset().union(*ids)
 
     def may_serve(self) -> bool:
         """Return whether turns of any slot may have effects now."""
-        return self.protocol is not None and self.protocol._rights.any_live() and not self.lease_is_over()  # noqa: SLF001
+        return self.protocol is not None and self.protocol._held_grants.any_live() and not self.lease_is_over()  # noqa: SLF001
 
     def lease_is_over(self) -> bool:
         """Return whether the host is a member whose lease has run out."""

@@ -25,7 +25,7 @@ class Victim:
     version: int
 
 
-async def lie(channel: Channel, victim: Victim, name: str) -> str:
+async def impersonate(channel: Channel, victim: Victim, name: str) -> str:
     """Speak for the victim on a stream of a host `name`, which may be the victim's. Returns the status and text with
     which the leader ends the stream; a leader that believes the farewell does not end it.
 
@@ -48,7 +48,7 @@ async def lie(channel: Channel, victim: Victim, name: str) -> str:
     said = (
         host_pb2.HostMessage(renewal=renewal),
         host_pb2.HostMessage(table_request=host_pb2.TableRequest(incarnation=victim.incarnation)),
-        host_pb2.HostMessage(farewell=host_pb2.Farewell(incarnation=victim.incarnation)),
+        host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=victim.incarnation)),
     )
     call = channel.stream(HOST_STREAM)
     try:

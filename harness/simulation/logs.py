@@ -23,22 +23,22 @@ class _Handler(logging.Handler):
         self.setFormatter(logging.Formatter("%(message)s"))
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._listener(_process(), record.levelname.lower(), self.format(record))
+        self._listener(_get_process_name(), record.levelname.lower(), self.format(record))
 
 
-def _process() -> str:
+def _get_process_name() -> str:
     process = current_process()
     return "the simulator" if process is None else process.name
 
 
 @contextmanager
-def captured(listener: Listener, *, everything: bool) -> Iterator[None]:
+def capture_logs(listener: Listener, *, everything: bool) -> Iterator[None]:
     """Send the logs of all processes to the listener meanwhile. `everything`: also lines below WARNING."""
 
     def take(_logger: Any, level: str, entry: structlog.typing.EventDict) -> structlog.typing.EventDict:
         event, traceback = entry.pop("event"), entry.pop("exception", "")
         fields = " ".join(f"{name}={value!r}" for name, value in entry.items())
-        listener(_process(), level, f"{event} {fields}\n{traceback}".rstrip())
+        listener(_get_process_name(), level, f"{event} {fields}\n{traceback}".rstrip())
         raise structlog.DropEvent
 
     before = structlog.get_config()

@@ -32,7 +32,7 @@ WEIGHED = ("ghost-1", "ghost-2")
 
 async def ask(world: World, replica: str, method: str, request: Any, *, timeout_ms: int = 3000) -> bytes:
     """Send one request to one replica. Raises StatusError."""
-    channel = world.network.wire(OPERATOR).dial(replica, message_bytes=1 << 22)
+    channel = world.network.transport(OPERATOR).dial(replica, message_bytes=1 << 22)
     try:
         return await channel.unary(
             f"/callboard.admin.v1.Admin/{method}", request.SerializeToString(), timeout_ms=timeout_ms
@@ -52,14 +52,14 @@ async def change(world: World, method: str, **fields: Any) -> bool | None:
         kind = getattr(admin_pb2, f"{method}Request")
         request = kind(namespace=world.plan.namespace, request_id=request_id, **fields)
         try:
-            answer = await ask(world, next(addresses), method, request)
+            reply = await ask(world, next(addresses), method, request)
         except StatusError as error:
             may_be_done |= error.sent and NOTHING_CHANGED not in error.text and ONLY_THE_LEADER not in error.text
             if not may_be_done:
                 world.unchanged.append(request_id)
             await asyncio.sleep(0.1)
         else:
-            return bool(admin_pb2.ChangeReply.FromString(answer).changed)
+            return bool(admin_pb2.ChangeReply.FromString(reply).changed)
     return None
 
 
@@ -90,8 +90,8 @@ async def move(world: World, former: str, new: str) -> None:
     while not group:
         for replica in new.split(","):
             with suppress(StatusError):
-                answer = await ask(world, replica, "Status", admin_pb2.StatusRequest(linearizable=True))
-                group = group or admin_pb2.StatusReply.FromString(answer).successor_name
+                reply = await ask(world, replica, "Status", admin_pb2.StatusRequest(linearizable=True))
+                group = group or admin_pb2.StatusReply.FromString(reply).successor_name
         await asyncio.sleep(0.2)
     request = admin_pb2.BackupRequest(successor=group, successor_addresses=new.split(","))
     while not content:
@@ -102,16 +102,16 @@ async def move(world: World, former: str, new: str) -> None:
 
 
 async def _stream(world: World, replica: str, method: str, request: Any) -> list[bytes]:
-    channel = world.network.wire(OPERATOR).dial(replica, message_bytes=1 << 22)
+    channel = world.network.transport(OPERATOR).dial(replica, message_bytes=1 << 22)
     call = channel.stream(f"/callboard.admin.v1.Admin/{method}")
     try:
         async with asyncio.timeout(STREAM_S):
             await call.write(request.SerializeToString())
             await call.end_writing()
-            answers = []
-            while (answer := await call.read()) is not None:
-                answers.append(answer)
-            return answers
+            replies = []
+            while (reply := await call.read()) is not None:
+                replies.append(reply)
+            return replies
     finally:
         call.close()
         await channel.close()
@@ -127,7 +127,7 @@ class Operator:
     _process: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._process = self.world.recorder.process()
+        self._process = self.world.recorder.new_process()
 
     async def work(self) -> None:
         """Write and read until no more calls are wanted."""
@@ -150,7 +150,7 @@ class Operator:
         number = recorder.invoke(self._process, "write", self.world.mark_key(host, what), value or None)
         if await change(self.world, "MarkHost", host=host, **{what: value}) is None:
             recorder.complete(number, Outcome.INFO)
-            self._process = recorder.process()
+            self._process = recorder.new_process()
             return False
         recorder.complete(number, Outcome.OK)
         return True
@@ -162,11 +162,11 @@ class Operator:
         request = admin_pb2.ListMembersRequest(namespace=world.plan.namespace, linearizable=True)
         number = recorder.invoke(self._process, "read", key)
         try:
-            answer = await ask(world, self.random.choice(world.cluster.split(",")), "ListMembers", request)
+            response = await ask(world, self.random.choice(world.cluster.split(",")), "ListMembers", request)
         except StatusError as error:
             recorder.complete(number, Outcome.FAIL, error=str(error))
             return False
-        reply = admin_pb2.ListMembersReply.FromString(answer)
+        reply = admin_pb2.ListMembersReply.FromString(response)
         listed = {each.name: each for each in (*reply.members, *reply.marked)}.get(host, admin_pb2.Member())
         value = int(getattr(listed, what))
         # Members without a marked weight are listed with their own, the default. Other hosts have no incarnation.
@@ -176,7 +176,7 @@ class Operator:
 
     async def read_all(self) -> None:
         """Read each mark that any operator has written since the last restore."""
-        for key in self.world.recorder.history().by_key(["write"]):
+        for key in self.world.recorder.history().group_by_key(["write"]):
             for _ in range(ATTEMPTS if key.startswith(f"mark/{self.world.restores}/") else 0):
                 if await self.read(key):
                     break
@@ -185,12 +185,12 @@ class Operator:
         world = self.world
         request = admin_pb2.LookupRequest(namespace=world.plan.namespace, actor_type=actor_type, actor_id=actor_id)
         try:
-            answer = await ask(world, self.random.choice(world.cluster.split(",")), "Lookup", request)
+            response = await ask(world, self.random.choice(world.cluster.split(",")), "Lookup", request)
         except StatusError:
             return
-        reply = admin_pb2.LookupReply.FromString(answer)
-        view = world.book.views[world.plan.namespace, reply.version]
+        reply = admin_pb2.LookupReply.FromString(response)
+        view = world.checker.views[world.plan.namespace, reply.version]
         owner = view.tables[actor_type].owners[slot_of(actor_type, actor_id, view.slot_bits)]
         if reply.incarnation != owner:
             names = f"a replica names {reply.incarnation}, and version {reply.version} of the table {owner}"
-            world.violate("OwnerAgreement", f"{names} as owner of {actor_type}/{actor_id}")
+            world.report_violation("OwnerAgreement", f"{names} as owner of {actor_type}/{actor_id}")

@@ -37,7 +37,7 @@ TIMEOUTS = frozenset({"_on_timeout", "_release_waiter"})
 class Perturbation(StrEnum):
     """What the simulator does beside faults. The docstring of each says when it counts as having had an effect."""
 
-    WIRE = "a read or write on the wire returns late"
+    TRANSPORT = "a read or write on the wire returns late"
     STORE = "an access to the store returns late"
     LOG = "a proposal or confirmed read returns late"
     """These three: an access of the same process to any seam ended meanwhile."""
@@ -83,7 +83,7 @@ class Perturbations:
     _accesses: Counter[Process | None] = field(init=False, factory=Counter)
     """How many accesses to seams have ended in each process."""
 
-    def happens(self, percent: float) -> bool:
+    def roll(self, percent: float) -> bool:
         """Draw whether something happens."""
         return percent > 0 and 100 * self.random.random() < percent
 
@@ -92,7 +92,7 @@ class Perturbations:
         self.made[perturbation] += 1
         self.effective[perturbation] += had_effect
 
-    async def slowly(self, seam: Perturbation, access: Awaitable[Result]) -> Result:
+    async def maybe_delay(self, seam: Perturbation, access: Awaitable[Result]) -> Result:
         """Await an access to a seam. Now and then its result or error comes some iterations of the loop later."""
         try:
             result = await access
@@ -104,9 +104,9 @@ class Perturbations:
 
     async def _pause(self, seam: Perturbation) -> None:
         process = current_process()
-        if self.delay_ms and self.happens(PAUSED_PERCENT):
+        if self.delay_ms and self.roll(PAUSED_PERCENT):
             before = self._accesses[process]
-            if self.happens(DELAYED_PERCENT):
+            if self.roll(DELAYED_PERCENT):
                 await asyncio.sleep(self.random.random() * self.delay_ms / 1000)
             for _ in range(self.random.randint(1, ITERATIONS_MAX)):
                 await asyncio.sleep(0)
@@ -133,9 +133,9 @@ class Perturbations:
     def draw_cancellation(self, turn: Turn | None) -> Callable[..., None] | None:
         """Draw whether to cancel the present caller, or else this turn. Returns the callback that does so."""
         call = _call.get()
-        if call is not None and not call.over and self.happens(self.cancel_percent):
+        if call is not None and not call.over and self.roll(self.cancel_percent):
             return partial(self._cancel_call, call)
-        if turn is not None and not turn.over and self.happens(self.cancel_percent):
+        if turn is not None and not turn.over and self.roll(self.cancel_percent):
             return partial(self._cancel_turn, turn)
         return None
 
@@ -179,11 +179,11 @@ class PerturbedLoop(VirtualLoop):
                 self.call_soon(cancel)
         return super().create_task(coro, **options)
 
-    def _pass_time(self) -> None:
+    def _advance_time(self) -> None:
         """Wake up late now and then, as a busy computer does: all timers that are due by then run in one iteration."""
         before_s, perturbations = self._now_s, self.perturbations
-        super()._pass_time()
-        if self._now_s == before_s or not perturbations.delay_ms or not perturbations.happens(LATE_WAKE_UP_PERCENT):
+        super()._advance_time()
+        if self._now_s == before_s or not perturbations.delay_ms or not perturbations.roll(LATE_WAKE_UP_PERCENT):
             return
         self._now_s += perturbations.random.random() * perturbations.delay_ms / 2000
         due, places = set[tuple[Process | None, float]](), [0]

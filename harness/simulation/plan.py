@@ -29,7 +29,7 @@ class Fault:
     for_ms: int = 0
 
 
-def _in_order(faults: Iterable[Fault]) -> tuple[Fault, ...]:
+def _sort_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     return tuple(sorted(faults, key=lambda fault: fault.at_ms))
 
 
@@ -46,7 +46,7 @@ class Plan:
     """Everything that is not drawn while the run goes on."""
 
     seed: int
-    faults: tuple[Fault, ...] = field(default=(), converter=_in_order)
+    faults: tuple[Fault, ...] = field(default=(), converter=_sort_faults)
     duration_ms: int = 15_000
     """Of the part with faults."""
     replicas: int = 3
@@ -83,7 +83,7 @@ QUICK = HandoffSettings(
 SLOPPY_CLOCKS = HandoffSettings(
     lease_ms=2000, drain_ms=300, margin_ms=200, tick_ms=200, rate_error_ppm=100_000, failure_timeout_ms=3000
 )
-PATIENT = HandoffSettings(
+LONG_TIMEOUTS = HandoffSettings(
     lease_ms=1500, drain_ms=300, margin_ms=150, tick_ms=150, rate_error_ppm=20_000, failure_timeout_ms=5000
 )
 """Leases run out long before a host is removed."""
@@ -108,8 +108,8 @@ KINDS: Kinds = {
     "reset_all": (2, 0, 0),
     "slow_store": (4, 500, 5000),
     "store_away": (2, 200, 4000),
-    "store_refuses": (2, 200, 4000),
-    "store_loses_answers": (3, 200, 4000),
+    "store_rejects": (2, 200, 4000),
+    "store_loses_replies": (3, 200, 4000),
     "freeze_host": (6, 100, 6000),
     "freeze_replica": (3, 100, 6000),
     "freeze_leader": (3, 100, 6000),
@@ -177,7 +177,7 @@ THEMES: dict[str, tuple[str, ...]] = {
     "members": ("join", "leave", "storm", "mark", "remove", "kill_host", "twin", "replace_host", "rolling_restart"),
     "sidecars": (*SIDECAR_KINDS, "elect", "kill_leader", "slow_node"),
     "planned": (),
-    "stores": ("slow_store", "store_away", "store_refuses", "store_loses_answers", "freeze_host", "join", "leave"),
+    "stores": ("slow_store", "store_away", "store_rejects", "store_loses_replies", "freeze_host", "join", "leave"),
 }  # fmt: skip
 """What a seed is about: these kinds are drawn more often there."""
 
@@ -185,7 +185,7 @@ THEMES: dict[str, tuple[str, ...]] = {
 def draw(seed: int, *, embedded: bool = False) -> Plan:
     """The plan of a seed. `embedded`: for replicas with the embedded engine; of the others each fifth is quiet."""
     if not embedded and seed % 5 == 0:
-        return _draw_quiet(seed)
+        return _generate_quiet(seed)
     plan = _draw(seed)
     if embedded:
         return _with_embedded_engine(plan)
@@ -195,14 +195,14 @@ def draw(seed: int, *, embedded: bool = False) -> Plan:
     return evolve(plan, faults=(*plan.faults, Fault(random.randrange(plan.duration_ms), "move_cluster")))
 
 
-def _draw_quiet(seed: int) -> Plan:
+def _generate_quiet(seed: int) -> Plan:
     random, duration_ms, kind = Random(f"quiet {seed}"), 10_000, list(QuietKind)[seed // 5 % 3]
     faults: list[Fault] = []
     if kind is QuietKind.ELECTIONS:
         between_ms = random.choice([800, 1500, 3000])
         faults = [Fault(at_ms, "elect", at_ms // between_ms) for at_ms in range(500, duration_ms, between_ms)]
     elif kind is QuietKind.MEMBERS:
-        faults = _changes_of_members(random, duration_ms)
+        faults = _generate_member_changes(random, duration_ms)
     return Plan(
         seed=seed,
         faults=faults,
@@ -210,7 +210,7 @@ def _draw_quiet(seed: int) -> Plan:
         hosts=random.randrange(4 if kind is QuietKind.MEMBERS else 2, 6),
         sidecars=0 if kind is QuietKind.ELECTIONS else random.choice([0, 2]),  # sidecars dial each new leader
         handoff=QUICK,
-        log=LogTimes(answers_lost_percent=0, lag_percent=0),
+        log=LogTimes(replies_lost_percent=0, lag_percent=0),
         actors=random.choice([3, 8, 20]),
         long_percent=0,
         delay_ms=2,
@@ -218,7 +218,7 @@ def _draw_quiet(seed: int) -> Plan:
     )
 
 
-def _changes_of_members(random: Random, duration_ms: int) -> list[Fault]:
+def _generate_member_changes(random: Random, duration_ms: int) -> list[Fault]:
     """Hosts join and get other weights, two at nearly the same time. Besides all hosts restart, or one leaves and one
     is drained: so some host can always take slots."""
 
@@ -236,17 +236,17 @@ def _changes_of_members(random: Random, duration_ms: int) -> list[Fault]:
 def _draw(seed: int) -> Plan:
     random = Random(f"plan {seed}")
     theme = random.choice(list(THEMES))
-    handoff = random.choices([QUICK, SLOPPY_CLOCKS, PATIENT, DEFAULT], [4, 2, 3, 1])[0]
+    handoff = random.choices([QUICK, SLOPPY_CLOCKS, LONG_TIMEOUTS, DEFAULT], [4, 2, 3, 1])[0]
     duration_ms = random.choice([8_000, 12_000, 16_000])
     sidecars = random.choice([2, 3, 4]) if theme == "sidecars" or random.random() < 0.2 else 0
-    kinds = _swarm(random, theme, KINDS | SIDECAR_KINDS if sidecars else KINDS)
+    kinds = _choose_swarm(random, theme, KINDS | SIDECAR_KINDS if sidecars else KINDS)
     if theme == "planned":
         kinds = PLANNED
     elif theme == "sidecars":  # rounds are short: faults meet in them only if there are many, and of few kinds
         kinds = {kind: kinds[kind] for kind in THEMES[theme]}
-    faults = draw_faults(random, kinds, (4, 24 if theme == "sidecars" else 12), duration_ms)
+    faults = generate_faults(random, kinds, (4, 24 if theme == "sidecars" else 12), duration_ms)
     if random.random() < 0.5:
-        faults = _together(random, faults, duration_ms)
+        faults = _cluster_faults(random, faults, duration_ms)
     busy = random.random() < 0.15
     policy = Policy.EVENTUAL if random.random() < 0.15 else Policy.EXCLUSIVE
     if policy is Policy.EVENTUAL and random.random() < 0.5:
@@ -264,7 +264,7 @@ def _draw(seed: int) -> Plan:
         clock_error_ppm=handoff.rate_error_ppm,
         log=LogTimes(
             check_quorum=random.random() < 0.6,
-            answers_lost_percent=random.choice([0, 1, 3]),
+            replies_lost_percent=random.choice([0, 1, 3]),
             snapshot_entries=random.choice([20, 60, 200]),
         ),
         callers=random.choice([2, 4]),
@@ -274,11 +274,11 @@ def _draw(seed: int) -> Plan:
         long_ms=random.choice([1, 2, 4]) * handoff.drain_ms + 150,
         resist_percent=random.choice([5, 15, 30]),
         delay_ms=random.choice([2, 2, 5, 20]),
-        cancel_percent=0 if only_planned(faults) else random.choice([1, 3, 10]),
+        cancel_percent=0 if are_all_planned(faults) else random.choice([1, 3, 10]),
     )
 
 
-def only_planned(faults: Iterable[Fault]) -> bool:
+def are_all_planned(faults: Iterable[Fault]) -> bool:
     """Return whether all of these are changes that operators plan, so that no call may fail."""
     return all(fault.kind in {*PLANNED, "move_cluster"} for fault in faults)
 
@@ -299,17 +299,17 @@ def _with_embedded_engine(plan: Plan) -> Plan:
     )
     faults = list(plan.faults)
     if random.random() < 0.5:  # nothing but elections and disks, and few others who cost time
-        kinds = {kind: KINDS[kind] for kind in THEMES["leaders"]} | _swarm(random, "anything", DISK_KINDS)
-        faults = draw_faults(random, kinds, (6, 20), plan.duration_ms)
+        kinds = {kind: KINDS[kind] for kind in THEMES["leaders"]} | _choose_swarm(random, "anything", DISK_KINDS)
+        faults = generate_faults(random, kinds, (6, 20), plan.duration_ms)
         plan = evolve(plan, hosts=2, callers=2, sidecars=0)
-    elif not only_planned(faults):
-        kinds = _swarm(random, "anything", DISK_KINDS)
-        faults += draw_faults(random, kinds, (1, 6), plan.duration_ms)
-    cancel_percent = 0 if only_planned(faults) else plan.cancel_percent
+    elif not are_all_planned(faults):
+        kinds = _choose_swarm(random, "anything", DISK_KINDS)
+        faults += generate_faults(random, kinds, (1, 6), plan.duration_ms)
+    cancel_percent = 0 if are_all_planned(faults) else plan.cancel_percent
     return evolve(plan, faults=faults, embedded=settings, cancel_percent=cancel_percent)
 
 
-def _swarm(random: Random, theme: str, kinds: Kinds) -> Kinds:
+def _choose_swarm(random: Random, theme: str, kinds: Kinds) -> Kinds:
     """Choose how often each kind of fault occurs: half of all seeds leave half of the kinds out, so that others come
     together (swarm testing), and the kinds of the theme come more often."""
     left_out = set(random.sample(sorted(kinds), len(kinds) // 2)) if random.random() < 0.5 else set()
@@ -322,19 +322,19 @@ def _swarm(random: Random, theme: str, kinds: Kinds) -> Kinds:
     return found
 
 
-def draw_faults(random: Random, kinds: Kinds, counts: tuple[int, int], duration_ms: int) -> list[Fault]:
+def generate_faults(random: Random, kinds: Kinds, counts: tuple[int, int], duration_ms: int) -> list[Fault]:
     """Draw faults that begin within `duration_ms` after the start: `counts[0]` or more, and fewer than `counts[1]`."""
-    return [_fault(random, kinds, duration_ms) for _ in range(random.randrange(*counts))]
+    return [_generate_fault(random, kinds, duration_ms) for _ in range(random.randrange(*counts))]
 
 
-def _fault(random: Random, kinds: Kinds, duration_ms: int) -> Fault:
+def _generate_fault(random: Random, kinds: Kinds, duration_ms: int) -> Fault:
     kind = random.choices(list(kinds), [weight for weight, _, _ in kinds.values()])[0]
     _, shortest, longest = kinds[kind]
     for_ms = random.randrange(shortest, longest) if longest > shortest else shortest
     return Fault(random.randrange(duration_ms), kind, random.randrange(1000), random.randrange(1 << 16), for_ms)
 
 
-def _together(random: Random, faults: list[Fault], duration_ms: int) -> list[Fault]:
+def _cluster_faults(random: Random, faults: list[Fault], duration_ms: int) -> list[Fault]:
     """The same faults around a few moments: what is rare is what comes together."""
     moments = [random.randrange(duration_ms - 1000) for _ in range(random.randrange(1, 4))]
     return [evolve(fault, at_ms=random.choice(moments) + random.randrange(1000)) for fault in faults]

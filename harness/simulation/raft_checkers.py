@@ -123,7 +123,7 @@ class Checkers:
     completeness: LeaderCompleteness = field(factory=LeaderCompleteness)
     views: dict[str, CoreView] = field(factory=dict)
 
-    def started(self, replica: str) -> None:
+    def on_started(self, replica: str) -> None:
         """A new incarnation of this replica."""
         self.views.pop(replica, None)
 

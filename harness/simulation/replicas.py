@@ -15,7 +15,7 @@ from callboard.testing.shared_log import SimulatedEngine
 PORT = 50005
 
 
-def replica_on(
+def make_replica(
     node: str, group: Iterable[str], system: System, build: Callable[[ReplicatedStateMachine], Engine], **settings: Any
 ) -> Replica:
     """Return a replica that has not started, without HTTP. `group`: the nodes of all replicas. `build`: makes its

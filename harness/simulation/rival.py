@@ -6,11 +6,11 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from callboard.host import Actor, Host, method
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process
-from harness.simulation.replicas import PORT, replica_on
+from harness.simulation.replicas import PORT, make_replica
 
 if TYPE_CHECKING:
     from harness.simulation.world import World
@@ -35,7 +35,7 @@ async def take_store(world: World, for_ms: int) -> None:
     world.others += replica, host
     try:
         for process, program in ((replica, _serve), (host, _use)):
-            started = await world.done_in(process, program(world))
+            started = await world.run_until_done(process, program(world))
             if started is None:
                 return
             started.result()
@@ -48,15 +48,17 @@ async def take_store(world: World, for_ms: int) -> None:
             world.network.fail(process.name)
 
 
-def _system(world: World, node: str) -> System:
-    return System(world.network.wire(node), world.loop, world.random(f"{node} {world.now_ns()}"), process_id=int)
+def _make_system(world: World, node: str) -> System:
+    return System(world.network.transport(node), world.loop, world.random(f"{node} {world.now_ns()}"), process_id=int)
 
 
 async def _serve(world: World) -> None:
     log = SharedLog(world.random("rival"), [REPLICA], lambda _sender, _receiver: True)
-    native = NativeSettings(slot_bits=world.plan.slot_bits, handoff=world.plan.handoff)
-    system = _system(world, REPLICA)
-    await replica_on(REPLICA, [REPLICA], system, lambda machine: log.engine(REPLICA, machine), native=native).start()
+    service_settings = HostServiceSettings(slot_bits=world.plan.slot_bits, handoff=world.plan.handoff)
+    system = _make_system(world, REPLICA)
+    await make_replica(
+        REPLICA, [REPLICA], system, lambda machine: log.build_engine(REPLICA, machine), host_service=service_settings
+    ).start()
 
 
 async def _use(world: World) -> None:
@@ -67,7 +69,7 @@ async def _use(world: World) -> None:
         name=HOST,
         namespace=world.plan.namespace,
         store=world.store,
-        system=_system(world, HOST),
+        system=_make_system(world, HOST),
     )
     await host.start()
     for number in range(world.plan.actors):

@@ -23,7 +23,7 @@ from callboard.core.dapr.events import (
     StreamOpened,
 )
 from callboard.server.dapr import runner as namespace_runner
-from harness.checkers.rounds import RoundBook
+from harness.checkers.rounds import RoundChecker
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.goals import Goal
 
@@ -37,7 +37,7 @@ class CheckedRounds:
     def __init__(self, violate: Callable[[str, str], None], saw: Callable[[Goal], None], *options: Any) -> None:
         settings: BarrierSettings = options[0]
         self._protocol = BarrierNamespace(*options)
-        self._book = RoundBook(settings, lambda situation: saw(Goal(situation)))
+        self._checker = RoundChecker(settings, lambda situation: saw(Goal(situation)))
         self._violate = violate
 
     def __getattr__(self, name: str) -> Any:
@@ -50,9 +50,9 @@ class CheckedRounds:
             effects = self._protocol.handle(event, now_ms)
             for effect in effects:
                 self._check(effect, now_ms)
-            self._book.look()
+            self._checker.check_progress()
             if isinstance(event, BarrierTick):
-                self._book.ticked(now_ms, 0)
+                self._checker.on_tick(now_ms, 0)
         except PropertyViolation as violation:
             self._violate(violation.name, violation.text)
             return []
@@ -61,30 +61,30 @@ class CheckedRounds:
     def _note(self, event: Event) -> None:
         match event:
             case StreamOpened(stream_id, report):
-                self._book.opened(stream_id, report.name)
+                self._checker.on_opened(stream_id, report.name)
             case MessageReceived(stream_id, report):
-                self._book.heard(stream_id, report)
+                self._checker.on_report(stream_id, report)
             case OrderWritten(stream_id, phase, version):
-                self._book.written(stream_id, phase, version)
+                self._checker.on_written(stream_id, phase, version)
             case StreamClosed(stream_id):
-                self._book.closed(stream_id)
+                self._checker.on_closed(stream_id)
             case _:
                 pass
 
     def _check(self, effect: Effect, now_ms: int) -> None:
         match effect:
             case SendOrder(stream_id, phase, version):
-                self._book.sends(stream_id, phase, version, now_ms)
+                self._checker.on_send(stream_id, phase, version, now_ms)
             case CloseSidecar(stream_id, status, _):
                 if status == SILENT:
-                    self._book.cut(stream_id, now_ms)
-                self._book.closed(stream_id)
+                    self._checker.cut(stream_id, now_ms)
+                self._checker.on_closed(stream_id)
             case RoundFinished(version):
-                self._book.finished(version)
+                self._checker.on_finished(version)
             case _:
                 pass
 
 
-def checked_rounds(violate: Callable[[str, str], None], saw: Callable[[Goal], None]) -> AbstractContextManager[object]:
+def check_rounds(violate: Callable[[str, str], None], saw: Callable[[Goal], None]) -> AbstractContextManager[object]:
     """Let all leaders have `CheckedRounds` meanwhile."""
     return patch.object(namespace_runner, "BarrierNamespace", partial(CheckedRounds, violate, saw))

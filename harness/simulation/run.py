@@ -20,20 +20,20 @@ from harness.checkers.history import Outcome, Phase
 from harness.checkers.verdict import Verdict
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.callers import PLANNED_ERRORS, Caller
+from harness.simulation.checkers import run_checkers
+from harness.simulation.convergence import settle
 from harness.simulation.disk_faults import DiskFaults
 from harness.simulation.effort import Effort
 from harness.simulation.faults import Faults
 from harness.simulation.hosts import HostProcess
-from harness.simulation.judge import judge
-from harness.simulation.leftovers import check_nothing_left
-from harness.simulation.log_book import LogBook
-from harness.simulation.logs import captured
+from harness.simulation.leaks import check_nothing_left
+from harness.simulation.log_checker import LogChecker
+from harness.simulation.logs import capture_logs
 from harness.simulation.operators import Operator
 from harness.simulation.perturbations import PerturbedLoop
 from harness.simulation.plan import Plan
-from harness.simulation.quiet import Waste
-from harness.simulation.rounds import checked_rounds
-from harness.simulation.settling import settle
+from harness.simulation.retry_checker import Waste
+from harness.simulation.rounds import check_rounds
 from harness.simulation.world import CALLS, REMINDERS, World
 
 START_S = 2.0
@@ -81,12 +81,12 @@ NEWLINE = "\n"
 def run_plan(plan: Plan, *, say: PRINTED | None = None) -> Result:
     """Run a plan. A broken property is part of the result; other exceptions are bugs of the simulator."""
     begun_s = time.process_time()
-    with _without_collections():
+    with _disable_gc():
         return evolve(_Run(plan, say).result(), cpu_s=time.process_time() - begun_s)
 
 
 @contextmanager
-def _without_collections() -> Iterator[None]:
+def _disable_gc() -> Iterator[None]:
     """Let Python collect cycles only when the run asks for that, and only those of the run. Else the moments at which
     finalizers run, such as that of a task whose exception nobody took, would depend on what the process did before."""
     gc.disable()
@@ -108,19 +108,19 @@ class _Run:
         self.settled_ms = 0
         self.undecided = False
 
-    def logged(self, process: str, level: str, line: str) -> None:
+    def on_log(self, process: str, level: str, line: str) -> None:
         """A process has logged something."""
         if self.say is not None:
             self._print(f"{level}: {line if level in ERRORS else line.partition(NEWLINE)[0]}", process)
         if level == "warning" and not PLANNED_ERRORS.search(line):
-            self.world.quiet.wasted(Waste.WARNED, f"{process}: {line}")
+            self.world.quiet.record_waste(Waste.WARNED, f"{process}: {line}")
         taken = (
             self.world.restores or self.world.store_taken
         ) and "has lost the state store to another cluster" in line
         out = "this host is out" in line  # the world knows whose name was taken, and starts the others again
         cut_off = process in self.world.lost and "not committed within" in line  # a leader that never hears of another
         if level in ERRORS and not (self.world.excused[process] or taken or out or cut_off):
-            self.world.violate("NoUnexpectedErrors", f"{process} logs: {line}")
+            self.world.report_violation("NoUnexpectedErrors", f"{process} logs: {line}")
 
     def _print(self, text: str, process: str = "") -> None:
         assert self.say is not None
@@ -132,8 +132,8 @@ class _Run:
         self.faults = DiskFaults(self.world) if self.plan.embedded else Faults(self.world)
         if self.say is not None:
             self.world.recorder.listener = self._print
-        self.world.loop.set_exception_handler(self._failed)
-        course = asyncio.ensure_future(self._course())
+        self.world.loop.set_exception_handler(self._on_loop_error)
+        course = asyncio.ensure_future(self._run_phases())
         ends: tuple[asyncio.Future[Any], ...] = (course, self.world.violation)
         longest_s = self.plan.duration_ms / 1000 + HEALED_S
         await asyncio.wait(ends, timeout=longest_s, return_when=asyncio.FIRST_COMPLETED)
@@ -146,12 +146,12 @@ class _Run:
             course.result()
         except PropertyViolation as violation:
             return violation
-        return self.judged()
+        return self.check_history()
 
-    def _failed(self, _loop: object, context: dict[str, Any]) -> None:
-        self.world.violate("NoUnexpectedErrors", f"{context['message']}: {context.get('exception')!r}")
+    def _on_loop_error(self, _loop: object, context: dict[str, Any]) -> None:
+        self.world.report_violation("NoUnexpectedErrors", f"{context['message']}: {context.get('exception')!r}")
 
-    async def _course(self) -> None:
+    async def _run_phases(self) -> None:
         world = self.world
         world.start()
         await asyncio.sleep(START_S)
@@ -164,7 +164,7 @@ class _Run:
         await self.faults.heal()
         world.recorder.note("healed")
         self.settled_ms = await settle(world)
-        there = {} if self.plan.quiet else await self._others_join()
+        there = {} if self.plan.quiet else await self._join_more_hosts()
         await self._read_all()
         await self._deliver_reminders()
         await check_nothing_left(world)
@@ -185,7 +185,7 @@ class _Run:
         router, recorder = self.world.routers[0], self.world.recorder
         reader = Caller(self.world, router.router.client, self.world.random("reader"), patient=True)
         for number in range(self.plan.actors):
-            outcome, value = await _in(router, reader.read(str(number)))
+            outcome, value = await _run_in(router, reader.read(str(number)))
             if outcome is not Outcome.OK:
                 raise PropertyViolation("EventuallyServed", f"list {number} cannot be read after everything settled")
             if self.plan.policy is Policy.EVENTUAL:
@@ -211,14 +211,14 @@ class _Run:
             await asyncio.sleep(0.1)
         world.recorder.note("reminders_left", names=[each.name for each in world.store.reminders()])
 
-    async def _others_join(self) -> dict[HostProcess, int]:
+    async def _join_more_hosts(self) -> dict[HostProcess, int]:
         """Hosts join, and no call fails. (Only a change of the tables shows that a leader does not know what a host has
         installed.) Returns the incarnations of all that were there before."""
         world = self.world
         world.long_turns = False
-        world.callers_go_on.clear()  # calls in this wait would take a fifth of a run's time, and show nothing
+        world.callers_continue.clear()  # calls in this wait would take a fifth of a run's time, and show nothing
         await asyncio.sleep((CALLS.timeout_ms + self.plan.long_ms) / 1000)
-        world.callers_go_on.set()
+        world.callers_continue.set()
         world.recorder.phase = Phase.AFTER
         there = {host: host.incarnation for host in world.living_hosts()}
         for number in (1, 2):
@@ -242,27 +242,27 @@ class _Run:
             if name not in world.lost:
                 await world.stop_replica(name)
 
-    def judged(self) -> PropertyViolation | None:
+    def check_history(self) -> PropertyViolation | None:
         """Run the checkers over the whole history, and return the result."""
-        states: dict[LogBook, dict[str, ReplicatedState]] = {}
+        states: dict[LogChecker, dict[str, ReplicatedState]] = {}
         for name, process in self.world.replicas.items():
-            states.setdefault(self.world.book_of(name), {})[name] = process.replica.state
+            states.setdefault(self.world.get_log_checker(name), {})[name] = process.replica.state
         try:
-            for book, of_group in states.items():
-                book.compare_all(of_group)
+            for checker, of_group in states.items():
+                checker.compare_all(of_group)
             self.world.sidecars.check()
         except PropertyViolation as violation:
             return violation
-        verdicts = list(judge(self.world.recorder.history(), self.plan))
-        self.undecided = any("undecided" in it.figures for _, it in verdicts)
+        verdicts = list(run_checkers(self.world.recorder.history(), self.plan))
+        self.undecided = any("undecided" in it.stats for _, it in verdicts)
         found = [
             PropertyViolation(name, "\n".join(it.explanation)) for name, it in verdicts if it.verdict is Verdict.INVALID
         ]
-        found += islice(self._against_store_and_log(), 1)
+        found += islice(self._check_against_store_and_log(), 1)
         others = "".join(f"\nalso {each.name}: {each.text}" for each in found[1:])
         return PropertyViolation(found[0].name, found[0].text + others) if found else None
 
-    def _against_store_and_log(self) -> Iterator[PropertyViolation]:
+    def _check_against_store_and_log(self) -> Iterator[PropertyViolation]:
         """Yield the contradictions between what callers, hosts and operators have heard, and store or log."""
         world = self.world
         for ticket, key in world.store.seen_too_soon:
@@ -273,14 +273,17 @@ class _Run:
         for key in world.store.conflicts:
             yield PropertyViolation("NoUnexpectedErrors", f"{key} has a version conflict with itself")
         for request_id in world.unchanged:
-            if request_id in world.book.succeeded:
+            if request_id in world.checker.succeeded:
                 text = f"an operator heard that nothing was changed, but the log has carried out {request_id}"
                 yield PropertyViolation("DefiniteOrUnknown", text)
 
     def result(self) -> Result:
         """Run the plan, and return everything that is worth to be kept."""
-        rounds = checked_rounds(lambda *violated: self.world.violate(*violated), lambda goal: self.world.saw(goal))  # noqa: PLW0108
-        logs = captured(self.logged, everything=self.say is not None)
+        rounds = check_rounds(
+            lambda *violated: self.world.report_violation(*violated),  # noqa: PLW0108
+            lambda goal: self.world.record_goal(goal),  # noqa: PLW0108
+        )
+        logs = capture_logs(self.on_log, everything=self.say is not None)
         with logs, rounds, asyncio.Runner(loop_factory=PerturbedLoop) as runner:
             violation = runner.run(self.main())
         history = self.world.recorder.history()
@@ -299,16 +302,16 @@ class _Run:
             perturbations={kind.value: count for kind, count in self.world.perturbations.made.items()},
             effective_perturbations={kind.value: count for kind, count in self.world.perturbations.effective.items()},
             quiet=str(self.plan.quiet or ""),
-            efforts=[] if self.plan.quiet else self.world.meter.efforts(),
+            efforts=[] if self.plan.quiet else self.world.meter.list_efforts(),
             rare={goal.value: count for goal, count in sorted([*self.world.rare.items(), *seen.items()])},
             undecided=self.undecided,
             settled_ms=self.settled_ms,
-            owner_changes=self.world.book.owner_changes,
-            leader_changes=max(0, self.world.book.state.epoch - 1),
+            owner_changes=self.world.checker.owner_changes,
+            leader_changes=max(0, self.world.checker.state.epoch - 1),
             simulated_s=self.world.now_s(),
             digest=self.world.recorder.digest(),
         )
 
 
-async def _in(process: Any, work: Coroutine[Any, Any, Any]) -> Any:
+async def _run_in(process: Any, work: Coroutine[Any, Any, Any]) -> Any:
     return await process.start(work)

@@ -12,30 +12,30 @@ from harness.simulation.run import run_plan
 RUNS_MAX = 200
 
 
-def shrink(plan: Plan, judge: Callable[[Plan], str] = lambda plan: run_plan(plan).violated) -> Plan:
-    """Return the smallest plan found that violates what `plan` violates, after at most `RUNS_MAX` calls of `judge`. It
+def shrink(plan: Plan, check: Callable[[Plan], str] = lambda plan: run_plan(plan).violated) -> Plan:
+    """Return the smallest plan found that violates what `plan` violates, after at most `RUNS_MAX` calls of `check`. It
     names the property that a plan violates (delta debugging)."""
-    wanted = judge(plan)
+    wanted = check(plan)
     if not wanted:
         return plan
     left = [RUNS_MAX]
 
     def breaks(candidate: Plan) -> bool:
         left[0] -= 1
-        return left[0] >= 0 and judge(candidate) == wanted
+        return left[0] >= 0 and check(candidate) == wanted
 
-    best = _fewer_faults(plan, breaks)
+    best = _remove_faults(plan, breaks)
     changed = True
     while changed and left[0] > 0:
         changed = False
-        for candidate in _simpler(best):
+        for candidate in _iter_simpler_plans(best):
             if breaks(candidate):
-                best, changed = _fewer_faults(candidate, breaks), True
+                best, changed = _remove_faults(candidate, breaks), True
                 break
     return best
 
 
-def _fewer_faults(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
+def _remove_faults(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
     faults, part = list(plan.faults), max(1, len(plan.faults) // 2)
     while faults:
         at, progress = 0, False
@@ -51,7 +51,7 @@ def _fewer_faults(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
     return evolve(plan, faults=tuple(faults))
 
 
-def _simpler(plan: Plan) -> Iterator[Plan]:
+def _iter_simpler_plans(plan: Plan) -> Iterator[Plan]:
     if plan.hosts > 1:
         yield evolve(plan, hosts=plan.hosts - 1)
     if plan.callers > 1:

@@ -11,14 +11,14 @@ from attrs import define, field
 
 from callboard.server.dapr.settings import SidecarSettings as ServiceSettings
 from callboard.testing.virtual_time import Process
-from callboard.transport import Wire
+from callboard.transport import Transport
 from harness.checkers.violation import PropertyViolation
-from harness.dapr.checks import WireChecks
+from harness.dapr.checks import OrderChecker
 from harness.dapr.events import SidecarSettings, SidecarSpec
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.protocol import SidecarProtocol
 from harness.dapr.shell import Connector, Sidecar
-from harness.dapr.tables import TableHost, tables_of
+from harness.dapr.tables import TableHost, build_tables
 
 NAMESPACE = "dapr"
 VIRTUAL_NODES = 10
@@ -50,7 +50,7 @@ class Sidecars:
     addresses: tuple[str, ...]
     processes: list[SidecarProcess] = field(init=False, factory=list)
     """Those that are to live."""
-    checks: WireChecks = field(init=False, factory=WireChecks)
+    checks: OrderChecker = field(init=False, factory=OrderChecker)
 
     def check(self) -> None:
         """Raise PropertyViolation if an order was wrong."""
@@ -59,14 +59,14 @@ class Sidecars:
             raise PropertyViolation(name, text)
 
     def start(
-        self, name: str, wire: Wire, random: Random, types: tuple[str, ...], kind: type[Kind]
+        self, name: str, transport: Transport, random: Random, types: tuple[str, ...], kind: type[Kind]
     ) -> tuple[SidecarProcess, Kind]:
         """Start a process, and return it with its protocol, which has not begun yet."""
         process = SidecarProcess(name)
         self.processes.append(process)
         spec = SidecarSpec(f"{name}:80", "app", types, NAMESPACE)
         protocol = kind(spec, len(self.addresses), SETTINGS, random)
-        connector = Connector(self.addresses, wire)
+        connector = Connector(self.addresses, transport)
         self.checks.forget(spec)
         process.sidecar = Sidecar(protocol, connector, self.checks)
 
@@ -94,7 +94,7 @@ class Sidecars:
 
         process.start(change())
 
-    def problem(self, members: dict[str, tuple[str, ...]], version: int) -> str:
+    def find_problem(self, members: dict[str, tuple[str, ...]], version: int) -> str:
         """Return the first expectation that does not hold in an undisturbed cluster; empty if all hold.
 
         `members`: actor types by name, as the log has them. `version`: of the tables there.
@@ -104,7 +104,7 @@ class Sidecars:
         if members != {name: spec.actor_types for name, spec in specs.items()}:
             return f"members are {members}, not {sorted(specs)}"
         hosts = ((TableHost(spec.name, spec.app_id), spec.actor_types) for spec in specs.values())
-        digest = tables_of(hosts, VIRTUAL_NODES).digest
+        digest = build_tables(hosts, VIRTUAL_NODES).digest
         for protocol in protocols:
             if isinstance(protocol, HeartbeatSidecar) and protocol.wedged:
                 continue  # a fault of 1.16 that no server can mend: its fail-safe came before a late unlock

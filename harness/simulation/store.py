@@ -13,7 +13,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from attrs import define, field
 
-from callboard.core.state.slot_records import StoreFloor
+from callboard.core.state.slot_records import StoreOwnership
 from callboard.host import ActorKey, ActorQuery, MemoryStore, Stored
 from callboard.host.common.errors import StaleFenceError, StoreTakenError, StoreUnavailableError, VersionConflictError
 from callboard.host.stores.base import Reminder, ReminderQuery
@@ -71,9 +71,9 @@ class StoreFaults:
     slow_ms: int = 0
     away: bool = False
     """No access arrives."""
-    refuses: bool = False
+    rejects: bool = False
     """The store answers that it cannot, as if its disk were full."""
-    loses_answers_percent: int = 0
+    loses_replies_percent: int = 0
     effects: int = 0
 
 
@@ -91,20 +91,20 @@ class StoreClient:
     _loop: asyncio.AbstractEventLoop = field(init=False, factory=asyncio.get_running_loop)
 
     async def _access(self, work: Work[Result], key: ActorKey | None, fence: int) -> Result:
-        answer: asyncio.Future[Result] = self._loop.create_future()
+        reply: asyncio.Future[Result] = self._loop.create_future()
         asker = key, fence, self.process.incarnation
-        call_outside(self._loop.call_later, self._delay_s(answer), self._arrive, work, answer, *asker)
+        call_outside(self._loop.call_later, self._delay_s(reply), self._arrive, work, reply, *asker)
         try:
             async with asyncio.timeout(GIVEN_UP_MS / 1000 + self.faults.slow_ms / 500):
-                return await self.process.world.perturbations.slowly(Perturbation.STORE, answer)
+                return await self.process.world.perturbations.maybe_delay(Perturbation.STORE, reply)
         except TimeoutError:
             raise StoreUnavailableError("the store does not answer") from None
 
-    def _delay_s(self, answer: asyncio.Future[Any]) -> float:
+    def _delay_s(self, reply: asyncio.Future[Any]) -> float:
         perturbations = self.process.world.perturbations
-        if perturbations.happens(LATE_SHARE * perturbations.cancel_percent):
-            answer.add_done_callback(
-                lambda _: perturbations.count(Perturbation.LATE_ACCESS, had_effect=answer.cancelled())
+        if perturbations.roll(LATE_SHARE * perturbations.cancel_percent):
+            reply.add_done_callback(
+                lambda _: perturbations.count(Perturbation.LATE_ACCESS, had_effect=reply.cancelled())
             )
             return self.random.random() * 2 * GIVEN_UP_MS / 1000
         if self.faults.slow_ms:
@@ -112,33 +112,33 @@ class StoreClient:
         return (self.random.uniform(*LATENCY_MS) + self.random.random() * self.faults.slow_ms) / 1000
 
     def _arrive(
-        self, work: Work[Result], answer: asyncio.Future[Result], key: ActorKey | None, fence: int, incarnation: int
+        self, work: Work[Result], reply: asyncio.Future[Result], key: ActorKey | None, fence: int, incarnation: int
     ) -> None:
         faults = self.faults
         if faults.away or not self.reachable():
             faults.effects += 1
             return
         outcome: Any
-        if faults.refuses:
+        if faults.rejects:
             faults.effects += 1
             outcome = StoreUnavailableError("the disk of the store is full")
         else:
-            outcome = _done(work())
+            outcome = _run_to_completion(work())
             if key is not None and fence:
                 self._note(key, fence, incarnation, outcome)
-        if faults.loses_answers_percent and self.random.randrange(100) < faults.loses_answers_percent:
+        if faults.loses_replies_percent and self.random.randrange(100) < faults.loses_replies_percent:
             faults.effects += 1
             return
-        self._loop.call_later(self._delay_s(answer), _answer, answer, outcome)
+        self._loop.call_later(self._delay_s(reply), _reply, reply, outcome)
 
     def _note(self, key: ActorKey, fence: int, incarnation: int, outcome: object) -> None:
         stale = isinstance(outcome, StaleFenceError) and not isinstance(outcome, StoreTakenError)
         if stale or not isinstance(outcome, Exception):
             world, actor = self.process.world, f"{key.actor_type}/{key.actor_id}"
             if stale:
-                world.saw(Goal.STALE_FENCE)
+                world.record_goal(Goal.STALE_FENCE)
             elif world.store_lost:
-                world.violate(
+                world.report_violation(
                     "StoreHasOneCluster", f"{self.process.name} uses {actor}, which another cluster has taken"
                 )
             who = {"host": self.process.name, "incarnation": incarnation}
@@ -148,13 +148,13 @@ class StoreClient:
         """See `StateStore`."""
         return await self._access(self.store.open, None, 0)
 
-    async def floor(self, namespace: str) -> StoreFloor:
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
         """See `StateStore`."""
-        return await self._access(lambda: self.store.floor(namespace), None, 0)
+        return await self._access(lambda: self.store.get_ownership(namespace), None, 0)
 
-    async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
+    async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
         """See `StateStore`."""
-        return await self._access(lambda: self.store.set_floor(namespace, floor, replaces=replaces), None, 0)
+        return await self._access(lambda: self.store.set_ownership(namespace, ownership, replaces=replaces), None, 0)
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
         """See `StateStore`."""
@@ -204,7 +204,7 @@ class StoreClient:
         """See `StateStore`."""
 
 
-def _done(work: Coroutine[Any, Any, Result]) -> Result | Exception:
+def _run_to_completion(work: Coroutine[Any, Any, Result]) -> Result | Exception:
     """Run a coroutine of `MemoryStore`, none of which waits, and return its result."""
     try:
         work.send(None)
@@ -216,10 +216,10 @@ def _done(work: Coroutine[Any, Any, Result]) -> Result | Exception:
     raise AssertionError("an access to MemoryStore waits")
 
 
-def _answer(answer: asyncio.Future[Any], outcome: object) -> None:
-    if answer.done():
+def _reply(reply: asyncio.Future[Any], outcome: object) -> None:
+    if reply.done():
         return
     if isinstance(outcome, Exception):
-        answer.set_exception(outcome)
+        reply.set_exception(outcome)
     else:
-        answer.set_result(outcome)
+        reply.set_result(outcome)

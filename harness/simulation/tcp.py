@@ -37,7 +37,7 @@ class Tcp:
         client.attach(server, context if listener is None else listener.context)
         server.attach(client, context)
         client.answered = loop.create_future()
-        client.line.send(server.reached, listener)
+        client.line.send(server.on_dial, listener)
         try:
             await client.answered
         except BaseException:
@@ -50,7 +50,7 @@ class Tcp:
         """Break all connections between both nodes, and return how many there were."""
         broken = [end for end in self.ends if end.nodes in ((one, other), (other, one))]
         for end in broken:
-            end.line.close(end.other.lost, ConnectionResetError(RESET))
+            end.line.close(end.other.on_lost, ConnectionResetError(RESET))
         return len(broken) // 2
 
     def fail(self, node: str) -> None:
@@ -116,30 +116,30 @@ class _End(asyncio.Transport):
 
     # -- called by the other end -----------------------------------------------------------------------------------
 
-    def reached(self, listener: TcpListener | None) -> None:
+    def on_dial(self, listener: TcpListener | None) -> None:
         """A client dials."""
         if listener is None:
             self._close(None, ConnectionRefusedError("Connection refused"))
         else:
             self.begin(listener.protocol())
-            self.line.send(self.other.accepted)
+            self.line.send(self.other.on_accepted)
 
-    def accepted(self) -> None:
+    def on_accepted(self) -> None:
         """The server answers."""
         if self.answered is not None and not self.answered.done():
             self.answered.set_result(None)
 
     def receive(self, data: bytes) -> None:
         """Give bytes that arrived to the protocol."""
-        self.other.arrived(len(data))
+        self.other.on_data(len(data))
         if not self._closed:
             self._protocol.data_received(data)
 
-    def arrived(self, count: int) -> None:
+    def on_data(self, count: int) -> None:
         """The other end has so many bytes more."""
         self._under_way_bytes -= count
 
-    def lost(self, error: OSError | None) -> None:
+    def on_lost(self, error: OSError | None) -> None:
         """The other end closed the connection, or it broke."""
         if not self._closed:
             self._close(error)
@@ -171,13 +171,13 @@ class _End(asyncio.Transport):
         """The process has ended."""
         self._closed = True
         del self._tcp.ends[self]
-        self.line.close(self.other.lost, ConnectionResetError(RESET))
+        self.line.close(self.other.on_lost, ConnectionResetError(RESET))
         self.other.line.drop()
 
     def _close(self, error: OSError | None, told: OSError | None = None) -> None:
         self._closed = True
         del self._tcp.ends[self]
-        self.line.close(self.other.lost, told)
+        self.line.close(self.other.on_lost, told)
         if self._protocol is not None:
             self._loop.call_soon(self._protocol.connection_lost, error)
         elif self.answered is not None and not self.answered.done():

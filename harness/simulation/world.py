@@ -11,18 +11,18 @@ from typing import Any, TypeVar, cast
 
 from attrs import define, field
 
-from callboard.consensus.interface import Applied, Engine, ProposalError, ReadFailed
+from callboard.consensus.interface import ApplyResult, Engine, ProposalError, ReadFailed
 from callboard.core.hosts.host_events import Granted
 from callboard.core.state.commands import ConfirmEpoch, decode_request
-from callboard.core.state.records import Answer, ReplicatedState
-from callboard.core.state.slot_records import NativeMember, NativeNamespace, Tombstone
+from callboard.core.state.records import CommandResult, ReplicatedState
+from callboard.core.state.slot_records import HostMember, HostNamespace, Tombstone
 from callboard.core.state.table_view import TableView
 from callboard.core.state.versions import Policy
 from callboard.host import HostRefusedError, HostSettings, Router, StoreError
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
@@ -37,16 +37,16 @@ from harness.simulation.effort import Meter
 from harness.simulation.embedded import EmbeddedGroup
 from harness.simulation.goals import DiskGoal, Goal
 from harness.simulation.hosts import HostProcess, SimulatedHost
-from harness.simulation.leftovers import IDLE_CHECK_MS
-from harness.simulation.log_book import LogBook
+from harness.simulation.leaks import IDLE_CHECK_MS
+from harness.simulation.log_checker import LogChecker
 from harness.simulation.operators import Operator
 from harness.simulation.perturbations import Perturbation, Perturbations, PerturbedLoop
 from harness.simulation.plan import RESTART_MS, Plan
-from harness.simulation.quiet import MOVE, START, TABLE_MS, Quiet, Waste
-from harness.simulation.replicas import PORT, replica_on
+from harness.simulation.replicas import PORT, make_replica
+from harness.simulation.retry_checker import MOVE, START, TABLE_MS, RetryChecker, Waste
 from harness.simulation.sidecars import SERVICE, TYPE_SETS, SidecarProcess, Sidecars
 from harness.simulation.store import SharedStore, StoreClient, StoreFaults
-from harness.simulation.wire import CountingNetwork, PerturbedWire
+from harness.simulation.transport import CountingNetwork, PerturbedTransport
 
 Result = TypeVar("Result")
 NEW_REPLICAS = ("m1", "m2", "m3")
@@ -57,7 +57,7 @@ CALLS = CallSettings(timeout_ms=4000)
 CLOCK_STEP_S = 0.002
 """Hosts read their clocks in whole milliseconds, so a moment that is reckoned from two readings may be so far off."""
 REMINDERS = ReminderSettings(scan_ms=3000, retry_ms=200, retry_max_ms=2000)
-MISDIRECTED = {Goal.EARLY_CALL, Goal.LATE_CALL, Goal.GATE_SHUT, Goal.LEASE_OVER, Goal.STALE_FENCE}
+MISDIRECTED = {Goal.EARLY_CALL, Goal.LATE_CALL, Goal.LEASE_CHECK_FAILED, Goal.LEASE_OVER, Goal.STALE_FENCE}
 TURN = "coro=<TurnExecutor._run_turn()"
 """In the description of a task that runs a turn of an actor."""
 
@@ -108,9 +108,9 @@ class CheckedStateMachine:
     def apply(self, index: int, command: bytes) -> object:
         """See `StateMachine`."""
         before = self.state_machine.state
-        answer = self.state_machine.apply(index, command)
-        call_outside(self.world.applied, self.process, command, before, self.state_machine.state, answer)
-        return answer
+        result = self.state_machine.apply(index, command)
+        call_outside(self.world.on_applied, self.process, command, before, self.state_machine.state, result)
+        return result
 
     def snapshot(self) -> bytes:
         """See `StateMachine`."""
@@ -120,7 +120,7 @@ class CheckedStateMachine:
         """See `StateMachine`."""
         before = self.state_machine.state
         self.state_machine.restore(snapshot)
-        call_outside(self.world.restored, self.process, before, self.state_machine.state)
+        call_outside(self.world.on_restored, self.process, before, self.state_machine.state)
 
 
 @define(eq=False, slots=False)  # without slots, harness/conformance/runs.py can let `propose` refuse commands
@@ -133,28 +133,28 @@ class ObservedEngine:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.engine, name)
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         """See `Engine`."""
         proposed_s = call_outside(self.world.loop.time)
-        applied = await self._answer(self.engine.propose(command, timeout_ms=timeout_ms))
-        answer = applied.result
+        applied = await self._reply(self.engine.propose(command, timeout_ms=timeout_ms))
+        reply = applied.result
         if (
-            isinstance(answer, Answer)
-            and answer.succeeded
+            isinstance(reply, CommandResult)
+            and reply.succeeded
             and isinstance(decode_request(command).command, ConfirmEpoch)
         ):
             self.world.confirmed_s = max(self.world.confirmed_s, proposed_s)
         return applied
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:
+    async def read_barrier(self, *, timeout_ms: int) -> int:
         """See `Engine`."""
-        return await self._answer(self.engine.confirm_read(timeout_ms=timeout_ms))
+        return await self._reply(self.engine.read_barrier(timeout_ms=timeout_ms))
 
-    async def _answer(self, access: Awaitable[Result]) -> Result:
+    async def _reply(self, access: Awaitable[Result]) -> Result:
         try:
-            return await self.world.perturbations.slowly(Perturbation.LOG, access)
+            return await self.world.perturbations.maybe_delay(Perturbation.LOG, access)
         except (ProposalError, ReadFailed) as error:
-            self.world.quiet.wasted(Waste.PROPOSAL, f"{self.engine.replica_id}: {error}")
+            self.world.quiet.record_waste(Waste.PROPOSAL, f"{self.engine.replica_id}: {error}")
             raise
 
 
@@ -169,8 +169,8 @@ class World:
     network: CountingNetwork = field(init=False)
     log: SharedLog | EmbeddedGroup = field(init=False)
     """The engines of all replicas."""
-    book: LogBook = field(init=False)
-    elsewhere: dict[str, tuple[SharedLog, LogBook]] = field(init=False, factory=dict)
+    checker: LogChecker = field(init=False)
+    elsewhere: dict[str, tuple[SharedLog, LogChecker]] = field(init=False, factory=dict)
     """While the cluster moves, and afterwards: logs of the replicas of the other group."""
     store: SharedStore = field(init=False)
     store_faults: dict[str, StoreFaults] = field(init=False, factory=dict)
@@ -210,11 +210,11 @@ class World:
     """Whether callers ask for turns that last long."""
     calls_wanted: bool = True
     """False once callers have to end."""
-    callers_go_on: asyncio.Event = field(init=False, factory=asyncio.Event)
+    callers_continue: asyncio.Event = field(init=False, factory=asyncio.Event)
     """Clear while callers have to pause."""
     sidecars: Sidecars = field(init=False)
     rare: Counter[Goal | DiskGoal] = field(init=False, factory=Counter)
-    quiet: Quiet = field(init=False)
+    quiet: RetryChecker = field(init=False)
     meter: Meter = field(init=False)
     tables: dict[int, CommittedTable] = field(init=False, factory=dict)
     """Of the hosts' namespace, by version."""
@@ -233,36 +233,36 @@ class World:
         self.loop = loop
         self.confirmed_s = loop.time()
         self.violation = loop.create_future()
-        self.callers_go_on.set()
+        self.callers_continue.set()
         self.recorder = Recorder(self.now_ns)
         self.perturbations = loop.perturbations = Perturbations(self.random("perturbations"), self.plan.delay_ms)
-        self.quiet, self.meter = Quiet(self), Meter(self)
-        self.network = CountingNetwork(self.random("network"), self.quiet.wasted)
+        self.quiet, self.meter = RetryChecker(self), Meter(self)
+        self.network = CountingNetwork(self.random("network"), self.quiet.record_waste)
         self.store = SharedStore(f"store-{self.plan.seed}")
         if self.plan.embedded is None:
             self.log = SharedLog(self.random("log"), self.replica_names, self.reachable, self.plan.log)
         else:
             self.log = EmbeddedGroup(self, self.network.tcp, settings=self.plan.embedded)
-        self.book = LogBook(self.saw)
+        self.checker = LogChecker(self.record_goal)
         self.sidecars = Sidecars(tuple(self.cluster.split(",")))
 
     # -- for all parts of a run ----------------------------------------------------------------------------------------
 
-    def violate(self, name: str, text: str) -> None:
+    def report_violation(self, name: str, text: str) -> None:
         """End the run because a property does not hold."""
         if not self.violation.done():
             self.violation.set_result(PropertyViolation(name, text))
 
-    def saw(self, situation: Goal | DiskGoal) -> None:
+    def record_goal(self, situation: Goal | DiskGoal) -> None:
         """Count a coverage goal that the run has met."""
         self.rare[situation] += 1
         if situation in MISDIRECTED:
-            self.quiet.wasted(Waste.MISDIRECTED, situation)
+            self.quiet.record_waste(Waste.MISDIRECTED, situation)
 
-    def retried(self) -> int:
+    def count_retries(self) -> int:
         """Count the attempts of calls after which clients have tried again, in all processes so far."""
         hosts = [life.host.client for life in self.lives if life.protocol is not None]
-        return sum(client.figures.retried for client in (*hosts, *(each.router.client for each in self.routers)))
+        return sum(client.stats.retried for client in (*hosts, *(each.router.client for each in self.routers)))
 
     def random(self, what: str) -> Random:
         """A generator for one part of the run, so that a change elsewhere changes as little as can be."""
@@ -276,8 +276,8 @@ class World:
         """Seconds of true time since the run began."""
         return call_outside(self.loop.time) - START_S
 
-    def _system(self, node: str, life: int) -> System:
-        return System(PerturbedWire(self, node), self.loop, self.random(f"{node} {life}"), process_id=int)
+    def _make_system(self, node: str, life: int) -> System:
+        return System(PerturbedTransport(self, node), self.loop, self.random(f"{node} {life}"), process_id=int)
 
     def _clock_rate(self, name: str) -> float:
         error = self.plan.clock_error_ppm / 1_000_000
@@ -315,26 +315,26 @@ class World:
     async def _serve(self, process: ReplicaProcess) -> None:
         plan, name = self.plan, process.name
         group = NEW_REPLICAS if name in NEW_REPLICAS else self._first_replicas
-        process.replica = replica_on(
+        process.replica = make_replica(
             name,
             group,
-            self._system(name, self.now_ns()),
-            lambda state_machine: self._engine(process, state_machine),
+            self._make_system(name, self.now_ns()),
+            lambda state_machine: self._make_engine(process, state_machine),
             sidecars=SERVICE,
-            native=NativeSettings(policy=plan.policy, slot_bits=plan.slot_bits, handoff=plan.handoff),
+            host_service=HostServiceSettings(policy=plan.policy, slot_bits=plan.slot_bits, handoff=plan.handoff),
             await_restore=self.restores > 0 or name in NEW_REPLICAS,
         )
         await process.replica.start()
 
-    def _engine(self, process: ReplicaProcess, state_machine: ReplicatedStateMachine) -> Engine:
-        engine = self.log_of(process.name).engine(process.name, CheckedStateMachine(self, process, state_machine))
+    def _make_engine(self, process: ReplicaProcess, state_machine: ReplicatedStateMachine) -> Engine:
+        engine = self.log_of(process.name).build_engine(process.name, CheckedStateMachine(self, process, state_machine))
         return cast("Engine", ObservedEngine(self, engine))
 
     def kill_replica(self, name: str) -> None:
         """End the process of a replica as SIGKILL does."""
         self.replicas[name].kill()
         self.network.fail(name)
-        self.log_of(name).failed(name)
+        self.log_of(name).on_crash(name)
         self._count_replicas()
 
     def _count_replicas(self) -> None:
@@ -354,7 +354,7 @@ class World:
         seen = self.log.seen
         self.log = SharedLog(self.random(f"log {self.restores}"), self.replica_names, self.reachable, self.plan.log)
         self.log.seen = seen
-        self.book.begin_anew()
+        self.checker.reset()
         for name in self.replica_names:
             self.start_replica(name)
 
@@ -362,16 +362,16 @@ class World:
         """The engines of this replica's group."""
         return self.elsewhere[replica][0] if replica in self.elsewhere else self.log
 
-    def book_of(self, replica: str) -> LogBook:
+    def get_log_checker(self, replica: str) -> LogChecker:
         """What the log of this replica's group has."""
-        return self.elsewhere[replica][1] if replica in self.elsewhere else self.book
+        return self.elsewhere[replica][1] if replica in self.elsewhere else self.checker
 
     def start_new_group(self) -> str:
         """Start replicas that await the state of the present ones. Returns their addresses."""
         assert isinstance(self.log, SharedLog)
         log = SharedLog(self.random("log of the new group"), NEW_REPLICAS, self.reachable, self.plan.log)
         log.seen = self.log.seen
-        self.elsewhere = dict.fromkeys(NEW_REPLICAS, (log, self.book.of_successor()))
+        self.elsewhere = dict.fromkeys(NEW_REPLICAS, (log, self.checker.for_successor()))
         for name in NEW_REPLICAS:
             self.start_replica(name)
         return ",".join(f"{name}:{PORT}" for name in NEW_REPLICAS)
@@ -379,14 +379,14 @@ class World:
     def _has_moved(self, replica: str) -> None:
         """The group of this replica has the cluster now."""
         assert isinstance(self.log, SharedLog)
-        former, (self.log, self.book) = (self.log, self.book), self.elsewhere[replica]
+        former, (self.log, self.checker) = (self.log, self.checker), self.elsewhere[replica]
         self.elsewhere = dict.fromkeys(self._first_replicas, former)
 
     def mark_key(self, host: str, what: str) -> str:
         """Name an operator's mark in histories. Restores undo marks, so that each restore starts new names."""
         return f"mark/{self.restores}/{host}/{what}"
 
-    async def done_in(self, process: Process, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result] | None:
+    async def run_until_done(self, process: Process, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result] | None:
         """Run `work` in a process, and return its finished task. None if the process dies first."""
         task, died = process.start(work), asyncio.Event()
         process.at_exit(died.set)
@@ -400,47 +400,47 @@ class World:
         async def stop() -> None:  # a process that was started in this instant has no `replica` before its first step
             await process.replica.stop()
 
-        if await self.done_in(process, stop()) is None:
+        if await self.run_until_done(process, stop()) is None:
             return False
         self._check_tasks(process)
         self.kill_replica(name)
         return True
 
-    def applied(
-        self, process: ReplicaProcess, command: bytes, before: ReplicatedState, after: ReplicatedState, answer: object
+    def on_applied(
+        self, process: ReplicaProcess, command: bytes, before: ReplicatedState, after: ReplicatedState, reply: object
     ) -> None:
         """A replica has applied an entry."""
-        book = self.book_of(process.name)
-        if after.applied_index > book.last:
+        checker = self.get_log_checker(process.name)
+        if after.applied_index > checker.last:
             self._check_changes(before, after)
         try:
-            book.applied(process.name, command, before, after, answer)
+            checker.on_applied(process.name, command, before, after, reply)
         except PropertyViolation as violation:
-            self.violate(violation.name, violation.text)
+            self.report_violation(violation.name, violation.text)
         if after.restored_from and process.name in NEW_REPLICAS and process.name in self.elsewhere:
             self._has_moved(process.name)
 
-    def restored(self, process: ReplicaProcess, before: ReplicatedState, after: ReplicatedState) -> None:
+    def on_restored(self, process: ReplicaProcess, before: ReplicatedState, after: ReplicatedState) -> None:
         """A replica has installed a snapshot."""
         if before.applied_index:
-            self.saw(DiskGoal.SNAPSHOT)
+            self.record_goal(DiskGoal.SNAPSHOT)
         try:
-            self.book_of(process.name).restored(process.name, after)
+            self.get_log_checker(process.name).on_restored(process.name, after)
         except PropertyViolation as violation:
-            self.violate(violation.name, violation.text)
+            self.report_violation(violation.name, violation.text)
 
     def _check_changes(self, before: ReplicatedState, after: ReplicatedState) -> None:
-        """`GoneImpliesGateShut`: a host that the log takes for gone can do nothing any more."""
+        """`GoneImpliesLeaseExpired`: a host that the log takes for gone can do nothing any more."""
         if before.epoch != after.epoch:
             others = [each for each in self.replicas.values() if each.alive and each.name != after.epoch_holder]
             if any(each.replica.leads() for each in others):
-                self.saw(Goal.TWO_LEADERS)
+                self.record_goal(Goal.TWO_LEADERS)
         was, now = before.native.get(self.plan.namespace), after.native.get(self.plan.namespace)
         if was is None or now is None or was is now:
             return
         if now.version != was.version:
             self.tables.setdefault(now.version.wire, CommittedTable(self.now_s()))
-            self.quiet.excuse(MOVE)
+            self.quiet.exempt(MOVE)
         if self.plan.policy is not Policy.EXCLUSIVE:
             return
         if _takes_slots(was) != _takes_slots(now):
@@ -452,11 +452,13 @@ class World:
             if not life.alive or token not in removed | gone:
                 continue
             if token in gone and not life.leaving:
-                self.saw(Goal.FORGOTTEN)
+                self.record_goal(Goal.FORGOTTEN)
             if life.may_serve():
-                self.saw(Goal.REMOVED_SERVING)
+                self.record_goal(Goal.REMOVED_SERVING)
                 if token in gone:
-                    self.violate("GoneImpliesGateShut", f"{life.name} is taken for gone, but may serve its slots")
+                    self.report_violation(
+                        "GoneImpliesLeaseExpired", f"{life.name} is taken for gone, but may serve its slots"
+                    )
 
     def check_table(self, reader: str, before: int, view: TableView) -> None:
         """`TableMonotonic`, `TableAgreement`: a host or router has installed a table after that of version `before`."""
@@ -465,12 +467,14 @@ class World:
             if 0 < before < version <= view.version:  # also the versions that the reader skips
                 table.late_ms = 1000 * (self.now_s() - table.committed_s)
                 if table.late_ms > TABLE_MS:
-                    self.quiet.wasted(Waste.LATE_TABLE, f"{reader}: {table.late_ms:.0f} ms")
-        committed = self.book.views.get((self.plan.namespace, view.version))
+                    self.quiet.record_waste(Waste.LATE_TABLE, f"{reader}: {table.late_ms:.0f} ms")
+        committed = self.checker.views.get((self.plan.namespace, view.version))
         if view.version < before:
-            self.violate("TableMonotonic", f"{reader} installs version {view.version} after {before}")
+            self.report_violation("TableMonotonic", f"{reader} installs version {view.version} after {before}")
         elif view.version and (committed is None or view.digest != committed.digest):
-            self.violate("TableAgreement", f"{reader} has another table of version {view.version} than was committed")
+            self.report_violation(
+                "TableAgreement", f"{reader} has another table of version {view.version} than was committed"
+            )
 
     def leader(self) -> ReplicaProcess | None:
         """The replica that leads and serves hosts."""
@@ -478,9 +482,9 @@ class World:
         process = None if name is None else self.replicas[name]
         return process if process is not None and process.alive and process.replica.leads() else None
 
-    def namespace(self) -> NativeNamespace | None:
+    def namespace(self) -> HostNamespace | None:
         """The hosts' namespace in the newest state of the log."""
-        return self.book.state.native.get(self.plan.namespace)
+        return self.checker.state.native.get(self.plan.namespace)
 
     # -- hosts ---------------------------------------------------------------------------------------------------------
 
@@ -497,15 +501,15 @@ class World:
         process.node, process.world = node, self
         process.random, process.background = self.random(f"actors of {node} {len(self.lives)}"), set()
         self.hosts[name] = process
-        self.quiet.excuse(START)
+        self.quiet.exempt(START)
         self.lives.append(process)
         process.program = process.start(self._run_host(process))
-        call_outside(process.program.add_done_callback, lambda _: self._host_ended(process))
+        call_outside(process.program.add_done_callback, lambda _: self._on_host_ended(process))
         return process
 
     async def _run_host(self, process: HostProcess) -> None:
         """The program of a host: joins, calls actors, and leaves when it gets SIGTERM."""
-        node, system = process.node, self._system(process.node, len(self.lives))
+        node, system = process.node, self._make_system(process.node, len(self.lives))
         faults = self.store_faults.setdefault(node, StoreFaults())
         reachable = lambda: self.network.reachable(node, STORE)  # noqa: E731
         host = process.host = SimulatedHost(
@@ -531,21 +535,21 @@ class World:
             wanted = lambda: self.calls_wanted and node not in self.lost and not process.leaving  # noqa: E731
             calling = callers.create_task(caller.call_while(wanted))
             process.waits_for_signals = True
-            await _signalled_or_stopped(host)
+            await _wait_for_signal_or_stop(host)
             process.leaving = True
             if not await host.leave():
                 process.note("cut_turns_off")
-            if not host.runner.farewell_confirmed:
+            if not host.runner.deregistration_confirmed:
                 process.note("left_unheard")
             calling.cancel()
 
-    def _host_ended(self, process: HostProcess) -> None:
+    def _on_host_ended(self, process: HostProcess) -> None:
         """The program of a host has ended by itself."""
         if self.over or not process.alive:
             return
         error = None if process.program.cancelled() else process.program.exception()
         if error is not None:
-            self.violate("NoUnexpectedErrors", f"the program of {process.name} ended with {error!r}")
+            self.report_violation("NoUnexpectedErrors", f"the program of {process.name} ended with {error!r}")
         self._check_tasks(process)
         self.kill_host(process)
         self._restart_soon(process)
@@ -578,7 +582,9 @@ class World:
         tasks = [task for task in asyncio.all_tasks(self.loop) if getattr(task, "process", None) is process]
         left = [task for task in tasks if TURN not in repr(task)]  # actors may resist when their turns are cancelled
         if left:
-            self.violate("NoUnexpectedErrors", f"{process.name} ends, and leaves {len(left)} tasks behind: {left[0]}")
+            self.report_violation(
+                "NoUnexpectedErrors", f"{process.name} ends, and leaves {len(left)} tasks behind: {left[0]}"
+            )
 
     def check_grant(self, process: HostProcess, effect: Granted) -> None:
         """`SingleActivation`, `FenceMonotonic`: no other host has a right to the slot now, or had a newer one."""
@@ -589,31 +595,35 @@ class World:
                 place = (span.actor_type, slot)
                 if span.fence <= self._fences.get(place, 0):
                     text = f"{process.name} gets {place} under fence {span.fence} after {self._fences[place]}"
-                    self.violate("FenceMonotonic", text)
+                    self.report_violation("FenceMonotonic", text)
                 self._fences[place] = span.fence
                 for other in self.lives:
                     if other is process or not other.alive:
                         continue
                     if other.holds(*place):
-                        self.violate("SingleActivation", f"{process.name} and {other.name} both may serve {place}")
+                        self.report_violation(
+                            "SingleActivation", f"{process.name} and {other.name} both may serve {place}"
+                        )
                     elif other is self._owners.get(place) and not other.leaving and other.lease_is_over():
-                        self.saw(Goal.GRANTED_BESIDE)
+                        self.record_goal(Goal.GRANTED_WHILE_RETAINED)
                 self._owners[place] = process
 
     def check_lease(self, process: HostProcess, base_ms: int) -> None:
-        """`GoneImpliesGateShut`: a lease begins when the host asks for it, at `base_ms` of its clock, and a quorum
+        """`GoneImpliesLeaseExpired`: a lease begins when the host asks for it, at `base_ms` of its clock, and a quorum
         confirms the leader afterwards. Otherwise the next leader may not wait for the end of this lease."""
         asked_s = self.loop.time() - (process.now_ms() - base_ms) / 1000 / process.clock_rate
         if asked_s - CLOCK_STEP_S > self.confirmed_s:
             early_ms = (asked_s - self.confirmed_s) * 1000
             text = f"{process.name} has a lease that begins {early_ms:.0f} ms after the last proof that its leader led"
-            self.violate("GoneImpliesGateShut", text)
+            self.report_violation("GoneImpliesLeaseExpired", text)
 
     def check_admission(self, process: HostProcess, actor_type: str, slot: int, actor_id: str | None) -> None:
         """`SingleActivation` of an actor whose slot moved while it had a turn: that turn is over."""
         for other in self.lives:
             if other is not process and other.alive and actor_id in other.retained(actor_type, slot):
-                self.violate("SingleActivation", f"{process.name} admits {actor_type}/{actor_id} beside {other.name}")
+                self.report_violation(
+                    "SingleActivation", f"{process.name} admits {actor_type}/{actor_id} beside {other.name}"
+                )
 
     # -- routers -------------------------------------------------------------------------------------------------------
 
@@ -626,7 +636,7 @@ class World:
 
     async def _route(self, process: RouterProcess) -> None:
         process.router = SimulatedRouter(
-            cluster=self.cluster, namespace=self.plan.namespace, calls=CALLS, system=self._system(process.name, 0)
+            cluster=self.cluster, namespace=self.plan.namespace, calls=CALLS, system=self._make_system(process.name, 0)
         )
         process.router.world, process.router.name = self, process.name
         async with process.router as router, asyncio.TaskGroup() as callers:
@@ -642,7 +652,7 @@ class World:
         """Start a process of a sidecar."""
         random = self.random(f"{name} {self.now_ns()}")
         types, kind = random.choice(TYPE_SETS), HeartbeatSidecar if random.random() < 0.3 else ModernSidecar
-        self.sidecars.start(name, self.network.wire(name), random, types, kind)
+        self.sidecars.start(name, self.network.transport(name), random, types, kind)
 
     def kill_sidecar(self, process: SidecarProcess) -> None:
         """End a sidecar as SIGKILL does."""
@@ -679,7 +689,7 @@ class World:
             self.operators.append(self.loop.create_task(operator.work()))
 
 
-async def _signalled_or_stopped(host: SimulatedHost) -> None:
+async def _wait_for_signal_or_stop(host: SimulatedHost) -> None:
     """Do what `Host.serve_until_signal` does, for one simulated process. That method gives a signal to all hosts of
     an event loop, and here all processes have the same one."""
     asked = asyncio.Event()
@@ -690,13 +700,13 @@ async def _signalled_or_stopped(host: SimulatedHost) -> None:
         each.cancel()
 
 
-def _takes_slots(namespace: NativeNamespace) -> bool:
+def _takes_slots(namespace: HostNamespace) -> bool:
     """Whether some host can take slots of others: a member that does not leave, and that operators have neither
     cordoned nor told to drain."""
-    refused = {name for name, mark in namespace.marks.items() if mark.cordoned or mark.draining}
-    return any(name not in refused and not member.host.leaving for name, member in namespace.members.items())
+    rejected = {name for name, mark in namespace.marks.items() if mark.cordoned or mark.draining}
+    return any(name not in rejected and not member.host.leaving for name, member in namespace.members.items())
 
 
-def _processes(those: Iterable[NativeMember | Tombstone]) -> set[str]:
+def _processes(those: Iterable[HostMember | Tombstone]) -> set[str]:
     """The tokens of their processes."""
     return {each.process if isinstance(each, Tombstone) else each.host.process for each in those}

@@ -30,22 +30,22 @@ FOREIGN_SCRIPT = re.compile(r"https://[^\"']*iframe-worker[^\"']*")
 """With this script the generator's search works in pages that were opened as files; spec/offline.js does the same."""
 
 
-def blocks(page: Path) -> list[str]:
+def extract_blocks(page: Path) -> list[str]:
     """Return the Python of a page."""
     return PYTHON.findall(page.read_text(encoding="utf-8"))
 
 
-def navigation(folder: Path) -> list[dict[str, object]]:
+def build_navigation(directory: Path) -> list[dict[str, object]]:
     """Sections with their pages, as the headings and lists of index.md have them, and then all other pages."""
     sections: dict[str, list[dict[str, str]]] = {}
     section = ""
-    for found in ENTRY.finditer((folder / INDEX).read_text(encoding="utf-8")):
+    for found in ENTRY.finditer((directory / INDEX).read_text(encoding="utf-8")):
         if found["section"]:
             section = found["section"]
         else:
             sections.setdefault(section, []).append({found["title"]: found["page"]})
     listed = {page for pages in sections.values() for entry in pages for page in entry.values()} | {INDEX}
-    others = [{_title(path): path.name} for path in sorted(folder.glob("*.md")) if path.name not in listed]
+    others = [{_read_title(path): path.name} for path in sorted(directory.glob("*.md")) if path.name not in listed]
     if others:
         sections["More"] = others
     order: list[dict[str, object]] = [{"callboard": INDEX}]
@@ -53,11 +53,11 @@ def navigation(folder: Path) -> list[dict[str, object]]:
     return order
 
 
-def _title(page: Path) -> str:
+def _read_title(page: Path) -> str:
     return page.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
 
 
-def _included(found: re.Match[str]) -> str:
+def _expand_include(found: re.Match[str]) -> str:
     return f"```python\n{(REPOSITORY / found['path']).read_text(encoding='utf-8')}```"
 
 
@@ -73,11 +73,11 @@ def make(guide: Path = GUIDE, built: Path = BUILT) -> Path:
     for page in (built / "pages").glob("*.md"):
         # Files of the repository that are no pages are named, not linked.
         text = OUTSIDE.sub(r"\g<text> (`\g<path>` in the sources)", page.read_text(encoding="utf-8"))
-        text = PROGRAM.sub(_included, text)
+        text = PROGRAM.sub(_expand_include, text)
         page.write_text(text, encoding="utf-8")
     settings = (REPOSITORY / "spec" / "guide.yml").read_text(encoding="utf-8")
     settings = settings.replace("../../impl", str(REPOSITORY / "impl"))
-    (built / "mkdocs.yml").write_text(f"{settings}nav: {json.dumps(navigation(guide))}\n", encoding="utf-8")
+    (built / "mkdocs.yml").write_text(f"{settings}nav: {json.dumps(build_navigation(guide))}\n", encoding="utf-8")
     command = [str(Path(sys.executable).parent / "zensical"), "build", "--strict", "--config-file", "mkdocs.yml"]
     subprocess.run(command, cwd=built, check=True, env=os.environ | {"NO_COLOR": "1"}, stdout=subprocess.DEVNULL)
     site = built / "site"

@@ -9,7 +9,9 @@ from rich import box
 from rich.table import Table
 
 
-def terminal_table(title: str, headings: Sequence[str], rows: Iterable[Iterable[object]], *, words: int = 1) -> Table:
+def make_terminal_table(
+    title: str, headings: Sequence[str], rows: Iterable[Iterable[object]], *, words: int = 1
+) -> Table:
     """A table for terminals. The first columns, as many as `words`, have words, the others numbers."""
     table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
     for at, heading in enumerate(headings):
@@ -19,7 +21,7 @@ def terminal_table(title: str, headings: Sequence[str], rows: Iterable[Iterable[
     return table
 
 
-def markdown_table(headings: Sequence[str], rows: Iterable[Iterable[object]], *, words: int = 100) -> str:
+def format_markdown_table(headings: Sequence[str], rows: Iterable[Iterable[object]], *, words: int = 100) -> str:
     """A table in Markdown. The first columns, as many as `words`, have words, the others numbers."""
     alignment = ["---" if at < words else "--:" for at in range(len(headings))]
     return "\n".join(f"| {' | '.join(map(str, cells))} |" for cells in (headings, alignment, *rows))

@@ -38,9 +38,9 @@ def generate(source: Path, target: Path, package: str) -> None:
         path.write_text(text)
 
 
-def differences(fresh: Path, committed: Path) -> list[str]:
+def find_differences(fresh: Path, committed: Path) -> list[str]:
     """Names of files that are missing, left over, or not equal."""
-    names = {path.name for folder in (fresh, committed) for path in folder.glob("*.py*") if path.is_file()}
+    names = {path.name for directory in (fresh, committed) for path in directory.glob("*.py*") if path.is_file()}
     return sorted(
         name
         for name in names
@@ -56,10 +56,10 @@ def main(arguments: list[str]) -> int:
     for source, generated in GENERATED.items():
         committed = REPOSITORY / generated
         committed.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory() as folder:
-            fresh = Path(folder)
+        with tempfile.TemporaryDirectory() as directory:
+            fresh = Path(directory)
             generate(REPOSITORY / source, fresh, generated.removeprefix("impl/").replace("/", "."))
-            for name in differences(fresh, committed):
+            for name in find_differences(fresh, committed):
                 stale += 1
                 if "--check" in arguments:
                     print(f"{generated}/{name} does not match {source}: run `make protos`")

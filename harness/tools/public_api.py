@@ -20,7 +20,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from callboard import testing
 from callboard.cli.main import MODULES, load_command, main
-from callboard.cli.query import RefusedError, UnknownError
+from callboard.cli.query import RejectedError, UnknownError
 from callboard.consensus import disk
 from callboard.consensus.etcd_engine import directory
 from callboard.consensus.pysyncobj_engine import identity, journal
@@ -42,24 +42,24 @@ FOR_THE_SIMULATOR = {"system", "log_times"}
 """Parameters whose types are not public."""
 
 
-def _signature(function: Callable[..., Any]) -> str:
+def _format_signature(function: Callable[..., Any]) -> str:
     whole = inspect.signature(function)
     kept = [each for name, each in whole.parameters.items() if name not in {"self", *FOR_THE_SIMULATOR}]
     text = str(whole.replace(parameters=kept)).replace("= NOTHING", "= ...")
     return re.sub(r"(: |-> )'([^']*)'", r"\1\2", re.sub(r"<([\w.]+): '\w+'>", r"\1", text))
 
 
-def _member(name: str, value: object) -> str:
+def _format_member(name: str, value: object) -> str:
     if inspect.isfunction(value):
-        return f"{name}{_signature(value)}{' async' * inspect.iscoroutinefunction(value)}"
+        return f"{name}{_format_signature(value)}{' async' * inspect.iscoroutinefunction(value)}"
     return f"{name} = {value!r}" if type(value) in {bool, int, str} else name
 
 
-def _python() -> Iterator[str]:
+def _list_python_names() -> Iterator[str]:
     for path, members in DESCRIBED.findall((REPOSITORY / "spec/guide/reference.md").read_text(encoding="utf-8")):
         described = resolve_name(path)
         if not inspect.isclass(described):
-            yield _member(path, described)
+            yield _format_member(path, described)
             continue
         if is_typeddict(described):
             yield from (f"{path}.{name}: {hint}" for name, hint in get_type_hints(described).items())
@@ -70,17 +70,19 @@ def _python() -> Iterator[str]:
         if issubclass(described, Exception):
             yield f"{path}, a subclass of {described.__bases__[0].__name__}"
         else:
-            made = "" if described.__name__ in MADE_BY_CALLBOARD else _signature(described).removesuffix(" -> None")
+            made = (
+                "" if described.__name__ in MADE_BY_CALLBOARD else _format_signature(described).removesuffix(" -> None")
+            )
             yield f"{path}{made}"
         own = [name for name, value in vars(described).items() if not inspect.ismemberdescriptor(value)]
         listed = re.findall(r"\w+", members.removeprefix("false"))
         for name in listed if members else (each for each in own if each[0] != "_"):
             if not hasattr(described, name) and not re.search(rf"self\.{name}\b", inspect.getsource(described)):
                 raise LookupError(f"the reference names {path}.{name}, which does not exist")
-            yield _member(f"{path}.{name}", getattr(described, name, None))
+            yield _format_member(f"{path}.{name}", getattr(described, name, None))
 
 
-def _commands() -> Iterator[str]:
+def _list_commands() -> Iterator[str]:
     options: set[str] = set()
     commands = [(name, load_command(name)) for name in MODULES]
     for name, command in commands:
@@ -96,19 +98,19 @@ def _commands() -> Iterator[str]:
             variables = [f", or ${each}" for each in (option.envvar or ())[len(option.opts) :]]
             options.add(f"{', '.join(option.opts)}{value}{default}{''.join(variables)}")
     yield from sorted(options)
-    yield f"exit codes: refused {RefusedError.exit_code}, usage 2, unknown {UnknownError.exit_code}"
+    yield f"exit codes: refused {RejectedError.exit_code}, usage 2, unknown {UnknownError.exit_code}"
 
 
-def _keys(value: object) -> str:
+def _format_keys(value: object) -> str:
     if isinstance(value, dict):
-        return f" {{{', '.join(key + _keys(each) for key, each in value.items())}}}"
-    return f"[]{_keys(value[0] if value else None)}" if isinstance(value, list) else ""
+        return f" {{{', '.join(key + _format_keys(each) for key, each in value.items())}}}"
+    return f"[]{_format_keys(value[0] if value else None)}" if isinstance(value, list) else ""
 
 
-def _json() -> Iterator[str]:
+def _list_json_outputs() -> Iterator[str]:
     backup = encode_state(apply(ReplicatedState(), 1, Request(CreateNamespace("shop")))[0])
     for command in (["inspect", "-"], ["doctor", "--address=127.0.0.1:1"]):
-        yield command[0] + _keys(json.loads(CliRunner().invoke(main, [*command, "-o", "json"], backup).stdout))
+        yield command[0] + _format_keys(json.loads(CliRunner().invoke(main, [*command, "-o", "json"], backup).stdout))
 
 
 class _Lamp(Actor):
@@ -116,7 +118,7 @@ class _Lamp(Actor):
     async def switch(self) -> None: ...
 
 
-async def _metrics() -> list[str]:
+async def _list_metrics() -> list[str]:
     async with testing.ActorTestCluster([_Lamp]) as cluster:
         (replica,), (host,) = cluster.replicas.values(), cluster.hosts.values()
         families = [*replica.metrics.registry.collect(), *host.metrics.collect()]
@@ -130,51 +132,57 @@ async def _metrics() -> list[str]:
     )
 
 
-def _found(pattern: str, *files: str) -> list[Any]:
+def _find_all(pattern: str, *files: str) -> list[Any]:
     texts = ((PACKAGE / file).read_text(encoding="utf-8") for file in files)
     return [each for text in texts for each in re.findall(pattern, text, re.DOTALL)]
 
 
-def _tables() -> Iterator[str]:
+def _list_tables() -> Iterator[str]:
     for store in ("postgres", "sqlite"):
         columns: dict[str, list[str]] = {}
-        for table, text in _found(
+        for table, text in _find_all(
             r'(?:TABLE (?:IF NOT EXISTS )?|\(")(callboard_\w+)(.*?)(?:;|\),)\n', f"host/stores/{store}.py"
         ):
             columns.setdefault(table, []).extend(re.findall(r'(\w+)[", ]+(?:TEXT|INTEGER|BIGINT|BYTEA|BLOB)', text))
         yield from (f"{store} {table}({', '.join(names)})" for table, names in columns.items())
 
 
-def _field(field: FieldDescriptor) -> str:
+def _format_field(field: FieldDescriptor) -> str:
     named = field.message_type or field.enum_type
     kinds = {number: name for name, number in vars(FieldDescriptor).items() if name.startswith("TYPE_")}
     kind = named.name if named else kinds[field.type].removeprefix("TYPE_").lower()
     return f"{field.number} {field.name}: {kind}{'[]' * field.is_repeated}"
 
 
-def _wire() -> Iterator[str]:
+def _list_wire_contracts() -> Iterator[str]:
     for file in (each.DESCRIPTOR for each in (admin_pb2, host_pb2, actors_pb2, relays_pb2, console_pb2)):
         for call in (call for service in file.services_by_name.values() for call in service.methods):
             yield f"{call.full_name}({call.input_type.name}) -> {call.output_type.name}"
         for message in file.message_types_by_name.values():
-            yield f"{message.full_name} {{{', '.join(map(_field, message.fields))}}}"
+            yield f"{message.full_name} {{{', '.join(map(_format_field, message.fields))}}}"
             for enum in message.enum_types:
                 yield f"{enum.full_name} {{{', '.join(f'{each.number} {each.name}' for each in enum.values)}}}"
 
 
 def public_names() -> str:
     """Return the text of the list. Raises LookupError if the guide's reference names a member that does not exist."""
-    files = (identity.IDENTITY_FILE, journal.JOURNAL_FILE, directory.IDENTITY_FILE, disk.LOCK_FILE, disk.REFUSALS_FILE)
+    files = (
+        identity.IDENTITY_FILE,
+        journal.JOURNAL_FILE,
+        directory.IDENTITY_FILE,
+        disk.LOCK_FILE,
+        disk.REJECTIONS_FILE,
+    )
     sections = {
-        "Python": _python(),
-        "Commands and their options": _commands(),
-        "JSON that is no message of callboard.admin.v1": _json(),
-        "Metrics": testing.run(_metrics()),
-        "Alerts": _found(r"alert: (\w+)", "../deploy/prometheus-rules.yml"),
-        "HTTP paths": _found(r'add_get\("([\w/]+)"', "server/http.py"),
-        "Tables": _tables(),
+        "Python": _list_python_names(),
+        "Commands and their options": _list_commands(),
+        "JSON that is no message of callboard.admin.v1": _list_json_outputs(),
+        "Metrics": testing.run(_list_metrics()),
+        "Alerts": _find_all(r"alert: (\w+)", "../deploy/prometheus-rules.yml"),
+        "HTTP paths": _find_all(r'add_get\("([\w/]+)"', "server/http.py"),
+        "Tables": _list_tables(),
         "Files in a data directory, besides snapshots": files,
-        "Wire contracts": _wire(),
+        "Wire contracts": _list_wire_contracts(),
     }
     head = "Written by `python -m harness.tools.public_api`. spec/guide/stability.md says what may change here.\n"
     return head + "".join(

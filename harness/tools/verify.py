@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 from attrs import Factory, define, frozen
 
-from harness.tools.documents import markdown_table
+from harness.tools.documents import format_markdown_table
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SIZES = ("smoke", "default", "full")
@@ -74,7 +74,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.conformance", "--spec Membership", "--runs 200 --slots 6"),
         sized("harness.conformance --source processes", "--spec ExclusiveHandoff --slots 2", "--slots 16"),
     ]
-    bugs = sized(f"tests.seeded_bugs --jobs {jobs}", "--quick floor_is_lost", "--quick", "")
+    bugs = sized(f"tests.seeded_bugs --jobs {jobs}", "--quick high_water_mark_is_lost", "--quick", "")
     sidecars = sized("harness.benchmarks.sidecars", "--sidecars 4 --types 1 --runs 1")
     benchmarks = [
         sized("harness.benchmarks.calls", "--seconds 0.1"),
@@ -146,7 +146,7 @@ def run_part(outcome: Outcome, directory: Path) -> None:
 def format_summary(heading: str, outcomes: Sequence[Outcome]) -> str:
     """Return a table of the outcomes, followed by the end of each command's output."""
     rows = [(each.part.name, each.part.about, each.status, round(each.seconds)) for each in outcomes]
-    sections = ["# make verify", heading, markdown_table(("part", "checks", "result", "seconds"), rows, words=3)]
+    sections = ["# make verify", heading, format_markdown_table(("part", "checks", "result", "seconds"), rows, words=3)]
     sections += [
         f"## [{log.stem}]({log.name})\n\n```text\n$ python -m {command}\n{read_tail(log, SUMMARY_LINES)}\n```"
         for each in outcomes

@@ -23,8 +23,8 @@ class WheelCommit(BuildHookInterface[Any]):
         except (OSError, subprocess.CalledProcessError) as error:
             self.app.display_warning(f"the version of this build has no commit: {error}")
             return
-        self._folder = tempfile.TemporaryDirectory()  # lasts as long as the build
-        file = Path(self._folder.name) / "COMMIT"
+        self._directory = tempfile.TemporaryDirectory()  # lasts as long as the build
+        file = Path(self._directory.name) / "COMMIT"
         file.write_bytes(commit)
         package = "callboard" if self.target_name == "wheel" else "impl/callboard"
         build_data["force_include"][str(file)] = f"{package}/COMMIT"

@@ -18,7 +18,7 @@ from attrs import field, frozen
 
 from callboard import trace_file
 from callboard.core.state.tracing import TraceSink
-from callboard.transport import Wire
+from callboard.transport import Transport
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))  # Windows has neither
 
@@ -33,7 +33,7 @@ class Clock(Protocol):
         """Milliseconds since 1970: comparable between hosts as far as their clocks agree."""
 
 
-class ComputerClock:
+class SystemClock:
     """The computer's clocks."""
 
     def now_ms(self) -> int:
@@ -43,11 +43,11 @@ class ComputerClock:
         return time.time_ns() // 1_000_000
 
 
-def _grpc_wire() -> Wire:
+def _make_grpc_transport() -> Transport:
     """Import gRPC only now: programs import `callboard.host` for its actors, too, and their tests need no gRPC."""
-    from callboard.transport.over_grpc import GrpcWire
+    from callboard.transport.grpc_transport import GrpcTransport
 
-    return GrpcWire()
+    return GrpcTransport()
 
 
 def _end_process() -> None:
@@ -58,17 +58,17 @@ def _end_process() -> None:
 class System:
     """One process's surroundings. The defaults are the computer's own."""
 
-    wire: Wire = field(factory=_grpc_wire)
-    clock: Clock = field(factory=ComputerClock)
+    transport: Transport = field(factory=_make_grpc_transport)
+    clock: Clock = field(factory=SystemClock)
     random: random.Random = field(factory=random.SystemRandom)
     trace: Callable[[str], TraceSink | None] = trace_file.from_environment
     """Opens the sink for a process of this name, if its trace events are wanted. Raises OSError."""
     end_process: Callable[[], None] = _end_process
     """Asks the process to stop, as `kill` does."""
     process_id: Callable[[], int] = os.getpid
-    processor_s: Callable[[], float] = time.thread_time
+    cpu_s: Callable[[], float] = time.thread_time
     """The processor time that the thread of the event loop has used."""
 
-    def token(self) -> str:
+    def generate_token(self) -> str:
         """16 hexadecimal digits that nobody can guess."""
         return self.random.randbytes(8).hex()

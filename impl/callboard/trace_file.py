@@ -37,10 +37,10 @@ class TraceFile:
     def __call__(self, event: str, fields: Fields) -> None:
         if self._left <= 0:
             return
-        line = self._line(event, fields)
+        line = self._encode_line(event, fields)
         self._left -= len(line)
         if self._left <= 0:
-            line = self._line("Truncated", {})
+            line = self._encode_line("Truncated", {})
         try:
             written = os.write(self._file, line)
         except OSError as error:
@@ -53,7 +53,7 @@ class TraceFile:
         self._left = 0
         logging.getLogger(__name__).warning("trace file %s ends here: %s", self._path, why)
 
-    def _line(self, event: str, fields: Fields) -> bytes:
+    def _encode_line(self, event: str, fields: Fields) -> bytes:
         stamp = {"at_ns": time.monotonic_ns(), "process": self._process, "event": event}
         return msgspec.json.encode({**stamp, **fields}) + b"\n"
 

@@ -48,7 +48,7 @@ class Actor:
 class Host:
     """All slots of it are given, taken away and granted together. Times on its clock.
 
-    `admits_until`, `cancels_at`, `gate_shuts_at`: of its lease (spec.model.leases). `cancel_lost_at`: when turns of
+    `admits_until`, `cancels_at`, `lease_expires_at`: of its lease (spec.model.leases). `cancel_lost_at`: when turns of
     lost slots are cancelled.
     """
 
@@ -62,7 +62,7 @@ class Host:
     reentrant: frozenset[str] = frozenset()
     admits_until: int = 0
     cancels_at: int = 0
-    gate_shuts_at: int = 0
+    lease_expires_at: int = 0
     cancel_lost_at: int | None = None
     actors: dict[str, Actor] = field(default_factory=dict)
     early: list[Call] = field(default_factory=list)
@@ -127,7 +127,7 @@ class Host:
         actor = self.actors.get(call.actor)
         if actor is None or call not in actor.inside:
             return
-        self._end(call, DONE if self.owner_or_draining() and self.now < self.gate_shuts_at else UNKNOWN)
+        self._end(call, DONE if self.owner_or_draining() and self.now < self.lease_expires_at else UNKNOWN)
         self._leaves(actor, call)
 
     def _leaves(self, actor: Actor, call: Call) -> None:
@@ -210,7 +210,7 @@ class Host:
             lost = self.cancel_lost_at is not None and self.now >= self.cancel_lost_at
             if lost or (self.granted and self.now >= self.cancels_at):
                 self._cancel()
-            if self.now >= self.gate_shuts_at:
+            if self.now >= self.lease_expires_at:
                 self._lapse()
 
     def _withdraw(self, call: Call) -> None:

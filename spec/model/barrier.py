@@ -5,7 +5,7 @@ batch. When a batch raised the version, a round tells everybody: lock; when all 
 have, unlock. Nothing begins while a round runs. A sidecar that came back unchanged gets all three orders at once, by
 itself.
 
-    BarrierOrder       `_round_goes_on`: the next phase only when all have acknowledged the last
+    BarrierOrder       `_advance_round`: the next phase only when all have acknowledged the last
     SlowHostIsolation  `tick`: silent streams are cut, and the others go on
     TableMonotonic     orders carry the committed version, which only rises
     Convergence        `at_rest`: no difference is left, and everybody has the newest version
@@ -128,7 +128,7 @@ class Leader:
             self.not_back.discard(host.name)
             self.grace_ends = min(self.now + self.grace // 10, self.grace_ends_at_last)
         self._collect()
-        self._go_on()
+        self._advance()
 
     def reported(self, number: int, host: Host, *, speaks: bool) -> None:
         """A later report, or a heartbeat."""
@@ -140,7 +140,7 @@ class Leader:
             if host != stream.host:
                 stream.host = host
                 self._collect()
-        self._go_on()
+        self._advance()
 
     def acknowledged(self, number: int, phase: str, version: int) -> None:
         """An acknowledgement covers earlier phases of its version. One of something never sent ends the stream."""
@@ -153,19 +153,19 @@ class Leader:
             elif version == newest[0]:
                 covered = PHASES[: PHASES.index(phase) + 1]
                 stream.owes = {order: left for order, left in stream.owes.items() if order not in covered}
-        self._go_on()
+        self._advance()
 
     def left(self, number: int, phase: str, version: int) -> None:
         """An order left the leader's process."""
         stream = self.streams.get(number)
         if stream is not None and stream.newest is not None and stream.newest[0] == version and phase in stream.owes:
             stream.owes[phase] = True
-        self._go_on()
+        self._advance()
 
     def closed(self, number: int) -> None:
         """A stream ended."""
         self.streams.pop(number, None)
-        self._go_on()
+        self._advance()
 
     def committed(self, version: int, table: Mapping[str, Host]) -> None:
         """The batch in flight was applied. If it changed nothing and is still wanted, it is tried again a little
@@ -175,7 +175,7 @@ class Leader:
         self._adopt(version, table)
         if without_effect and names is not None and any(self.differs(name) for name in names):
             self.propose_not_before = self.now + self.retry
-        self._go_on()
+        self._advance()
 
     def failed(self, *, retry: bool) -> None:
         """The batch had no effect. A single host that was refused is at fault."""
@@ -186,16 +186,16 @@ class Leader:
             self.propose_not_before = self.now + self.retry
         else:
             self._close(culprit, "RESOURCE_EXHAUSTED")
-        self._go_on()
+        self._advance()
 
     def changed_elsewhere(self, version: int, table: Mapping[str, Host]) -> None:
         """Somebody else changed the namespace."""
         self._adopt(version, table)
-        self._go_on()
+        self._advance()
 
     def tick(self) -> None:
         """SlowHostIsolation: streams that are silent for too long are cut."""
-        if self.round is not None and self.now >= self._patience_ends(self.round):
+        if self.round is not None and self.now >= self._phase_deadline(self.round):
             for number in sorted(self._awaited(self.round)):
                 self._close(number, "DEADLINE_EXCEEDED")
             self.round.silent_from = self.now
@@ -204,18 +204,18 @@ class Leader:
                 self._close(number, "DEADLINE_EXCEEDED")
         if self.grace_ends is not None and self.now >= self.grace_ends:
             self.grace_ends, self.not_back = None, set()
-        self._go_on()
+        self._advance()
 
     # -- what follows
 
     def _collect(self) -> None:
         """A change that comes soon after another waits until none has come for a while."""
-        if self.changed_at is not None and self.now < self.changed_at + self._calm():
+        if self.changed_at is not None and self.now < self.changed_at + self._quiet_period():
             self.collect_end = self.now + self.collect_most if self.collect_end is None else self.collect_end
-            self.collect_until = min(self.now + self._calm(), self.collect_end)
+            self.collect_until = min(self.now + self._quiet_period(), self.collect_end)
         self.changed_at = self.now
 
-    def _calm(self) -> int:
+    def _quiet_period(self) -> int:
         """For how long none must have come: longer where rounds take longer."""
         return min(max(self.calm, self.round_took // 2), self.collect_most)
 
@@ -231,7 +231,7 @@ class Leader:
         """Who has not acknowledged the phase."""
         return {number for number in running.streams if number in self.streams and self.streams[number].owes}
 
-    def _patience_ends(self, running: Round) -> int:
+    def _phase_deadline(self, running: Round) -> int:
         return max(running.silent_from + self.timeout, running.phase_from + min(self.phase_least, self.timeout))
 
     def _order(self, number: int, phase: str, version: int) -> None:
@@ -247,10 +247,10 @@ class Leader:
         for number in sorted(running.streams & self.streams.keys()):
             self._order(number, phase, running.version)
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         """Everything that can be done now."""
         if self.round is not None:
-            self._round_goes_on(self.round)
+            self._advance_round(self.round)
         if self.propose_not_before is not None and self.now >= self.propose_not_before:
             self.propose_not_before = None
         if self.collect_until is not None and self.now >= self.collect_until:
@@ -261,7 +261,7 @@ class Leader:
             self._propose(self.differences())
         if self.round is None and self.proposed is None and self.round_due:
             self._begin_round()
-            self._go_on()
+            self._advance()
         elif self.round is None and not self.round_due:
             self._push()
 
@@ -281,16 +281,16 @@ class Leader:
         self.round_due = False
         self.round = Round(self.version, streams, "lock", self.now, self.now, self.now)
         self._order_all(self.round, "lock")
-        self._round_goes_on(self.round)
+        self._advance_round(self.round)
 
-    def _round_goes_on(self, running: Round) -> None:
+    def _advance_round(self, running: Round) -> None:
         """BarrierOrder: lock, update, unlock, each when everybody has acknowledged the one before."""
         while not self._awaited(running):
             if running.phase == "unlock":
                 self.round = None
                 self.round_took = self.now - running.began
                 if self.collect_end is not None:
-                    self.collect_until, self.collect_end = self.now + self._calm(), self.now + self.collect_most
+                    self.collect_until, self.collect_end = self.now + self._quiet_period(), self.now + self.collect_most
                 if self.coalesce:
                     self.propose_not_before = self.now + self.coalesce
                 self.said.append(("finished", running.version))

@@ -97,7 +97,7 @@ class Server:
     ) -> bool:
         """S2, S3: removals (name, incarnation meant), then upserts (their incarnation is issued here), as one change.
         Who comes under the name of somebody who goes gets that one's slots. Whether the version rose: it does exactly
-        if a member or an owner changed (GenerationExact). To be asked of before: `refuses`."""
+        if a member or an owner changed (GenerationExact). To be asked of before: `rejects`."""
         members, kinds = dict(self.members), set(self.kinds)
         hosts = {kind: self.hosts_of(kind) for kind in self.kinds}
         self.marks = {name: mark for name, mark in (self.marks | dict(marks or {})).items() if mark != Candidate(0)}
@@ -135,7 +135,7 @@ class Server:
         self.version += rose
         return rose
 
-    def refuses(self, upserts: Collection[tuple[str, Member]], removals: Collection[tuple[str, int]] = ()) -> bool:
+    def rejects(self, upserts: Collection[tuple[str, Member]], removals: Collection[tuple[str, int]] = ()) -> bool:
         """OneStore: whether somebody among these comes with another store than those who are there by then. A host may
         change its own store while it is alone with one."""
         gone = {name for name, number in removals if name in self.members and self.members[name].incarnation == number}
@@ -205,7 +205,7 @@ class Leader:
     started: int
     released: dict[tuple[int, SlotName], int] = field(default_factory=dict)
     """By incarnation and slot: the newest version up to which it was reported as released. Such a word does not age."""
-    farewells: set[int] = field(default_factory=set)
+    deregistrations: set[int] = field(default_factory=set)
     answered: dict[int, int] = field(default_factory=dict)
     collected: set[tuple[int, int]] = field(default_factory=set)
     """Renewals (incarnation, number) heard since the last round began."""
@@ -229,10 +229,12 @@ class Leader:
         """L5: the leader answers hosts that are no members with GONE, and nothing else."""
         return any(member.incarnation == incarnation for member in self.server.members.values())
 
-    def may_answer(self, incarnation: int, number: int) -> bool:
+    def may_reply(self, incarnation: int, number: int) -> bool:
         """Only members, and only what was heard before the confirming round was asked for."""
         return (
-            (incarnation, number) in self.in_round and self.is_member(incarnation) and incarnation not in self.farewells
+            (incarnation, number) in self.in_round
+            and self.is_member(incarnation)
+            and incarnation not in self.deregistrations
         )
 
     def may_confirm(self, name: SlotName, since: int) -> bool:
@@ -247,7 +249,7 @@ class Leader:
     def may_remove_tombstone(self, incarnation: int, now: int) -> bool:
         """L2: its own farewell, or the wait, counted by this leader in this epoch."""
         removed = incarnation in self.server.tombstones
-        return not removed or incarnation in self.farewells or now >= self.wait_ends(incarnation)
+        return not removed or incarnation in self.deregistrations or now >= self.wait_ends(incarnation)
 
     def may_grant(self, incarnation: int, name: SlotName, since: int, fence: int) -> bool:
         """L3: to the owner, as committed, and nobody is pending."""
@@ -266,7 +268,7 @@ class Leader:
 
 
 @dataclass
-class Right:
+class HeldGrant:
     """What lets an incarnation serve a slot. `left_ms`: None while it admits; then how long turns may still run until
     they are cancelled, and, once they are `cancelled`, until they are cut off."""
 
@@ -289,7 +291,7 @@ class Host:
     """Owner and since, as installed."""
     base: int | None = None
     sent: dict[int, int] = field(default_factory=dict)
-    rights: dict[SlotName, Right] = field(default_factory=dict)
+    grants: dict[SlotName, HeldGrant] = field(default_factory=dict)
     highest: dict[SlotName, int] = field(default_factory=dict)
     wanted: dict[SlotName, tuple[int, int]] = field(default_factory=dict)
     leaving: bool = False
@@ -299,37 +301,37 @@ class Host:
 
     # -- what it may do
 
-    def gate_is_open(self, name: SlotName, fence: int, now: int) -> bool:
+    def passes_lease_check(self, name: SlotName, fence: int, now: int) -> bool:
         """H5: the right lives, it is the turn's own, and the lease runs by the clock read now."""
-        return now < self.gate_shuts() and name in self.rights and self.rights[name].fence == fence
+        return now < self.lease_expiry() and name in self.grants and self.grants[name].fence == fence
 
     def admits(self, name: SlotName, now: int) -> bool:
         """H4: the right lives and does not drain, and the lease leaves the time for a whole drain."""
         ends = leases.admission_ends_at(self.times, self.base, exclusive=self.exclusive)
-        return now < ends and name in self.rights and self.rights[name].left_ms is None
+        return now < ends and name in self.grants and self.grants[name].left_ms is None
 
     def may_cancel(self, name: SlotName, now: int) -> bool:
         """Turns are cancelled when their drain time is over, or when the lease leaves only the margin."""
-        right = self.rights.get(name)
+        grant = self.grants.get(name)
         lease = now >= leases.turns_are_cancelled_at(self.times, self.base, exclusive=self.exclusive)
-        return lease or (right is not None and right.left_ms is not None and right.left_ms <= self._ran(now))
+        return lease or (grant is not None and grant.left_ms is not None and grant.left_ms <= self._ran(now))
 
-    def gate_shuts(self) -> float:
+    def lease_expiry(self) -> float:
         """On its clock."""
         if self.over or self.incarnation == 0:
             return -NEVER
-        return leases.gate_shuts_at(self.times, self.base, exclusive=self.exclusive)
+        return leases.lease_expires_at(self.times, self.base, exclusive=self.exclusive)
 
     # -- what happens to it
 
     def clock(self, now: int) -> None:
         """H7: a lease that ran out ends every right for good, before anything that comes now is looked at. What had not
         been lost before is asked for again."""
-        if now >= self.gate_shuts():
-            for name, right in self.rights.items():
-                if right.left_ms is None:
-                    self.wanted[name] = (right.since, right.fence)
-            self.rights = {}
+        if now >= self.lease_expiry():
+            for name, grant in self.grants.items():
+                if grant.left_ms is None:
+                    self.wanted[name] = (grant.since, grant.fence)
+            self.grants = {}
         self._end_drains(self._ran(now))
         self.seen = now
         self.takes_owned(now)
@@ -341,14 +343,14 @@ class Host:
 
     def _end_drains(self, ran: int) -> None:
         """H6: turns of lost slots have the drain time, and after their cancellation the margin."""
-        for name, right in list(self.rights.items()):
-            if right.left_ms is None:
+        for name, grant in list(self.grants.items()):
+            if grant.left_ms is None:
                 continue
-            right.left_ms -= ran
-            if right.left_ms <= 0 and right.cancelled:
-                del self.rights[name]
-            elif right.left_ms <= 0:
-                right.cancelled, right.left_ms = True, self.times.margin_ms
+            grant.left_ms -= ran
+            if grant.left_ms <= 0 and grant.cancelled:
+                del self.grants[name]
+            elif grant.left_ms <= 0:
+                grant.cancelled, grant.left_ms = True, self.times.margin_ms
 
     def welcomed(self, incarnation: int, epoch: int) -> None:
         """H1: it begins without rights."""
@@ -366,14 +368,14 @@ class Host:
             self.leave()
             return
         self.version, self.table = version, dict(table)
-        self._drain([name for name, right in self.rights.items() if self._since(name) != right.since])
+        self._drain([name for name, grant in self.grants.items() if self._since(name) != grant.since])
         self.wanted = {name: last for name, last in self.wanted.items() if self._since(name) == last[0]}
         self.takes_owned(now)
 
     def sends_renewal(self, number: int, now: int) -> tuple[int, frozenset[SlotName]]:
         """Remember when. What it says: the installed version, and what it holds."""
         self.sent[number] = now
-        return self.version, frozenset(self.rights)
+        return self.version, frozenset(self.grants)
 
     def answered(self, number: int, epoch: int, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
         """The lease runs from when the renewal was sent that the answer echoes."""
@@ -393,27 +395,27 @@ class Host:
 
     def _accept(self, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
         """H3: (slot, since, fence), each by itself."""
-        if self.leaving or self.incarnation == 0 or now >= self.gate_shuts():
+        if self.leaving or self.incarnation == 0 or now >= self.lease_expiry():
             return
         for name, since, fence in grants:
             mine = self.table.get(name) == (self.incarnation, since)
-            if mine and fence > self.highest.get(name, -1) and name not in self.rights:
-                self.rights[name] = Right(since, fence)
+            if mine and fence > self.highest.get(name, -1) and name not in self.grants:
+                self.grants[name] = HeldGrant(since, fence)
                 self.highest[name] = fence
                 self.wanted.pop(name, None)
 
     def takes_owned(self, now: int) -> None:
         """Policy `eventual`: the table alone gives rights, to slots that do not drain."""
-        if not self.exclusive and not self.leaving and now < self.gate_shuts():
+        if not self.exclusive and not self.leaving and now < self.lease_expiry():
             for name, (owner, since) in self.table.items():
-                if owner == self.incarnation and name not in self.rights:
-                    self.rights[name] = Right(since, 0)
+                if owner == self.incarnation and name not in self.grants:
+                    self.grants[name] = HeldGrant(since, 0)
 
     def drained(self, names: Iterable[SlotName], now: int) -> None:
         """H6: no turn runs there any more. Rights that drain end."""
         for name in names:
-            if name in self.rights and self.rights[name].left_ms is not None:
-                del self.rights[name]
+            if name in self.grants and self.grants[name].left_ms is not None:
+                del self.grants[name]
         self.takes_owned(now)
         self._rest()
 
@@ -422,18 +424,18 @@ class Host:
         if not self.leaving:
             self.leaving = True
             self.wanted = {}
-            self._drain(self.rights)
+            self._drain(self.grants)
             self._rest()
 
     def _drain(self, names: Iterable[SlotName]) -> None:
         """The drain time, and the ms that readings are cut by."""
         for name in names:
-            if self.rights[name].left_ms is None:
-                self.rights[name].left_ms = self.times.drain_ms + 1
+            if self.grants[name].left_ms is None:
+                self.grants[name].left_ms = self.times.drain_ms + 1
 
     def _rest(self) -> None:
         """H8: the farewell, once no right lives."""
-        self.over = self.over or (self.leaving and not self.rights)
+        self.over = self.over or (self.leaving and not self.grants)
 
     def _since(self, name: SlotName) -> int | None:
         return self.table[name][1] if name in self.table else None
@@ -442,7 +444,10 @@ class Host:
 def SingleActivation(hosts: Iterable[tuple[Host, int]]) -> bool:
     """No two incarnations' gates to one slot are open. Each host comes with its clock's reading."""
     serving = [
-        name for host, now in hosts for name, right in host.rights.items() if host.gate_is_open(name, right.fence, now)
+        name
+        for host, now in hosts
+        for name, grant in host.grants.items()
+        if host.passes_lease_check(name, grant.fence, now)
     ]
     return len(serving) == len(set(serving))
 
@@ -457,13 +462,13 @@ def FenceMonotonic(before: Mapping[SlotName, int], after: Mapping[SlotName, int]
     return all(after.get(name, -1) >= fence for name, fence in before.items())
 
 
-def PendingCoversRights(server: Server, hosts: Iterable[Host]) -> bool:
+def PendingCoversGrants(server: Server, hosts: Iterable[Host]) -> bool:
     """Whoever holds a right to a slot is its owner or pending: the reason for SingleActivation. Gates that are shut for
     ever do not count."""
     return all(
         host.incarnation in {server.slots[name].owner, *server.slots[name].pending}
         for host in hosts
-        for name in host.rights
+        for name in host.grants
     )
 
 

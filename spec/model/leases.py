@@ -50,7 +50,7 @@ def overdue_after_ms(times: Times) -> int:
     return stretched(times.drain_ms + times.margin_ms + times.lease_ms + 1, times.rho) + 2 * times.tick_ms + 1
 
 
-def gate_shuts_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
+def lease_expires_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
     """From this reading on no effect or reply passes. `base_ms`: when the newest answered renewal was sent."""
     if not exclusive and times.max_isolation_ms == 0:
         return NEVER
@@ -61,7 +61,7 @@ def gate_shuts_at(times: Times, base_ms: int | None, *, exclusive: bool = True) 
 
 def turns_are_cancelled_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
     """From this reading on running turns are cancelled, so that they can end before the gate shuts."""
-    return gate_shuts_at(times, base_ms, exclusive=exclusive) - times.margin_ms
+    return lease_expires_at(times, base_ms, exclusive=exclusive) - times.margin_ms
 
 
 def admission_ends_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
@@ -79,7 +79,7 @@ def works(times: Times) -> bool:
 
 @dataclass(frozen=True)
 class Clock:
-    """A clock with a constant rate, for `gone_implies_gate_shut`."""
+    """A clock with a constant rate, for `gone_implies_lease_expired`."""
 
     offset: Fraction
     rate: Fraction
@@ -89,13 +89,14 @@ class Clock:
         return int((self.offset + self.rate * real_ms) // 1)
 
 
-def gone_implies_gate_shut(
+def gone_implies_lease_expired(
     times: Times, host: Clock, leader: Clock, *, sent: Fraction, answered: Fraction, believed: Fraction
 ) -> bool:
-    """GoneImpliesGateShut: if at real time `believed` the wait is over on the leader's clock, the host's gate is shut.
+    """GoneImpliesLeaseExpired: if at real time `believed` the wait is over on the leader's clock, the host's gate is
+    shut.
 
     `sent` <= `answered` <= `believed` are real times: the renewal is sent, the leader answers it, the leader looks.
     """
     wait_is_over = leader.reading(believed) >= leader.reading(answered) + wait_ms(times)
-    gate_is_shut = host.reading(believed) >= gate_shuts_at(times, host.reading(sent))
-    return gate_is_shut or not wait_is_over
+    lease_is_expired = host.reading(believed) >= lease_expires_at(times, host.reading(sent))
+    return lease_is_expired or not wait_is_over

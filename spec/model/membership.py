@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 
 Version = tuple[int, int]
 """(generation, counter), compared in this order."""
-Answer = tuple[str, int]
+Result = tuple[str, int]
 """A word, and the number that was issued: a version, an epoch, a session."""
 
 
@@ -42,7 +42,7 @@ class Session:
     """What is remembered of one client."""
 
     last_used: int
-    answers: dict[int, Answer] = field(default_factory=dict)
+    answers: dict[int, Result] = field(default_factory=dict)
     forgotten_below: int = 1
 
 
@@ -58,7 +58,7 @@ class Log:
 
     sessions_max: int
     idle_entries: int
-    answers_max: int
+    results_max: int
     operators_max: int
     level: int = 1
     entries: int = 0
@@ -73,18 +73,18 @@ class Log:
     sessions_issued: int = 0
     sessions: dict[int, Session] = field(default_factory=dict)
     namespaces: dict[str, Namespace] = field(default_factory=dict)
-    floors: dict[str, Version] = field(default_factory=dict)
-    operators: list[tuple[str, object, Answer]] = field(default_factory=list)
+    watermarks: dict[str, Version] = field(default_factory=dict)
+    operators: list[tuple[str, object, Result]] = field(default_factory=list)
     """Id, what was asked, and what was answered."""
 
     # -- entries
 
-    def entry(self, command: Callable[[], Answer]) -> Answer:
+    def entry(self, command: Callable[[], Result]) -> Result:
         """An entry without protection against repetition."""
         self.entries += 1
         return command()
 
-    def once(self, session: int, sequence: int, acknowledged_below: int, command: Callable[[], Answer]) -> Answer:
+    def once(self, session: int, sequence: int, acknowledged_below: int, command: Callable[[], Result]) -> Result:
         """ApplyOnce: the first time the command is carried out; later times get the same answer, or a refusal."""
         self.entries += 1
         if session not in self.sessions:
@@ -94,33 +94,33 @@ class Log:
             return known.answers[sequence]
         if sequence < known.forgotten_below:
             return "stale_request", 0
-        answer = command()
+        reply = command()
         known.last_used = self.entries
-        known.answers[sequence] = answer
+        known.answers[sequence] = reply
         known.forgotten_below = max(known.forgotten_below, min(acknowledged_below, sequence))
-        while len(self._remembered(known)) > self.answers_max:
+        while len(self._remembered(known)) > self.results_max:
             known.forgotten_below = min(self._remembered(known)) + 1
         known.answers = self._remembered(known)
-        return answer
+        return reply
 
-    def asked(self, request_id: str, what: object, command: Callable[[], Answer]) -> Answer:
+    def asked(self, request_id: str, what: object, command: Callable[[], Result]) -> Result:
         """ApplyOnce for operators, whoever leads: what was carried out once is answered again, for the newest ids.
         Asking for something else under a known id is refused."""
-        for known_id, known_what, answer in self.operators:
+        for known_id, known_what, reply in self.operators:
             if known_id == request_id:
-                return answer if known_what == what else ("invalid", 0)
-        answer = command()
-        if answer[0] in {"ok", "unchanged"}:
-            self.operators.append((request_id, what, answer))
+                return reply if known_what == what else ("invalid", 0)
+        reply = command()
+        if reply[0] in {"ok", "unchanged"}:
+            self.operators.append((request_id, what, reply))
             del self.operators[: -self.operators_max]
-        return answer
+        return reply
 
-    def _remembered(self, session: Session) -> dict[int, Answer]:
+    def _remembered(self, session: Session) -> dict[int, Result]:
         return {sequence: kept for sequence, kept in session.answers.items() if sequence >= session.forgotten_below}
 
     # -- commands
 
-    def open_session(self) -> Answer:
+    def open_session(self) -> Result:
         """Numbers are never issued twice. Sessions long unused are forgotten, and the least used of too many."""
         fresh = {n: s for n, s in self.sessions.items() if s.last_used >= self.entries - self.idle_entries}
         newest_use_first = sorted(fresh, key=lambda number: (fresh[number].last_used, number), reverse=True)
@@ -129,14 +129,14 @@ class Log:
         self.sessions[self.sessions_issued] = Session(self.entries)
         return "ok", self.sessions_issued
 
-    def start_epoch(self, holder: str) -> Answer:
+    def start_epoch(self, holder: str) -> Result:
         """A new leader, a new epoch; the same leader's repeated word changes nothing."""
         if self.holder == holder:
             return "unchanged", self.epoch
         self.holder, self.epoch = holder, self.epoch + 1
         return "ok", self.epoch
 
-    def raise_level(self, epoch: int, level: int) -> Answer:
+    def raise_level(self, epoch: int, level: int) -> Result:
         """Levels never fall."""
         if epoch != self.epoch:
             return "stale_epoch", self.epoch
@@ -145,24 +145,24 @@ class Log:
         self.level = level
         return "ok", level
 
-    def create(self, name: str) -> Answer:
+    def create(self, name: str) -> Result:
         """A namespace starts above everything that a namespace of that name ever was."""
         if name in self.namespaces:
             return "unchanged", wire(self.namespaces[name].version)
-        version = max(self.floors.pop(name, (0, 0)), (self.generation, 0))
+        version = max(self.watermarks.pop(name, (0, 0)), (self.generation, 0))
         self.namespaces[name] = Namespace(version)
         return "ok", wire(version)
 
-    def delete(self, name: str) -> Answer:
+    def delete(self, name: str) -> Result:
         """Only without members. Its version stays behind as a floor."""
         if name not in self.namespaces:
             return "not_found", 0
         if self.namespaces[name].hosts:
             return "conflict", 0
-        self.floors[name] = self.namespaces.pop(name).version
-        return "ok", wire(self.floors[name])
+        self.watermarks[name] = self.namespaces.pop(name).version
+        return "ok", wire(self.watermarks[name])
 
-    def batch(self, epoch: int, name: str, upserts: Collection[Host], removals: Mapping[str, int]) -> Answer:
+    def batch(self, epoch: int, name: str, upserts: Collection[Host], removals: Mapping[str, int]) -> Result:
         """Removals (name -> incarnation meant), then upserts, as one change. A deposed leader's has no effect, nor has
         any in a group that has ended."""
         if self.ended:
@@ -183,12 +183,12 @@ class Log:
                 namespace.incarnations[host.name] = self.incarnations_issued
         return self._changed(namespace) if namespace.hosts != before else ("unchanged", wire(namespace.version))
 
-    def _changed(self, namespace: Namespace) -> Answer:
+    def _changed(self, namespace: Namespace) -> Result:
         """GenerationExact: by one, and only here within a generation."""
         namespace.version = (namespace.version[0], namespace.version[1] + 1)
         return "ok", wire(namespace.version)
 
-    def raise_generation(self, generation: int) -> Answer:
+    def raise_generation(self, generation: int) -> Result:
         """Every table gets a version above all that were used before."""
         if generation <= self.generation:
             return "invalid", 0
@@ -197,7 +197,7 @@ class Log:
             namespace.version = (generation, 1)
         return "ok", generation
 
-    def begin_restore(self, source: str, generation: int, epoch: int, incarnations_issued: int) -> Answer:
+    def begin_restore(self, source: str, generation: int, epoch: int, incarnations_issued: int) -> Result:
         """Continue another life: nothing is issued again that was issued in it. Only for an empty cluster, once."""
         if self.restored_from == source:
             return "unchanged", self.generation
@@ -211,7 +211,7 @@ class Log:
         self.restoring = True
         return "ok", generation
 
-    def complete_restore(self, source: str) -> Answer:
+    def complete_restore(self, source: str) -> Result:
         """Once for each restore, with a new epoch."""
         if self.restored_from != source:
             return "conflict", 0
@@ -220,12 +220,12 @@ class Log:
             return "ok", self.generation
         return "unchanged", self.generation
 
-    def record_backup(self, made_ms: int) -> Answer:
+    def record_backup(self, made_ms: int) -> Result:
         """The last backup is the one that was reported last."""
         self.last_backup_ms = made_ms
         return "ok", 0
 
-    def end_group(self) -> Answer:
+    def end_group(self) -> Result:
         """The log ends: no later entry changes a table."""
         self.ended, self.holder, self.epoch = True, "", self.epoch + 1
         return "ok", 0

@@ -35,14 +35,14 @@ from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ProcessError, wait_until
 from harness.faults.web_servers import SERVERS, WORKERS
 from harness.seeded_bugs import BUGS
-from harness.tools.documents import terminal_table
+from harness.tools.documents import make_terminal_table
 from tests.applications import callers
-from tests.applications.callers import ANSWERED, CALLERS, REFUSED, UNKNOWN, Caller, NoAnswer, Seen
+from tests.applications.callers import ANSWERED, CALLERS, REJECTED, UNKNOWN, Caller, NoReply, Seen
 
 CALM_S, FROZEN_S, DATABASE_DOWN_S = 3, 12, 3
 """A frozen worker stands still until other workers have had its actors for some seconds."""
 UVICORN = f"uvicorn {SERVERS['uvicorn']}"
-GUNICORN = "gunicorn --bind=127.0.0.1:{port} --threads=8 --timeout={patience} --graceful-timeout=60 --no-control-socket"
+GUNICORN = "gunicorn --bind=127.0.0.1:{port} --threads=8 --timeout={timeout} --graceful-timeout=60 --no-control-socket"
 
 
 @frozen
@@ -136,7 +136,7 @@ async def under_load(service: Service, application: Application, users: list[Cal
 
     async def visit(caller: Caller) -> None:
         while not over.is_set():
-            with suppress(NoAnswer):
+            with suppress(NoReply):
                 await application.use(caller)
             await asyncio.sleep(0.05)
 
@@ -170,11 +170,11 @@ async def one_run(name: str, directory: Path, rounds: int, bug: str) -> tuple[Se
         lease = PortLease(1)
         stack.callback(lease.release)
         database = stack.enter_context(PostgresServer())
-        database.sql(jobs.TABLE)
+        database.run_sql(jobs.TABLE)
         cluster = await stack.enter_async_context(Cluster(1, directory=directory / name))
         environment = {"APPLICATION": application.target, "BUG": bug}
         environment |= {"DATABASE_URL": database.dsn("postgres"), "CALLBOARD_ADDRESS": cluster.addresses[0]}
-        server = application.server.format(port=lease.ports[0], patience=60).split()
+        server = application.server.format(port=lease.ports[0], timeout=60).split()
         command = [sys.executable, "-m", *server, f"--workers={WORKERS}", f"{__package__}.worker:app"]
         service = Service(Process(name, command, directory / f"{name}.log", environment), cluster, database)
         stack.callback(service.kill_the_web_server)
@@ -191,7 +191,7 @@ async def one_run(name: str, directory: Path, rounds: int, bug: str) -> tuple[Se
         service.kill_the_web_server()  # so that nothing counts that is only in memory
         service.web.start()
         await service.until_whole(set())
-        stored = database.sql("SELECT job FROM result").split()
+        stored = database.run_sql("SELECT job FROM result").split()
         if application.stored is not None:
             for number in range(CALLERS):
                 stored += await application.stored(Caller(number, browser, Seen()))
@@ -210,21 +210,21 @@ def main(rounds: int, bug: str | None, names: tuple[str, ...]) -> None:
         click.echo(name, err=True)
         try:
             seen, stored = asyncio.run(one_run(name, directory, rounds, bug or ""))
-        except (TimeoutError, ProcessError, StatusError, NoAnswer, AssertionError) as error:
+        except (TimeoutError, ProcessError, StatusError, NoReply, AssertionError) as error:
             problems.append(f"{name} did not recover: {error}")
             continue
         wrong = seen.wrong(stored)
         problems += [f"{name}: {what}: {sorted(changes)[:3]}" for what, changes in wrong.items() if changes]
         columns[name] = {
             "requests answered": seen.requests[ANSWERED],
-            "refused (did not run)": seen.requests[REFUSED],
+            "refused (did not run)": seen.requests[REJECTED],
             "outcome unknown": seen.requests[UNKNOWN],
             **{f"longest pause, s: {fault}": round(pause_s, 1) for fault, pause_s in seen.pauses_s.items()},
             "changes acknowledged": len(seen.changes[ANSWERED]),
             **{what: len(changes) for what, changes in wrong.items()},
         }
     rows = [(what, *(f"{each[what]:,}" for each in columns.values())) for what in next(iter(columns.values()), ())]
-    Console().print(terminal_table("What callers saw", ("", *columns), rows))
+    Console().print(make_terminal_table("What callers saw", ("", *columns), rows))
     if problems:
         raise click.ClickException("\n".join([*problems, f"Logs are in {directory}"]))
     shutil.rmtree(directory)

@@ -16,10 +16,10 @@ import aiohttp
 from attrs import define, field
 
 CALLERS = 12
-ANSWERED, REFUSED, UNKNOWN = "answered", "refused", "unknown"
+ANSWERED, REJECTED, UNKNOWN = "answered", "refused", "unknown"
 
 
-class NoAnswer(Exception):
+class NoReply(Exception):
     """A request was refused, or its outcome is unknown."""
 
 
@@ -29,7 +29,7 @@ class Seen:
 
     requests: Counter[str] = field(factory=Counter)
     """By outcome."""
-    changes: dict[str, set[str]] = field(factory=lambda: {ANSWERED: set(), REFUSED: set(), UNKNOWN: set()})
+    changes: dict[str, set[str]] = field(factory=lambda: {ANSWERED: set(), REJECTED: set(), UNKNOWN: set()})
     """By outcome. A change is also answered if a reader has seen it."""
     answered_s: dict[int, float] = field(factory=dict)
     """When each caller got its last answer, or the last word of one."""
@@ -44,7 +44,8 @@ class Seen:
         return {
             "acknowledged, but lost": self.changes[ANSWERED] - counts.keys(),
             "done twice": {change for change, count in counts.items() if count > 1},
-            "refused, but done": (self.changes[REFUSED] - self.changes[ANSWERED] - self.changes[UNKNOWN]) & set(counts),
+            "refused, but done": (self.changes[REJECTED] - self.changes[ANSWERED] - self.changes[UNKNOWN])
+            & set(counts),
         }
 
 
@@ -65,27 +66,27 @@ class Caller:
         seen.changes[ANSWERED].update(changes)
 
     async def send(self, verb: str, path: str, change: str = "", *, body: object = None, read: Any = None) -> Any:
-        """Send a request, and return its answer, as JSON or by `await read(response)`. Raises NoAnswer."""
-        outcome, answer, conflict = UNKNOWN, None, False
+        """Send a request, and return its answer, as JSON or by `await read(response)`. Raises NoReply."""
+        outcome, reply, conflict = UNKNOWN, None, False
         try:
             async with self.browser.request(verb, path, json=body) as response:
                 if response.status in {200, 409}:
-                    answer = await read(response) if read else await response.json()
+                    reply = await read(response) if read else await response.json()
                     outcome, conflict = ANSWERED, response.status == 409
                 elif response.status == 503:
-                    outcome = REFUSED
+                    outcome = REJECTED
         except aiohttp.ClientConnectorError:
-            outcome = REFUSED
+            outcome = REJECTED
         except (aiohttp.ClientError, TimeoutError):
             pass
         self.seen.requests[outcome] += 1
         if change:
-            self.seen.changes[REFUSED if conflict else outcome].add(change)
+            self.seen.changes[REJECTED if conflict else outcome].add(change)
         if outcome != ANSWERED:
             await asyncio.sleep(0.2)  # as a person would, before trying again
-            raise NoAnswer(f"{verb} {path}: {outcome}")
+            raise NoReply(f"{verb} {path}: {outcome}")
         self.saw()
-        return answer
+        return reply
 
 
 def _said(question: str, words: list[str], over: bool) -> list[str]:
@@ -111,7 +112,7 @@ async def chat(caller: Caller) -> None:
 
     over = False
     while not over:
-        with suppress(NoAnswer):
+        with suppress(NoReply):
             over = await caller.send("GET", f"{path}/{number}?known={len(words)}", read=read)
             if plan == "stop":
                 caller.saw(_said(question, await caller.send("POST", f"{path}/{number}/stop"), over=True))
@@ -146,5 +147,5 @@ async def submit(caller: Caller) -> None:
     """Submit a job, again and again until that is acknowledged. It is due within ten seconds."""
     job = secrets.token_hex(6)
     while job not in caller.seen.changes[ANSWERED]:
-        with suppress(NoAnswer):
+        with suppress(NoReply):
             await caller.send("POST", f"/jobs/{job}?due_ms={random.randrange(10_000)}", job)

@@ -11,7 +11,7 @@ from callboard.host import OutcomeUnknownError, PostgresStore
 from callboard.testing import ActorTestCluster
 from harness.benchmarks.jobs import TABLE, Job
 from harness.cluster.postgres import PostgresServer
-from tests.applications.callers import ANSWERED, REFUSED, UNKNOWN, Seen
+from tests.applications.callers import ANSWERED, REJECTED, UNKNOWN, Seen
 from tests.applications.chat import WORDS, Chat, Exchange
 from tests.applications.documents import Document, Edit, Text
 
@@ -62,7 +62,7 @@ async def test_a_job_that_is_submitted_again_has_one_result(database_server: Pos
 
 def test_the_judgement_finds_each_kind_of_wrong_change() -> None:
     seen = Seen()
-    seen.changes = {ANSWERED: {"kept", "lost", "twice"}, REFUSED: {"kept", "done", "perhaps"}, UNKNOWN: {"perhaps"}}
+    seen.changes = {ANSWERED: {"kept", "lost", "twice"}, REJECTED: {"kept", "done", "perhaps"}, UNKNOWN: {"perhaps"}}
     assert seen.wrong(["kept", "twice", "twice", "done", "perhaps"]) == {
         "acknowledged, but lost": {"lost"},
         "done twice": {"twice"},

@@ -10,8 +10,8 @@ from callboard.cli.dependent import exit_with_parent
 exit_with_parent(os.getppid())  # workers of uvicorn outlive a server that is killed
 broken = ExitStack()
 if os.environ["BUG"]:
-    from harness.seeded_bugs import BUGS, put_in
+    from harness.seeded_bugs import BUGS, inject_bug
 
-    broken.enter_context(put_in(BUGS[os.environ["BUG"]]))
+    broken.enter_context(inject_bug(BUGS[os.environ["BUG"]]))
 
 app = import_app(os.environ["APPLICATION"])

@@ -8,25 +8,25 @@ from typing import Any
 from attrs import astuple, evolve
 
 from callboard.cli.doctor import replica_rules
-from callboard.cli.doctor.reports import Examination, Finding
+from callboard.cli.doctor.reports import DiagnosticReport, Finding
 
 MESSAGES = {
     "StatusReply": ("engine_details", "engine_needs", "restore_awaited"),
     "Health": ("failing_work",),
-    "Peer": ("trouble",),
-    "Refusal": ("caller", "reason"),
+    "Peer": ("last_error",),
+    "Rejection": ("caller", "reason"),
     "Certificate": ("use", "problems"),
     "Departure": ("reason",),
     "SlotGiver": ("cause",),
-    "HandoffReply": ("troubles",),
-    "HostHealth": ("no_contact", "certificate_problems", "store_trouble", "unreached"),
+    "HandoffReply": ("problems",),
+    "HostHealth": ("no_contact", "certificate_problems", "store_error", "unreached"),
     "FailedCalls": ("last",),
 }
 """The fields that hold text for people, by protobuf message."""
 MARK = "\N{MIDDLE DOT}"
 
 
-def diagnose(found: Examination) -> list[Finding]:
+def diagnose(found: DiagnosticReport) -> list[Finding]:
     """Return the findings, and assert that they stay the same when every message is reworded.
 
     A mark between all characters leaves no word to match, and can be removed where a finding quotes the message.

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from structlog.testing import capture_logs
 
 from callboard.cli.doctor.replica_rules import diagnose, list_skipped_checks
-from callboard.cli.doctor.reports import Examination, ReplicaReport
+from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
 from callboard.host import Actor, CallError, MemoryStore, method
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import health
@@ -21,8 +21,8 @@ from callboard.server.hosts.views import build_namespace_status
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
-from harness.cluster.alerts import HOSTS, RULES, Scrape, ever_firing, firing_after, scrape
-from tests.server.support import PATIENT, callboard, host_of, serving
+from harness.cluster.alerts import HOSTS, RULES, Scrape, find_ever_firing, find_firing_after, scrape
+from tests.server.support import LONG_TIMEOUTS, callboard, host_of, serving
 from tests.support.cart import Cart
 
 
@@ -46,7 +46,7 @@ def metrics(cluster: ActorTestCluster) -> dict[str, float]:
 
 def lasting(*scrapes: Scrape, minutes: int = 12) -> set[str]:
     """The alerts that fire if the last scrape stays as it is."""
-    return firing_after([*scrapes, *[scrapes[-1]] * minutes])
+    return find_firing_after([*scrapes, *[scrapes[-1]] * minutes])
 
 
 @asynccontextmanager
@@ -116,7 +116,7 @@ async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
         await cluster.advance(500)
         ended = {name: value for name, value in metrics(cluster).items() if f'job="{HOSTS}"' not in name}
     stopped = scrape(dict.fromkeys(("replica-1", "replica-2", "replica-3"), ""))
-    assert ever_firing([*scrapes, ended, *[stopped] * 30]) == set()
+    assert find_ever_firing([*scrapes, ended, *[stopped] * 30]) == set()
     assert lasting(ended, stopped, minutes=70) == {"CallboardFormerGroup"}
     successor_lost = stopped | scrape({"new": ""})
     assert lasting(ended, successor_lost) == {"CallboardNoLeader", "CallboardReplicaDown"}
@@ -149,7 +149,7 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
         for flags, is_reported in (([], True), (["--retired=default/Lamp"], False)):
             assert ("No host serves Lamp" in (await callboard(replica, "doctor", *flags)).stdout) is is_reported
     assert lasting(served, unserved) - lasting(served) == {"CallboardNoHosts"}
-    found = Examination([ReplicaReport("h:1", admin_pb2.StatusReply(namespaces=[status]))])
+    found = DiagnosticReport([ReplicaReport("h:1", admin_pb2.StatusReply(namespaces=[status]))])
     (finding,) = diagnose(evolve(found, retired=["other/Lamp", "default/Cart"]))
     assert finding.what == "No host serves Lamp in namespace default: calls to such actors fail."
     assert "`--retired default/Lamp`" in finding.remedy
@@ -176,8 +176,8 @@ async def test_alerts_of_ill_hosts() -> None:
         await cluster.isolate("host-1")
         await cluster.advance(10_000)
         isolated = metrics(cluster)
-    assert firing_after(scrapes["raises"]) == {"CallboardCallsFail"}
-    assert firing_after(scrapes["blocks"]) == {"CallboardHostStalls"}
+    assert find_firing_after(scrapes["raises"]) == {"CallboardCallsFail"}
+    assert find_firing_after(scrapes["blocks"]) == {"CallboardHostStalls"}
     assert lasting(cordoned) == {"CallboardAllHostsCordoned"}
     assert lasting(isolated, minutes=2) == {"CallboardHostWithoutLease", "CallboardHostVanished"}
     labels = f'{{instance="h",job="{HOSTS}"'
@@ -194,11 +194,11 @@ async def test_alerts_of_ill_hosts() -> None:
         for minute in range(12)
     ]
     expected = {"CallboardHostDown", "CallboardHostCertificate", "CallboardCallsFail", "CallboardReplicaRestarts"}
-    assert firing_after(others) == {*expected, "CallboardCallsUnanswered", "CallboardHostUnhealthy"}
+    assert find_firing_after(others) == {*expected, "CallboardCallsUnanswered", "CallboardHostUnhealthy"}
 
 
 async def test_alerts_of_leaders_waits_and_versions(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with three_replicas(handoff=PATIENT) as cluster:
+    async with three_replicas(handoff=LONG_TIMEOUTS) as cluster:
         scrapes = [metrics(cluster)]
         for leader in ("replica-2", "replica-1", "replica-2", "replica-1"):
             cluster.log.elect(leader)
@@ -211,10 +211,10 @@ async def test_alerts_of_leaders_waits_and_versions(monkeypatch: pytest.MonkeyPa
         waits = metrics(cluster)
         monkeypatch.setattr(health, "VERSION", "99.0")
         mixed = [metrics(cluster) | scrapes[0]] * 90
-    assert firing_after(scrapes[:3]) == set()
-    assert firing_after(scrapes) == {"CallboardLeaderFlaps"}
-    assert firing_after([waits]) == {"CallboardSlotsWait"}
-    assert "CallboardVersionsDiffer" in firing_after(mixed)
+    assert find_firing_after(scrapes[:3]) == set()
+    assert find_firing_after(scrapes) == {"CallboardLeaderFlaps"}
+    assert find_firing_after([waits]) == {"CallboardSlotsWait"}
+    assert "CallboardVersionsDiffer" in find_firing_after(mixed)
 
 
 async def test_alerts_of_slow_disks_and_failing_work() -> None:
@@ -226,7 +226,7 @@ async def test_alerts_of_slow_disks_and_failing_work() -> None:
         assert lasting(metrics(cluster), minutes=1) == {"CallboardFailingWork"}
     syncs, seconds = (min(name for name in well if f"_log_{part}" in name) for part in ("syncs", "sync_seconds"))
     for each_s, alerts in ((0.09, set()), (0.11, {"CallboardDiskSlow"})):
-        assert firing_after([well | {syncs: minute, seconds: each_s * minute} for minute in range(12)]) == alerts
+        assert find_firing_after([well | {syncs: minute, seconds: each_s * minute} for minute in range(12)]) == alerts
 
 
 async def test_rules_and_dashboard_ask_for_metrics_that_replicas_and_hosts_have() -> None:
@@ -249,7 +249,7 @@ async def test_the_time_of_the_last_backup_outlasts_restarts_and_is_alerted_afte
             await restart(cluster, name)
         await cluster.advance(1000)
         reply = await cluster.replicas["replica-1"].admin.status(admin_pb2.StatusRequest(health=True))
-        found = diagnose(Examination([ReplicaReport("h:1", reply)]))
+        found = diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))
         assert any(each.what.startswith("The last backup was made at") for each in found)
         # promtool's clock begins at 0.
         times = {name: it - reply.health.wall_ms / 1000 for name, it in metrics(cluster).items() if "backup" in name}

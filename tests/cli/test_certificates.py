@@ -21,9 +21,9 @@ from callboard.transport.identity import (
     Identity,
     OperatorIdentity,
     ReplicaIdentity,
-    facts_of,
+    inspect_certificate,
 )
-from harness.cluster.processes import DEADLINE_S, Cluster, ServerProcess, command
+from harness.cluster.processes import DEADLINE_S, Cluster, ServerProcess, run_command
 from tests.support.cart import Cart
 
 EVERYBODY = ("--replica", "replica-1", "--host", "shop/h1.example:7301", "--client", "shop/web", "--operator", "Ada L")
@@ -80,7 +80,7 @@ async def test_all_processes_accept_the_certificates_as_they_are_printed(server:
         assert await router.client.actor(Cart, "a").add() == 2
         _, status, *flags = words(output, "operator Ada L")
         for line in ((status,), ("cordon", "h1.example:7301", "--namespace", "shop")):
-            done = await command(*line, f"--address={server.address}", *flags)
+            done = await run_command(*line, f"--address={server.address}", *flags)
             assert done.returncode == 0, done.stderr
 
 
@@ -93,15 +93,18 @@ def test_each_certificate_speaks_for_its_owner_and_issues_no_others(tmp_path: Pa
         assert stat.S_IMODE(key.stat().st_mode) == 0o600
         usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
         assert (
-            facts_of(certificate).may_issue == usage.key_cert_sign == (file.name == "ca.pem") != usage.digital_signature
+            inspect_certificate(certificate).may_issue
+            == usage.key_cert_sign
+            == (file.name == "ca.pem")
+            != usage.digital_signature
         )
         if file.name != "ca.pem":
             assert (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days == 3
-            found.add(facts_of(certificate).identity())
+            found.add(inspect_certificate(certificate).identity())
     replica = ReplicaIdentity(frozenset({"replica-1"}))
     others = HostIdentity("shop", "h1.example:7301"), ClientIdentity("shop", "web"), OperatorIdentity("Ada L")
     assert found == {replica, *others}
-    facts = facts_of(x509.load_pem_x509_certificate((tmp_path / "replica-1.replica.pem").read_bytes()))
+    facts = inspect_certificate(x509.load_pem_x509_certificate((tmp_path / "replica-1.replica.pem").read_bytes()))
     assert {"10.0.0.1", "r1.example"} < facts.names
 
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from structlog.testing import capture_logs
 
 from callboard.cli.main import main
-from harness.cluster.certificates import DAY, Authority
+from harness.cluster.certificates import DAY, CertificateAuthority
 
 WHOLE = """
 id = "r1"
@@ -91,12 +91,12 @@ def test_a_variable_with_a_slip_in_its_name_is_named(tmp_path: Path) -> None:
 
 
 def test_two_replicas_on_etcd_and_their_certificate_for_etcd(tmp_path: Path) -> None:
-    files, config = Authority().write(tmp_path, valid=DAY), tmp_path / "etcd.toml"
+    files, config = CertificateAuthority().write(tmp_path, valid=DAY), tmp_path / "etcd.toml"
     config.write_text(
         f'id = "a"\nengine = "etcd"\ninitial-cluster = "a=a:1,b=b:1"\netcd-endpoints = "127.0.0.1:2379"\n'
         f'etcd-ca-file = "{files.ca}"\netcd-cert-file = "{files.certificate}"\netcd-key-file = "{files.key}"\n'
     )
     assert CliRunner().invoke(main, ["config", "check", str(config)]).exit_code == 0
-    Authority().write(tmp_path, valid=-DAY / 2)
+    CertificateAuthority().write(tmp_path, valid=-DAY / 2)
     result = CliRunner().invoke(main, ["config", "check", str(config)])
     assert (result.exit_code, "for etcd expired" in " ".join(result.output.split())) == (1, True)

@@ -23,41 +23,40 @@ import pytest
 from attrs import evolve
 from click.testing import CliRunner, Result
 
-from callboard.cli.doctor import host_rules as host_diagnosis
+from callboard.cli.doctor import host_rules
 from callboard.cli.doctor.command import _classify_failure
 from callboard.cli.doctor.replica_rules import _guess_id, is_serving, list_recent_events, list_skipped_checks, summarize
-from callboard.cli.doctor.reports import Examination, HostReport, ReplicaReport, Unanswered
+from callboard.cli.doctor.reports import DiagnosticReport, HostReport, ReplicaReport, Unanswered
 from callboard.cli.main import main
 from callboard.consensus.interface import LinkCode
 from callboard.core.state.commands import TakeStore
 from callboard.core.state.host_history import FLAPS
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import StoreFloor
+from callboard.core.state.slot_records import StoreOwnership
 from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
 from callboard.host.common.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.server.hosts.stream import LeaderContact
 from callboard.server.leader.epoch import restore_awaited
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings
-from callboard.system import ComputerClock, System
+from callboard.server.settings import HostServiceSettings
+from callboard.system import System, SystemClock
 from callboard.transport import Code, ConnectFailure, StatusError
+from callboard.transport.grpc_transport import NO_CONNECTION, GrpcChannel
 from callboard.transport.identity import HostIdentity, OperatorIdentity
-from callboard.transport.over_grpc import NO_CONNECTION, GrpcChannel
 from callboard.version import VERSION
-from harness.cluster.alerts import firing
-from harness.cluster.certificates import DAY, Authority, Name
-from harness.cluster.certificates import replica as replica_identity
+from harness.cluster.alerts import find_firing
+from harness.cluster.certificates import DAY, CertificateAuthority, Name, replica_identity
 from harness.cluster.hosts import HostProcess, demo_host
 from harness.cluster.processes import Cluster, PortLease, ServerProcess, wait_until
-from harness.faults.nemesis.disk import small_disk
+from harness.faults.nemesis.disk import mount_small_disk
 from tests.cli.rewording import diagnose
-from tests.server.support import PATIENT, callboard, host_of, join, memory_settings, serving, until
+from tests.server.support import LONG_TIMEOUTS, callboard, host_of, join, memory_settings, serving, until
 from tests.support.cart import Cart
 
 pytestmark = pytest.mark.process
 
-OF_A_BUSY_COMPUTER = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stood still"
+OF_A_BUSY_MACHINE = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stood still"
 
 
 @pytest.fixture(autouse=True)
@@ -82,7 +81,7 @@ async def says(addresses: Sequence[str], code: int, *expected: str, flags: Seque
         last = f"exit code {result.exit_code}: {result.output}"
         found = json.loads(result.stdout)["findings"]
         findings = [f"{each['what']} -> {each['remedy']} {each['command']}" for each in found]
-        findings = [each for each in findings if not re.search(OF_A_BUSY_COMPUTER, each)]
+        findings = [each for each in findings if not re.search(OF_A_BUSY_MACHINE, each)]
         if result.exit_code != code and (code, result.exit_code, findings) != (0, 1, []):
             return False
         if len(findings) != len(expected):
@@ -118,7 +117,7 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         third.kill()
         not_running = r"replica-3 at \S+ does not run, or waits to start: .* -> Start it \(`callboard serve`\)"
         await says(cluster.addresses, 1, not_running)
-        assert await firing(cluster.servers) == {"CallboardReplicaDown"}
+        assert await find_firing(cluster.servers) == {"CallboardReplicaDown"}
         await says(one_known, 1, r"replica-3 was not asked, and no other replica is connected with it \(.+\)")
 
         await second.suspend()
@@ -127,14 +126,14 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         for addresses, begin in ((cluster.addresses, "The cluster does not serve"), (one_known, "No quorum answered")):
             assert (await run("doctor", f"--address={','.join(addresses)}")).stdout.startswith(begin)
         without_quorum = {"CallboardNoLeader", "CallboardReplicaDown", "CallboardReplicaIsolated"}
-        assert await firing(cluster.servers) == without_quorum
+        assert await find_firing(cluster.servers) == without_quorum
         second.resume()
 
         shutil.rmtree(third.data_dir)
         third.start()
         lost = r"replica-3 came back with another data directory .* If its disk was lost: callboard replica replace"
         await says(cluster.addresses, 1, lost)
-        assert await firing(cluster.servers) == {"CallboardReplicaIsolated"}
+        assert await find_firing(cluster.servers) == {"CallboardReplicaIsolated"}
         await second.suspend()
         await says(cluster.addresses, 3, lost, f"replica-2 {frozen}")
         second.resume()
@@ -157,11 +156,11 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
 
 
 async def test_three_troubles_of_one_replica(tmp_path: Path) -> None:
-    with small_disk(tmp_path / "replica-1" / "data"):
+    with mount_small_disk(tmp_path / "replica-1" / "data"):
         (tmp_path / "replica-1" / "data" / "lost+found").write_bytes(bytes(39 << 19))  # half a MiB stays free
         cluster = Cluster(1, directory=tmp_path)
         server = cluster.servers[0]
-        flags = certify(Authority(), tmp_path / "tls", replica_identity("replica-1"), valid=-DAY / 2)
+        flags = certify(CertificateAuthority(), tmp_path / "tls", replica_identity("replica-1"), valid=-DAY / 2)
         server.command += [flag.replace("--tls-", "--raft-tls-") for flag in flags]
         async with cluster:
             files = psutil.Process(server.pid).num_fds()
@@ -169,7 +168,7 @@ async def test_three_troubles_of_one_replica(tmp_path: Path) -> None:
             full = r"The disk of replica replica-1 is nearly full: [01] MiB are free"
             many = r"replica-1 has \d+ files and connections open, of \d+ that it may have"
             await says(cluster.addresses, 1, full, many, r"replica-1 for links between replicas, \S+, expired")
-            assert await firing([server]) == {
+            assert await find_firing([server]) == {
                 "CallboardDiskNearlyFull",
                 "CallboardManyOpenFiles",
                 "CallboardReplicaCertificate",
@@ -180,14 +179,18 @@ async def test_a_data_directory_that_is_deleted_while_its_replica_runs(tmp_path:
     async with Cluster(1, directory=tmp_path) as cluster:
         shutil.rmtree(cluster.servers[0].data_dir)
         await says(cluster.addresses, 1, r"loses its data when it ends: .*/journal\. -> .* callboard backup FILE")
-        assert await firing(cluster.servers) == {"CallboardFailingWork"}
+        assert await find_firing(cluster.servers) == {"CallboardFailingWork"}
 
 
 def certify(
-    authority: Authority, folder: Path, *names: Name, valid: dt.timedelta = DAY, server: ServerProcess | None = None
+    ca: CertificateAuthority,
+    directory: Path,
+    *names: Name,
+    valid: dt.timedelta = DAY,
+    server: ServerProcess | None = None,
 ) -> list[str]:
-    """Write TLS files into `folder`, and give them to `server`. Returns the flags of a command that uses them."""
-    files = authority.write(folder, *names, valid=valid)
+    """Write TLS files into `directory`, and give them to `server`. Returns the flags of a command that uses them."""
+    files = ca.write(directory, *names, valid=valid)
     paths = {"ca": files.ca, "cert": files.certificate, "key": files.key}
     flags = [f"--tls-{kind}-file={path}" for kind, path in paths.items()]
     if server is not None:
@@ -196,36 +199,36 @@ def certify(
 
 
 async def test_troubles_of_certificates(tmp_path: Path) -> None:
-    authority, cluster = Authority(), Cluster(3, directory=tmp_path)
-    flags = certify(authority, tmp_path / "operator", OperatorIdentity("ops"))
+    ca, cluster = CertificateAuthority(), Cluster(3, directory=tmp_path)
+    flags = certify(ca, tmp_path / "operator", OperatorIdentity("ops"))
     first, second, third = cluster.servers
-    certify(authority, tmp_path / "tls1", replica_identity("replica-1"), server=first)
-    certify(authority, tmp_path / "tls2", HostIdentity("default", "h1"), server=second)
-    certify(authority, tmp_path / "tls3", replica_identity("replica-3"), valid=-DAY / 2, server=third)
+    certify(ca, tmp_path / "tls1", replica_identity("replica-1"), server=first)
+    certify(ca, tmp_path / "tls2", HostIdentity("default", "h1"), server=second)
+    certify(ca, tmp_path / "tls3", replica_identity("replica-3"), valid=-DAY / 2, server=third)
     other = r"shows a certificate that speaks for host default/h1, not for a replica: make another one"
     expired = r"shows a certificate that expired on .* -> Write a new certificate and its key to the same files"
     try:
         cluster.start()
         await says(cluster.addresses, 3, other, expired, flags=flags)
         await says(cluster.addresses, 3, *(3 * [r"serves with TLS only\. -> Give --tls-ca-file"]))
-        certify(authority, tmp_path / "tls3", replica_identity("replica-3"), valid=dt.timedelta(hours=1), server=third)
+        certify(ca, tmp_path / "tls3", replica_identity("replica-3"), valid=dt.timedelta(hours=1), server=third)
         soon = r"replica-3 .*, expires on \d{4}-"
         await says(cluster.addresses, 3, other, soon, flags=flags)
-        certify(authority, tmp_path / "tls2", replica_identity("replica-2"), server=second)
+        certify(ca, tmp_path / "tls2", replica_identity("replica-2"), server=second)
         await says(cluster.addresses, 1, soon, flags=flags)  # nobody was restarted
         await says(
             cluster.addresses[:1], 3, r"answers nobody without a certificate\. -> Give --tls-cert", flags=flags[:1]
         )
-        foreign = certify(Authority(), tmp_path / "foreign", OperatorIdentity("ops"))
+        foreign = certify(CertificateAuthority(), tmp_path / "foreign", OperatorIdentity("ops"))
         await says(cluster.addresses[:1], 3, r"certificate is refused: .* -> See that --tls-ca-file has", flags=foreign)
     finally:
         await cluster.close()
 
 
 @asynccontextmanager
-async def host_process(cluster: Cluster, folder: Path) -> AsyncIterator[HostProcess]:
+async def host_process(cluster: Cluster, directory: Path) -> AsyncIterator[HostProcess]:
     ports = PortLease(1)
-    host = demo_host("frozen", ports.ports[0], ",".join(cluster.addresses), folder)
+    host = demo_host("frozen", ports.ports[0], ",".join(cluster.addresses), directory)
     host.start()
     try:
         yield host
@@ -286,9 +289,11 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
         calling.remove(host.name)
         return evolve(host, unanswered=Unanswered.CLOSED)
 
-    for name, value in (("HOSTS_MAX", 3), ("HOSTS_AT_ONCE", 2), ("_fetch_health", health)):
+    for name, value in (("HOSTS_MAX", 3), ("HOST_CONCURRENCY", 2), ("_fetch_health", health)):
         monkeypatch.setattr(f"callboard.cli.doctor.command.{name}", value)
-    async with serving(evolve(memory_settings(), native=NativeSettings(slot_bits=4, handoff=PATIENT))) as replica:
+    async with serving(
+        evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
+    ) as replica:
         await callboard(replica, "namespace", "create", "carts")
         await join(replica, "h1", "h2", "h3", "h4")
         await callboard(replica, "cordon", "--label=zone=a", "--namespace=carts")
@@ -340,7 +345,7 @@ def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_can
     replies = [admin_pb2.StatusReply(replica_id=f"r{n}", health=health, engine_needs=engine_needs) for n in range(size)]
     reports = [ReplicaReport("h:1", reply) for reply in replies[:answering]]
     reports += [ReplicaReport("h:2", is_down=number < down) for number in range(size - answering)]
-    said = summarize(Examination(reports, "no quorum"))
+    said = summarize(DiagnosticReport(reports, "no quorum"))
     assert said.startswith("The cluster does not serve: " if is_known else "No quorum answered: ")
 
 
@@ -350,7 +355,7 @@ def test_one_replica_that_awaits_a_restore_does_not_speak_for_its_group(epoch: i
     follower.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
     leader = admin_pb2.StatusReply(replica_id="r2", epoch=1, applied_index=9, leading=True)
     leader.namespaces.add(name="shop", policy="exclusive")
-    found = Examination([ReplicaReport("h:1", follower), ReplicaReport("h:2", leader)])
+    found = DiagnosticReport([ReplicaReport("h:1", follower), ReplicaReport("h:2", leader)])
     assert is_serving(found)
     assert [each.what for each in diagnose(found)] == ["Namespace shop has no host: calls to its actors fail."]
     leader.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
@@ -366,7 +371,7 @@ def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_resto
     reply = admin_pb2.StatusReply(
         replica_id="r3", restore_awaited=reason, admission=admin_pb2.ADMISSION_AWAITING_LEADER, health=health
     )
-    found = Examination([ReplicaReport("h:1", reply)], "no quorum")
+    found = DiagnosticReport([ReplicaReport("h:1", reply)], "no quorum")
     assert "restore" not in f"{reason} {diagnose(found)}"
     assert "if the cluster is new" in summarize(found)
 
@@ -375,7 +380,7 @@ def test_the_failed_writes_of_a_former_leader_are_no_outage() -> None:
     health = admin_pb2.Health(failing_work=["ConfirmEpoch: not committed"], epoch_writes_fail=True)
     former = admin_pb2.StatusReply(replica_id="r1", leader="r2", health=health)
     leader = admin_pb2.StatusReply(replica_id="r2", leader="r2", leading=True)
-    assert is_serving(Examination([ReplicaReport("h:1", former), ReplicaReport("h:2", leader)]))
+    assert is_serving(DiagnosticReport([ReplicaReport("h:1", former), ReplicaReport("h:2", leader)]))
 
 
 def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> None:
@@ -383,14 +388,14 @@ def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> 
     for reply, other in permutations(replies, 2):
         name, connected = other.replica_id, "r2" in {reply.replica_id, other.replica_id}
         reply.health.peers.add(replica_id=name, address=f"{name}:8201", connected=connected)
-    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
+    (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("Replicas r1 and r3 both run, but have no link")
     assert finding.remedy.startswith("r3 dials r1 at r1:8201")
 
 
 def test_a_replica_with_two_addresses_counts_once() -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
-    found = Examination([ReplicaReport(f"{host}:1", reply) for host in "ab"], handoff=admin_pb2.HandoffReply())
+    found = DiagnosticReport([ReplicaReport(f"{host}:1", reply) for host in "ab"], handoff=admin_pb2.HandoffReply())
     assert list_skipped_checks(found) == ["replicas r2: --address does not name them"]
     assert "Asked: 1 of 2 replicas" in summarize(found)
 
@@ -398,7 +403,7 @@ def test_a_replica_with_two_addresses_counts_once() -> None:
 def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_it() -> None:
     report = ReplicaReport("h:1", admin_pb2.StatusReply(replica_id="r1", engine_needs="etcd has to run"))
     departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)])
-    found = Examination([report], "no", hosts=[HostReport("default", "h", "h:1", True, departed=departed)])
+    found = DiagnosticReport([report], "no", hosts=[HostReport("default", "h", "h:1", True, departed=departed)])
     assert [each.what[:15] for each in diagnose(found)] == ["No quorum confi", "Host h was lost"]
     silent = evolve(found, reports=[report, ReplicaReport("h:2")])
     assert [each.what[:15] for each in diagnose(silent)] == ["The replica at ", "Host h was lost"]
@@ -415,16 +420,16 @@ def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_i
 )
 def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, role: str, *, is_finding: bool) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
-    reply.health.refusals.add(caller=caller, reason="rejected", role=role, count=23)
-    found = Examination([ReplicaReport("h:1", reply)])
+    reply.health.rejections.add(caller=caller, reason="rejected", role=role, count=23)
+    found = DiagnosticReport([ReplicaReport("h:1", reply)])
     assert (len(diagnose(found)), len(list_recent_events(found))) == (is_finding, not is_finding)
 
 
 def test_one_attempt_that_each_replica_has_refused_is_no_finding() -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leading=name == "r1") for name in ("r1", "r2", "r3")]
     for reply in replies:
-        reply.health.refusals.add(caller="host default/h1", reason="it has another store", role="host", count=1)
-    found = Examination([ReplicaReport("h:1", reply) for reply in replies])
+        reply.health.rejections.add(caller="host default/h1", reason="it has another store", role="host", count=1)
+    found = DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies])
     assert (len(diagnose(found)), len(list_recent_events(found))) == (0, 1)
 
 
@@ -433,7 +438,7 @@ def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
         reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
         reply.health.failing_work.append(f"{work}: etcd refused: database space exceeded")
         reply.health.epoch_writes_fail = work == "ConfirmEpoch"
-        assert summarize(Examination([ReplicaReport("h:1", reply)])).startswith(begin)
+        assert summarize(DiagnosticReport([ReplicaReport("h:1", reply)])).startswith(begin)
 
 
 @pytest.mark.parametrize(
@@ -441,7 +446,7 @@ def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
 )
 def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, command: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
-    assert [each.command for each in diagnose(Examination([ReplicaReport("h:1", reply)]))] == [command]
+    assert [each.command for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))] == [command]
 
 
 @pytest.mark.parametrize(
@@ -449,7 +454,7 @@ def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, com
 )
 def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
-    found = Examination([ReplicaReport("h:1", reply)])
+    found = DiagnosticReport([ReplicaReport("h:1", reply)])
     assert summarize(found).startswith("The cluster does not serve: no replica leads")
     assert [each.what[: len(begin)] for each in diagnose(found)] == [begin]
     assert summarize(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster serves")
@@ -458,7 +463,7 @@ def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str
 @pytest.mark.parametrize(("leader", "begin"), [("r1", "The cluster serves"), ("r3", "Whether the cluster serves")])
 def test_a_quorum_does_not_show_that_hosts_reach_the_leader(leader: str, begin: str) -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leader=leader, peers_connected=["r3"]) for name in ("r1", "r2")]
-    found = Examination([*(ReplicaReport(each.replica_id, each) for each in replies), ReplicaReport("r3")])
+    found = DiagnosticReport([*(ReplicaReport(each.replica_id, each) for each in replies), ReplicaReport("r3")])
     assert summarize(found).startswith(begin)
     assert is_serving(found) is (leader == "r1")
 
@@ -469,7 +474,7 @@ def test_slots_that_wait_for_several_former_leases_count_once() -> None:
     for remaining_ms in (9000, 0):
         waiting.givers.add(host="h1", remaining_ms=remaining_ms)
     reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
-    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply)], handoff=handoff))
+    (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply)], handoff=handoff))
     assert "16 slots wait" in finding.what
 
 
@@ -480,14 +485,14 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
     for (reply, other), contact in zip(permutations(replies), ("yes", "no"), strict=True):
         reply.health.peers.add(replica_id=other.replica_id)
         reply.engine_unreachable = contact == "no"
-    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
+    (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("Replica r2 runs, but does not reach etcd")
     for reply in replies:
         reply.engine_unreachable, reply.cluster_id = False, f"of-{reply.replica_id}"
-    (finding,) = diagnose(Examination([ReplicaReport("h:1", reply) for reply in replies]))
+    (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("The replicas belong to different clusters: r1 at h:1 to of-r1")
     alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
-    found = Examination([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
+    found = DiagnosticReport([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
     assert list_skipped_checks(found) == ["replicas r2: --address does not name them"]
 
 
@@ -499,12 +504,14 @@ def test_separate_clusters_are_not_taken_for_one(needs: str, second: str, its_cl
         reply = admin_pb2.StatusReply(replica_id=name, engine_needs=needs, leading=True, cluster_id=cluster)
         return ReplicaReport(address, reply)
 
-    found = Examination([report("h:1", "r1", "a"), report("h:2", second, its_cluster)])
+    found = DiagnosticReport([report("h:1", "r1", "a"), report("h:2", second, its_cluster)])
     said = f"The replicas belong to different clusters: r1 at h:1 to a, {second} at h:2 to b."
     assert [each.what for each in diagnose(found)] == [said] * (its_cluster == "b")
     assert is_serving(found) is (its_cluster != "b")
     if (needs, second) == ("", "r2"):
-        found.replies["r1"].health.peers.add(replica_id="r2", trouble="it comes with the directory of another cluster")
+        found.replies["r1"].health.peers.add(
+            replica_id="r2", last_error="it comes with the directory of another cluster"
+        )
         assert is_serving(found) is (its_cluster != "b"), "r2 does not name r1: it was started as a cluster of its own"
         found.replies["r2"].health.peers.add(replica_id="r1")
         assert (is_serving(found), len(diagnose(found))) == (True, 1)
@@ -527,7 +534,7 @@ async def test_a_follower_reports_that_it_cannot_relay_hosts_to_a_leader_that_it
 
 def test_doctor_says_what_it_has_seen_and_no_more() -> None:
     leader = ReplicaReport("r1:1", admin_pb2.StatusReply(replica_id="r1", leading=True))
-    found = Examination([leader], handoff=admin_pb2.HandoffReply())
+    found = DiagnosticReport([leader], handoff=admin_pb2.HandoffReply())
     well = HostReport("a", "h", "h:1", True, health=actors_pb2.HostHealth(has_lease=True), unanswered=None)
     assert list_skipped_checks(evolve(found, lacks_members=True)) == ["all hosts: no replica listed them"]
 
@@ -552,7 +559,7 @@ def test_doctor_says_what_it_has_seen_and_no_more() -> None:
         departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)] * losses)
         findings = diagnose(evolve(found, hosts=[evolve(well, departed=departed)]))
         assert any("comes and goes" in each.what for each in findings) is (losses == FLAPS)
-    assert host_diagnosis.FAILURES.keys() == set(FAILURES.values()), "each reason of failed calls has its own remedy"
+    assert host_rules.FAILURES.keys() == set(FAILURES.values()), "each reason of failed calls has its own remedy"
 
 
 class Report(Actor):
@@ -564,10 +571,10 @@ async def test_reminders_that_end_their_hosts() -> None:
     deadly = Reminder(ActorKey("default", "Report", "r"), "build", 0, None, b"", "t", unfinished=3)
     await store.save_reminder(deadly, fence=0)
     async with serving() as replica, host_of(replica, "h", Report, store=store):
-        trouble = (
+        problem = (
             "Host h of namespace default: reminder 'build' of Report/r has lost its host 3 times while its handler"
         )
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, trouble)
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
 
 
 async def test_a_database_that_is_down_while_nobody_calls(
@@ -576,10 +583,10 @@ async def test_a_database_that_is_down_while_nobody_calls(
     class Database(MemoryStore):
         may_fail_over, is_down = True, False
 
-        async def floor(self, namespace: str) -> StoreFloor:
+        async def get_ownership(self, namespace: str) -> StoreOwnership:
             if self.is_down:
                 raise ConnectionError("no connection")
-            return await super().floor(namespace)
+            return await super().get_ownership(namespace)
 
     monkeypatch.setattr("callboard.host.runtime.driver.FAILOVER_CHECK_S", 0.01)
     store = Database()
@@ -596,20 +603,20 @@ async def test_a_store_that_another_cluster_has_taken() -> None:
     async with serving() as replica, host_of(replica, "h", Cart, store=store) as host:
         cart = host.client.actor(Cart, "a")
         await cart.add()
-        ours = await store.floor("default")
-        await store.set_floor("default", StoreFloor("another", ours.fence + 2**32), replaces=ours.owner)
-        for _ in range(2 * host_diagnosis.FAILED_MIN):
+        ours = await store.get_ownership("default")
+        await store.set_ownership("default", StoreOwnership("another", ours.fence + 2**32), replaces=ours.owner)
+        for _ in range(2 * host_rules.FAILED_MIN):
             with pytest.raises(ActorFailedError, match="StoreTakenError"):
                 await cart.add()
-        trouble = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, trouble)
+        problem = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
         await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
-        await until(lambda: not host.runtime.figures.store_trouble[1], "doctor advises no second take-store")
+        await until(lambda: not host.runtime.stats.store_error[1], "doctor advises no second take-store")
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, "ask again in a minute")
         await cart.add()
 
 
-class LateClock(ComputerClock):
+class LateClock(SystemClock):
     """A clock that is an hour behind."""
 
     def wall_ms(self) -> int:
@@ -618,10 +625,10 @@ class LateClock(ComputerClock):
 
 async def test_clocks_that_differ() -> None:
     late = Replica(evolve(memory_settings(), replica_id="r2"), System(clock=LateClock()))
-    async with serving() as right:
+    async with serving() as grant:
         await late.start()
         try:
-            result = await run("doctor", f"--address=127.0.0.1:{late.grpc_port},127.0.0.1:{right.grpc_port}")
+            result = await run("doctor", f"--address=127.0.0.1:{late.grpc_port},127.0.0.1:{grant.grpc_port}")
         finally:
             await late.stop()
     assert result.exit_code == 1
@@ -629,13 +636,13 @@ async def test_clocks_that_differ() -> None:
 
 
 def test_the_rewording_check_catches_a_rule_that_matches_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    def match_text(found: Examination) -> bool:
+    def match_text(found: DiagnosticReport) -> bool:
         return "restore" in found.replies["r1"].restore_awaited
 
     reply = admin_pb2.StatusReply(replica_id="r1", restore_awaited="waits for a restore")
     monkeypatch.setattr("callboard.cli.doctor.replica_rules._is_closed", match_text)
     with pytest.raises(AssertionError, match="rewording"):
-        diagnose(Examination([ReplicaReport("h:1", reply)]))
+        diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))
 
 
 @pytest.mark.parametrize("text", ["reworded", "its certificate speaks for another host"])

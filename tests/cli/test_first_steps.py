@@ -20,28 +20,28 @@ from click.testing import CliRunner
 
 from callboard import __version__
 from callboard.cli.dependent import wrap_command
-from callboard.cli.dev_server import is_listening, say_farewells
+from callboard.cli.dev_server import deregister_all, is_listening
 from callboard.cli.main import main
 from callboard.core.state.records import ReplicatedState
 from callboard.host import Host, MemoryStore
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.server.startup import start_when_possible
 from callboard.transport.listener import AddressError
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, PortLease
 from harness.demo.host import Echo
-from tests.server.support import PATIENT, callboard, host_of, memory_settings, serving, until
+from tests.server.support import LONG_TIMEOUTS, callboard, host_of, memory_settings, serving, until
 from tests.transport.worlds import Relay
 
 pytestmark = pytest.mark.process
 
 
 @contextmanager
-def running(folder: Path, *command: str, address: str = "", complains: str = "") -> Iterator[subprocess.Popen[str]]:
-    """A Python program in `folder` that is ended by Ctrl-C, and whose standard error then matches `complains`."""
-    environment = _environment(folder) | {"CALLBOARD_ADDRESS": address}
+def running(directory: Path, *command: str, address: str = "", complains: str = "") -> Iterator[subprocess.Popen[str]]:
+    """A Python program in `directory` that is ended by Ctrl-C, and whose standard error then matches `complains`."""
+    environment = _environment(directory) | {"CALLBOARD_ADDRESS": address}
     process = subprocess.Popen(
         wrap_command(sys.executable, *command),
-        cwd=folder,
+        cwd=directory,
         env=environment,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -60,15 +60,15 @@ def _environment(home: Path) -> dict[str, str]:
     return os.environ | {"PYTHONPATH": str(REPOSITORY / "impl"), "XDG_STATE_HOME": str(home)}
 
 
-def finished(folder: Path, *command: str) -> subprocess.CompletedProcess[str]:
+def finished(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
     """Run a command in an application's folder."""
-    environment = _environment(folder.parent)
-    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    environment = _environment(directory.parent)
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 
-def new_application(folder: Path) -> Path:
-    assert CliRunner().invoke(main, ["new", str(folder)]).exit_code == 0
-    return folder
+def new_application(directory: Path) -> Path:
+    assert CliRunner().invoke(main, ["new", str(directory)]).exit_code == 0
+    return directory
 
 
 def said(process: subprocess.Popen[str], pattern: str) -> re.Match[str]:
@@ -86,8 +86,8 @@ async def test_a_new_application_runs_on_the_development_server(tmp_path: Path) 
     with running(tmp_path, *callboard, "dev", "--port=0", "--console-port=0") as server:
         address = said(server, r"hosts and routers +(\S+)")[1]
         console = said(server, r"console +(\S+)")[1]
-        async with aiohttp.ClientSession() as browser, browser.get(f"{console}readyz") as answer:
-            assert answer.status == 200
+        async with aiohttp.ClientSession() as browser, browser.get(f"{console}readyz") as reply:
+            assert reply.status == 200
 
         with running(tmp_path, *callboard, "new", "shop") as writer:
             assert said(writer, r"cd (\S+)")[1] == "shop"
@@ -102,8 +102,8 @@ async def test_a_new_application_runs_on_the_development_server(tmp_path: Path) 
 
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs a checkout")
 def test_the_version_of_a_checkout_has_its_commit() -> None:
-    answer = CliRunner().invoke(main, ["--version"]).output
-    assert re.fullmatch(rf"callboard {re.escape(__version__)}\+[0-9a-f]{{8,}}\n", answer)
+    reply = CliRunner().invoke(main, ["--version"]).output
+    assert re.fullmatch(rf"callboard {re.escape(__version__)}\+[0-9a-f]{{8,}}\n", reply)
 
 
 COUNTS = """
@@ -195,7 +195,7 @@ def has_ended(host: Host, streams: int) -> bool:
 
 async def test_a_host_is_dead_also_after_many_connections() -> None:
     """A leader refuses a farewell on a connection that is older than the host's last one."""
-    settings = evolve(memory_settings(), native=NativeSettings(slot_bits=4, handoff=PATIENT))
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with serving(settings) as replica:
         leader = await replica.wait_for_leader_epoch()
         relay = Relay(replica.grpc_port)
@@ -204,10 +204,10 @@ async def test_a_host_is_dead_also_after_many_connections() -> None:
             for ended in range(1, 4):
                 relay.reset()
                 await until(partial(has_ended, host, ended), "the stream has ended")
-                await until(lambda: leader.native_runners["default"].leases()[0].connected, "the host is back")
+                await until(lambda: leader.leader_runners["default"].leases()[0].connected, "the host is back")
             await host.kill()
-            await until(lambda: not leader.native_runners["default"].leases()[0].connected, "its stream has ended")
-        await say_farewells(replica, f"127.0.0.1:{replica.grpc_port}", {})
+            await until(lambda: not leader.leader_runners["default"].leases()[0].connected, "its stream has ended")
+        await deregister_all(replica, f"127.0.0.1:{replica.grpc_port}", {})
         assert not replica.state.native["default"].members
         await relay.close()
 
@@ -220,7 +220,7 @@ async def test_a_look_for_dead_hosts_may_come_before_the_leader_has_followed_the
         if after.native and not any(each.members for each in after.native.values()):
             looks.append("removed" if before.native else "new")
             with pytest.raises(StopIteration):  # it ends, and waits for nothing
-                say_farewells(replica, "127.0.0.1:1", {}).send(None)
+                deregister_all(replica, "127.0.0.1:1", {}).send(None)
             looks.append("fine")
 
     async with serving() as replica:
@@ -241,7 +241,7 @@ async def test_a_host_that_stands_still_is_not_taken_for_dead() -> None:
 async def test_the_development_server_waits_for_no_port(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another process may take a port after `callboard dev` has found it free."""
     monkeypatch.setattr("callboard.server.startup.RETRY_S", 0)
-    settings = evolve(memory_settings(), native=NativeSettings(for_development=True))
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(for_development=True))
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
         replica = await start_when_possible(evolve(settings, healthz_port=taken), None)

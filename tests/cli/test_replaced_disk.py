@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from callboard.cli.doctor.replica_rules import summarize
-from callboard.cli.doctor.reports import Examination, ReplicaReport
+from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
 from callboard.cli.main import main
 from callboard.consensus.interface import LinkCode, LinkFailure
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
@@ -19,12 +19,12 @@ from callboard.consensus.pysyncobj_engine.identity import open_real_directory
 from callboard.core.state.snapshot import decode_state
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.transport.identity import OperatorIdentity
-from harness.cluster.certificates import Authority
+from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import DEADLINE_S
 from tests.cli.rewording import diagnose
-from tests.server.support import PATIENT, callboard, group, join, until
+from tests.server.support import LONG_TIMEOUTS, callboard, group, join, until
 
 
 async def said(*arguments: str, code: int = 0) -> str:
@@ -37,7 +37,7 @@ async def said(*arguments: str, code: int = 0) -> str:
 
 async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
     """That the new directory counts then is shown by tests/consensus/test_replace.py."""
-    async with group(tmp_path, Authority()):
+    async with group(tmp_path, CertificateAuthority()):
         pass
     first, second, lost = (f"--data-dir={tmp_path / name / 'data'}" for name in ("r1", "r2", "r3"))
     shutil.rmtree(tmp_path / "r3" / "data")
@@ -68,13 +68,13 @@ def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_
         reply.health.data_dir = "data"
         for other in sorted(set("12345") - {own}):
             empty = next((each for each in (own, other) if each in lost), None)
-            trouble = f"replica r{empty} comes with directory {directory!r}: its disk was lost or exchanged"
+            problem = f"replica r{empty} comes with directory {directory!r}: its disk was lost or exchanged"
             peer = reply.health.peers.add(replica_id=f"r{other}", connected=not empty and other != down)
             if empty:
-                peer.trouble, peer.changed_replica = trouble, f"r{empty}"
+                peer.last_error, peer.changed_replica = problem, f"r{empty}"
                 peer.code = LinkCode.STALE_TICKET if "." in directory else LinkCode.DIRECTORY_CHANGED
         reports.append(ReplicaReport(f"h:{own}", reply))
-    findings = [each for each in diagnose(Examination(reports)) if "another data directory" in str(each)]
+    findings = [each for each in diagnose(DiagnosticReport(reports)) if "another data directory" in str(each)]
     assert [each.command for each in findings] == [f"callboard {command}"] * len(lost)
     assert ("an earlier ticket" in findings[0].what) is ("." in directory)
 
@@ -84,9 +84,9 @@ def test_doctor_advises_to_begin_again_if_a_directory_changed_at_the_first_start
     reports = []
     for own, other in (("r1", "r2"), ("r2", "r1")):
         reply = admin_pb2.StatusReply(replica_id=own)
-        reply.health.peers.add(replica_id=other, trouble="rejected", code=code)
+        reply.health.peers.add(replica_id=other, last_error="rejected", code=code)
         reports.append(ReplicaReport(f"{own}:1", reply))
-    findings = str(list(diagnose(Examination(reports, "no"))))
+    findings = str(list(diagnose(DiagnosticReport(reports, "no"))))
     assert "move all their data directories away" in findings
     assert "replica replace" not in findings
 
@@ -98,20 +98,20 @@ def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_i
         reply.non_voting = own == "r3"
         reply.health.data_dir, reply.health.never_met[:] = own, ["r2"] * (own == "r1")
         for other in sorted({"r1", "r2", "r3"} - {own}):
-            trouble = "replica r1 comes with directory 'x': its disk was lost or exchanged" * ("r1" in (own, other))
+            problem = "replica r1 comes with directory 'x': its disk was lost or exchanged" * ("r1" in (own, other))
             reply.health.peers.add(
                 replica_id=other,
-                connected=not trouble,
-                trouble=trouble,
-                code=trouble and LinkCode.DIRECTORY_CHANGED,
-                changed_replica=trouble and "r1",
+                connected=not problem,
+                last_error=problem,
+                code=problem and LinkCode.DIRECTORY_CHANGED,
+                changed_replica=problem and "r1",
             )
         reports.append(ReplicaReport(f"{own}:1", reply))
-    found = Examination(reports, "no quorum")
+    found = DiagnosticReport(reports, "no quorum")
     assert "not counting r3" in summarize(found)
     assert "callboard backup FILE --data-dir r2" in summarize(found)
     assert [each.remedy.endswith("or else your last backup.") for each in diagnose(found)] == [True]
-    assert "--data-dir r3" not in summarize(Examination(reports[2:], "no quorum"))
+    assert "--data-dir r3" not in summarize(DiagnosticReport(reports[2:], "no quorum"))
 
 
 def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticket() -> None:
@@ -120,31 +120,31 @@ def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticke
         reply = admin_pb2.StatusReply(replica_id=own, peers_connected=linked)
         reply.health.data_dir = "data"
         for other in sorted({"r1", "r2", "r3"} - {own}):
-            trouble = "" if other in linked else "replica r3 has peer set 2, not 3"
+            problem = "" if other in linked else "replica r3 has peer set 2, not 3"
             reply.health.peers.add(
                 replica_id=other,
                 connected=other in linked,
-                trouble=trouble,
-                code=trouble and LinkCode.PEER_SET_MISMATCH,
+                last_error=problem,
+                code=problem and LinkCode.PEER_SET_MISMATCH,
             )
         reports.append(ReplicaReport(f"{own}:1", reply))
     assert "callboard replica create --data-dir data ticket" in [
-        each.command for each in diagnose(Examination(reports))
+        each.command for each in diagnose(DiagnosticReport(reports))
     ]
-    assert any("interrupted, repeat it" in each.remedy for each in diagnose(Examination(reports[::2])))
+    assert any("interrupted, repeat it" in each.remedy for each in diagnose(DiagnosticReport(reports[::2])))
 
 
 @pytest.mark.parametrize("survivor", ["r1", "r3"], ids=["it is dialled", "it dials"])
 async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_group(
     survivor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    authority, file, directory = Authority(), tmp_path / "file", tmp_path / survivor / "data"
-    files = authority.write(tmp_path / "ada", OperatorIdentity("ada"))
+    ca, file, directory = CertificateAuthority(), tmp_path / "file", tmp_path / survivor / "data"
+    files = ca.write(tmp_path / "ada", OperatorIdentity("ada"))
     for kind, path in (("CA", files.ca), ("CERT", files.certificate), ("KEY", files.key)):
         monkeypatch.setenv(f"CALLBOARD_TLS_{kind}_FILE", str(path))
     salvage = ["backup", str(file), f"--data-dir={directory}"]
     # No process renews the lease of h2: with the usual times the leader would remove it while the test goes on.
-    async with group(tmp_path, authority, native=NativeSettings(handoff=PATIENT)) as replicas:
+    async with group(tmp_path, ca, host_service=HostServiceSettings(handoff=LONG_TIMEOUTS)) as replicas:
         left = next(each for each in replicas if each.settings.replica_id == survivor)
         follower = next(each for each in replicas if not each.leads())
         await until(lambda: follower.state.leader_service is not None, "the follower knows where the leader serves")
@@ -175,13 +175,13 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
             await replica.start()
             stack.push_async_callback(replica.stop)
 
-        def refused(replica: Replica) -> bool:
-            return "disk was lost" in dict(replica.engine.status().troubles).get(survivor, LinkFailure()).text
+        def rejected(replica: Replica) -> bool:
+            return "disk was lost" in dict(replica.engine.status().problems).get(survivor, LinkFailure()).text
 
-        await until(lambda: all(map(refused, lost)) or any(each.leads() for each in lost), "the survivor is met")
+        await until(lambda: all(map(rejected, lost)) or any(each.leads() for each in lost), "the survivor is met")
         assert all(survivor in each.engine.status().never_met for each in lost)
         request = admin_pb2.StatusRequest(health=True)
-        found = Examination([ReplicaReport("h:1", await each.admin.status(request)) for each in again], "no")
+        found = DiagnosticReport([ReplicaReport("h:1", await each.admin.status(request)) for each in again], "no")
         assert f"stop {survivor}, save its state with `callboard backup FILE --data-dir {directory}`" in summarize(
             found
         )
@@ -189,7 +189,7 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
 
         everybody = f"--address={','.join(f'127.0.0.1:{each.grpc_port}' for each in again)}"
         first, second = (each.settings.replica_id for each in lost)
-        refusal = await said("replace", first, "ticket", everybody, f"--timeout={DEADLINE_S}s", code=1)
-        assert f"{second} started with an empty directory" in refusal
+        rejection = await said("replace", first, "ticket", everybody, f"--timeout={DEADLINE_S}s", code=1)
+        assert f"{second} started with an empty directory" in rejection
         early = await asyncio.to_thread(CliRunner().invoke, main, ["restore", str(file), everybody])
         assert "`callboard doctor` says why" in early.stderr, "the command has all addresses already"

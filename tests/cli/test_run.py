@@ -18,16 +18,15 @@ from attrs import evolve
 
 from callboard.cli import dependent
 from callboard.core.hosts.messages import Hello
-from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host import Host, HostStoppedError, MemoryStore, SqliteStore
-from callboard.host import supervisor as parent
+from callboard.host import Host, HostStoppedError, MemoryStore, SqliteStore, supervisor
 from callboard.protos import convert
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from harness.cluster.hosts import RUN, child, demo_host
 from harness.cluster.processes import DEADLINE_S, PortLease
 from harness.demo.host import NAMESPACE, Counter, Echo
-from tests.server.support import PATIENT, host_of, memory_settings, serving, until
+from tests.server.support import LONG_TIMEOUTS, host_of, memory_settings, serving, until
 
 pytestmark = pytest.mark.process
 
@@ -41,7 +40,7 @@ async def test_actors_of_a_killed_host_do_not_wait_for_its_lease(tmp_path: Path,
     """The lease is ten minutes: without a farewell the test would not end in time. `goes_on`: the command does, as a
     web server whose worker was killed."""
     lease = PortLease(1)
-    settings = evolve(memory_settings(), native=NativeSettings(slot_bits=4, handoff=PATIENT))
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with serving(settings) as replica:
         cluster = f"127.0.0.1:{replica.grpc_port}"
         dies = demo_host("dies", lease.ports[0], cluster, tmp_path, has_parent=True)
@@ -85,12 +84,12 @@ SURVIVORS = (
 
 def test_no_farewell_begins_while_anything_of_a_host_runs_or_before_its_requests_have_settled() -> None:
     """A socket in the replica's place witnesses the moment at which `callboard run` dials."""
-    record = NativeHostRecord("h", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
-    hello = convert.hello_message(Hello("shop", Policy.EXCLUSIVE, record, incarnation=1)).SerializeToString()
+    record = HostRecord("h", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
+    hello = convert.encode_hello(Hello("shop", Policy.EXCLUSIVE, record, incarnation=1)).SerializeToString()
     replicas = [socket.create_server(("127.0.0.1", 0)) for _ in SURVIVORS]
     hosts = []
     for replica, survivor in zip(replicas, SURVIVORS, strict=True):
-        membership = parent.HostRegistration("shop", "h", hello, (f"127.0.0.1:{replica.getsockname()[1]}",))
+        membership = supervisor.HostRegistration("shop", "h", hello, (f"127.0.0.1:{replica.getsockname()[1]}",))
         hosts.append(shlex.join([sys.executable, "-ISc", HOST + survivor, msgspec.msgpack.encode(membership).hex()]))
     command = [*RUN[:-2], "200ms", "--", "sh", "-c", "; ".join([*hosts, "read end"])]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as running:
@@ -147,8 +146,8 @@ def test_the_command_ends_with_callboard_run_also_if_that_is_killed() -> None:
 
 async def test_a_host_does_not_start_after_callboard_run_was_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The signal may have come while a web server only noted it."""
-    monkeypatch.setenv(parent.VARIABLE, f"{1 << 22}:nobody")  # above all process ids of Linux
-    parent.connect.cache_clear()
+    monkeypatch.setenv(supervisor.VARIABLE, f"{1 << 22}:nobody")  # above all process ids of Linux
+    supervisor.connect.cache_clear()
     with pytest.raises(HostStoppedError, match="was killed"):
         await Host(listen="127.0.0.1:0", actors=[Counter], store=MemoryStore()).start()
 

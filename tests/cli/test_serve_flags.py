@@ -93,7 +93,7 @@ def test_environment_variables_count(started: list[ServerSettings]) -> None:
     }
     assert invoke(environment=environment).exit_code == 0
     assert (started[0].metadata_enabled, started[0].port) == (True, 7001)
-    assert started[0].native.handoff.lease_ms == 5000
+    assert started[0].host_service.handoff.lease_ms == 5000
 
 
 def test_without_tls_everything_listens_on_loopback_unless_told(started: list[ServerSettings]) -> None:

@@ -22,13 +22,13 @@ async def server(tmp_path: Path) -> AsyncIterator[ServerProcess]:
     await cluster.close()
 
 
-async def refusal(server: ServerProcess, *flags: str) -> str:
+async def rejection(server: ServerProcess, *flags: str) -> str:
     """The one line of a server that must not start with these flags besides."""
-    refused = Process("refused", [*server.command, *flags], server.log_path.with_name("refused.txt"))
-    refused.log_path.unlink(missing_ok=True)
-    refused.start()
-    assert await refused.wait_exit() == 1, refused.log_tail()
-    log = refused.log_path.read_text()
+    rejected = Process("refused", [*server.command, *flags], server.log_path.with_name("refused.txt"))
+    rejected.log_path.unlink(missing_ok=True)
+    rejected.start()
+    assert await rejected.wait_exit() == 1, rejected.log_tail()
+    log = rejected.log_path.read_text()
     assert "Traceback" not in log
     (line,) = (line for line in log.splitlines() if line.startswith("callboard: error: "))
     return line
@@ -56,12 +56,12 @@ async def test_a_replica_survives_sighup_and_logs_that_it_reloads_nothing(server
 
 async def test_a_data_directory_that_a_replica_cannot_have_is_refused(server: ServerProcess, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
-    assert "--data-dir" in await refusal(server, f"--data-dir={tmp_path}/file/data")
+    assert "--data-dir" in await rejection(server, f"--data-dir={tmp_path}/file/data")
     server.start()
     await wait_until(server.ready, what="it is ready")
-    assert str(server.data_dir) in await refusal(server, "--port=0", "--healthz-port=0", "--metrics-port=0")
+    assert str(server.data_dir) in await rejection(server, "--port=0", "--healthz-port=0", "--metrics-port=0")
     await server.stop()
     server.command[server.command.index("--initial-cluster") + 1] = "b=127.0.0.1:1"
-    line = await refusal(server, "--id=b")
+    line = await rejection(server, "--id=b")
     assert str(server.data_dir) in line
     assert "belongs to replica replica-1" in line

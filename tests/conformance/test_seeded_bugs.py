@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from harness.seeded_bugs import BUGS
-from tests.seeded_bugs.finders import Limits, traces
+from tests.seeded_bugs.detectors import Limits, traces
 
 
 @pytest.mark.parametrize(

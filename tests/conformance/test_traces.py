@@ -9,12 +9,20 @@ import pytest
 from rich.console import Console
 
 from harness.conformance import runs
-from harness.conformance.gather import SUBJECTS, Gathered, counts
+from harness.conformance.gather import SUBJECTS, TraceSet, count_actions
 from harness.conformance.tracelines import TraceError, read_files
-from harness.conformance.traces import NEVER, actions_of, lines_taken, looks_of, of_processes, run, zeros
-from harness.demo import tour as demo
-from harness.demo.tour import Tour, show, tour_of
-from harness.modelcheck.traces import Trace, diagnose, judge
+from harness.conformance.traces import (
+    NEVER,
+    check_coverage,
+    gather_from_processes,
+    list_actions,
+    list_known_lines,
+    list_observations,
+    run,
+)
+from harness.demo import tour as tour_module
+from harness.demo.tour import Tour, run_tour, show
+from harness.modelcheck.traces import Trace, diagnose, validate_traces
 
 RUNS = 2
 """`make conformance` has 200."""
@@ -35,10 +43,14 @@ def test_traces_are_accepted(name: str, whole: bool) -> None:
     and has TLC judge those of their traces that add an action. Without `whole` it skips that search."""
     subject = SUBJECTS[name]
     gathered = subject.simulate(range(RUNS), 3)
-    missing = {*actions_of(subject), *looks_of(subject)} - NEVER.get(name, {}).keys() - counts(gathered.traces).keys()
+    missing = (
+        {*list_actions(subject), *list_observations(subject)}
+        - NEVER.get(name, {}).keys()
+        - count_actions(gathered.traces).keys()
+    )
     further = (trace for seed in range(RUNS, SEEDS_MAX) for trace in subject.simulate([seed], 3).traces)
     while whole and missing and (trace := next(further, None)):
-        if added := missing & counts([trace]).keys():
+        if added := missing & count_actions([trace]).keys():
             gathered.traces.append(trace)
             missing -= added
     result = run(name, gathered, whole=whole)
@@ -49,14 +61,14 @@ def test_traces_are_accepted(name: str, whole: bool) -> None:
 @pytest.mark.parametrize("name", SUBJECTS)
 def test_every_action_is_taken_from_a_trace_or_excused(name: str) -> None:
     subject = SUBJECTS[name]
-    assert set(actions_of(subject)) - set(lines_taken(subject)) <= NEVER.get(name, {}).keys()
+    assert set(list_actions(subject)) - set(list_known_lines(subject)) <= NEVER.get(name, {}).keys()
 
 
 def test_actions_at_zero_need_a_reason_that_holds() -> None:
     seen = {"Act": 3}
-    assert zeros(["Act", "Other"], seen, {}) == ["no trace has Other"]
-    assert zeros(["Act", "Other"], seen, {"Other": "why"}) == []
-    assert zeros(["Act"], seen, {"Act": "why"}) == ["Act is seen, so this is wrong: why"]
+    assert check_coverage(["Act", "Other"], seen, {}) == ["no trace has Other"]
+    assert check_coverage(["Act", "Other"], seen, {"Other": "why"}) == []
+    assert check_coverage(["Act"], seen, {"Act": "why"}) == ["Act is seen, so this is wrong: why"]
 
 
 @pytest.mark.slow
@@ -80,13 +92,13 @@ def test_a_slot_may_have_no_owner_while_a_host_lives() -> None:
 
 @pytest.mark.slow
 def test_an_access_to_the_store_that_has_not_passed_the_gate_is_rejected() -> None:
-    subject, records, gathered = SUBJECTS["ExclusiveHandoff"], runs.exclusive(2).records, Gathered()
-    without_gate = [each for each in records if each["event"] != "Effect"]
+    subject, records, gathered = SUBJECTS["ExclusiveHandoff"], runs.record_exclusive(2).records, TraceSet()
+    without_lease_check = [each for each in records if each["event"] != "Effect"]
     other_fences = [{**each, "fence": 10**6} if each["event"] == "StoreAccepts" else each for each in records]
-    for variant in (records, without_gate, other_fences):
+    for variant in (records, without_lease_check, other_fences):
         subject.project(variant, "seed 2", 1, gathered)
     assert len(gathered.traces) == 3
-    assert judge(subject.spec, gathered.traces).accepted == {0}
+    assert validate_traces(subject.spec, gathered.traces).accepted == {0}
 
 
 def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
@@ -94,23 +106,23 @@ def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
     (trace,) = subject.simulate([1], 1).traces
     call, apply, *rest = trace.lines
     wrong = Trace("a version below zero", (call, {**apply, "v": -1}, *rest), trace.constants)
-    assert judge(subject.spec, [trace, wrong]).accepted == {0}
+    assert validate_traces(subject.spec, [trace, wrong]).accepted == {0}
 
 
 @pytest.mark.process
 @pytest.mark.slow
 def test_the_tour_holds_and_its_traces_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demo, "PACE_S", 0.25)  # fewer calls than people are shown
-    tour, figures = asyncio.run(tour_of(tmp_path, Console(), Tour))
-    show(tour, figures)
+    monkeypatch.setattr(tour_module, "PACE_S", 0.25)  # fewer calls than people are shown
+    tour, stats = asyncio.run(run_tour(tmp_path, Console(), Tour))
+    show(tour, stats)
     assert tour.failures == []
     assert len(tour.events) == 7
     assert all(event.moved == event.minimum for event in tour.events)
-    gathered = of_processes("ExclusiveHandoff", read_files(tmp_path.glob("trace-*.jsonl")), 16)
+    gathered = gather_from_processes("ExclusiveHandoff", read_files(tmp_path.glob("trace-*.jsonl")), 16)
     assert len(gathered.traces) == 16
     result = run("ExclusiveHandoff", gathered, whole=False)
     assert [trace.label for trace, _ in result.stuck] == []
-    taken = {"Upsert", "Remove", "Accept", "LetGo", "ApplyConfirm", "WaitRunsOut", "Effect"}
+    taken = {"Upsert", "Remove", "Accept", "Release", "ApplyConfirm", "WaitRunsOut", "Effect"}
     taken |= {"RemoveTombstone", "StartEpoch"}
     assert taken <= result.seen.keys()
 
@@ -132,9 +144,9 @@ def test_files_that_are_no_traces_are_refused_in_one_line(tmp_path: Path) -> Non
 
 def test_a_file_of_a_run_on_virtual_time_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl"
-    answer = '{"at_ns": %d, "process": "host h1", "event": "HearAnswer", "now_ms": %d, "gate_until_ms": 20000}\n'
-    path.write_text(answer % (0, 1000) + answer % (7_000_000_000, 8000))
+    reply = '{"at_ns": %d, "process": "host h1", "event": "RecvReply", "now_ms": %d, "serve_until_ms": 20000}\n'
+    path.write_text(reply % (0, 1000) + reply % (7_000_000_000, 8000))
     assert len(read_files([path])) == 2
-    path.write_text(answer % (0, 1000) + answer % (50_000_000, 8000))
+    path.write_text(reply % (0, 1000) + reply % (50_000_000, 8000))
     with pytest.raises(TraceError, match="host h1 counted 7000 ms in 50 ms of real time: a run on virtual time"):
         read_files([path])

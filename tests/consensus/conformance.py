@@ -17,7 +17,7 @@ from random import Random
 import pytest
 
 from callboard.consensus.interface import (
-    Applied,
+    ApplyResult,
     Engine,
     EngineLimits,
     EngineStartError,
@@ -117,7 +117,7 @@ class Cluster(abc.ABC):
                 if not engine.leadership().is_local:
                     continue
                 try:
-                    await engine.confirm_read(timeout_ms=2000)
+                    await engine.read_barrier(timeout_ms=2000)
                 except ReadFailed:
                     continue
                 if engine.leadership().is_local:
@@ -125,7 +125,7 @@ class Cluster(abc.ABC):
             await asyncio.sleep(0.01)
         raise AssertionError(f"no leader: {[(name, self.engines[name].leadership()) for name in names]}")
 
-    async def append(self, command: bytes, among: Sequence[str] | None = None) -> Applied:
+    async def append(self, command: bytes, among: Sequence[str] | None = None) -> ApplyResult:
         """Propose at whoever leads, until it is acknowledged. Only for commands of which a duplicate does no harm."""
         deadline = asyncio.get_running_loop().time() + DEADLINE_S
         names = [name for name in (among or self.replica_ids) if name in self.engines]
@@ -152,7 +152,7 @@ async def settled(cluster: Cluster) -> list[bytes]:
     """Wait for every running replica, check that all hold the same entries, and return the commands."""
     await cluster.leader()
     for engine in cluster.engines.values():
-        await retry_confirm_read(engine)
+        await retry_read_barrier(engine)
     state_machines = [cluster.state_machines[name] for name in cluster.engines]
     await eventually(
         lambda: len({tuple(state_machine.entries) for state_machine in state_machines}) == 1, "all replicas agree"
@@ -162,18 +162,18 @@ async def settled(cluster: Cluster) -> list[bytes]:
     return state_machines[0].commands
 
 
-async def retry_confirm_read(engine: Engine) -> int:
+async def retry_read_barrier(engine: Engine) -> int:
     """A confirmed read, repeated while elections are going on."""
     deadline = asyncio.get_running_loop().time() + DEADLINE_S
     while True:
         try:
-            return await engine.confirm_read(timeout_ms=2000)
+            return await engine.read_barrier(timeout_ms=2000)
         except ReadFailed:
             assert asyncio.get_running_loop().time() < deadline, "no barrier ever succeeded"
             await asyncio.sleep(0.02)
 
 
-async def outcome(proposal: Awaitable[Applied]) -> Applied | NotApplied | OutcomeUnknown:
+async def outcome(proposal: Awaitable[ApplyResult]) -> ApplyResult | NotApplied | OutcomeUnknown:
     """The result of a proposal or the way in which it was refused, as a value."""
     try:
         return await proposal
@@ -189,7 +189,7 @@ class Clients:
         """Commands so far."""
         self._cluster = cluster
         self._commands: list[bytes] = []
-        self._ends: list[Applied | NotApplied | OutcomeUnknown] = []
+        self._ends: list[ApplyResult | NotApplied | OutcomeUnknown] = []
         self._pause_s = pause_s
         self._last_index = 0
         """The highest position that was acknowledged to anybody."""
@@ -214,7 +214,7 @@ class Clients:
             engine = random.choice(engines) if engines else None
             if engine is not None and random.random() < 0.1:
                 with suppress(ReadFailed):
-                    assert await engine.confirm_read(timeout_ms=1000) >= before, "a read misses what was acknowledged"
+                    assert await engine.read_barrier(timeout_ms=1000) >= before, "a read misses what was acknowledged"
             elif engine is not None and engine.leadership().is_local:
                 await self._propose(engine, before)
 
@@ -223,7 +223,7 @@ class Clients:
         self._commands.append(b"%d" % slot)
         self._ends.append(OutcomeUnknown("under way"))
         end = self._ends[slot] = await outcome(engine.propose(self._commands[slot], timeout_ms=3000))
-        if isinstance(end, Applied):
+        if isinstance(end, ApplyResult):
             assert end.index > before, "a command comes before one that was acknowledged earlier"
             self.acknowledged += 1
             self._last_index = max(self._last_index, end.index)
@@ -253,25 +253,25 @@ class EngineConformance:
     async def test_concurrent_proposals_get_their_own_results(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         commands = [b"c%d" % number for number in range(60)]
-        answers = await asyncio.gather(*(engine.propose(command, timeout_ms=TIMEOUT_MS) for command in commands))
+        replies = await asyncio.gather(*(engine.propose(command, timeout_ms=TIMEOUT_MS) for command in commands))
         applied = await settled(cluster)
         assert sorted(applied) == sorted(commands)
-        assert [applied[int(str(answer.result)) - 1] for answer in answers] == commands
-        assert len({answer.index for answer in answers}) == len(commands)
+        assert [applied[int(str(reply.result)) - 1] for reply in replies] == commands
+        assert len({reply.index for reply in replies}) == len(commands)
 
     async def test_a_confirmed_read_shows_every_acknowledged_command_on_every_replica(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         for number in range(5):
-            answer = await engine.propose(b"%d" % number, timeout_ms=TIMEOUT_MS)
+            reply = await engine.propose(b"%d" % number, timeout_ms=TIMEOUT_MS)
             for name, reader in cluster.engines.items():
-                index = await reader.confirm_read(timeout_ms=TIMEOUT_MS)
-                assert index >= answer.index
+                index = await reader.read_barrier(timeout_ms=TIMEOUT_MS)
+                assert index >= reply.index
                 assert len(cluster.state_machines[name].commands) == number + 1
 
     async def test_overlapping_reads_are_all_confirmed(self, cluster: Cluster) -> None:
         await cluster.leader()
         for engine in cluster.engines.values():
-            indexes = await asyncio.gather(*(engine.confirm_read(timeout_ms=TIMEOUT_MS) for _ in range(200)))
+            indexes = await asyncio.gather(*(engine.read_barrier(timeout_ms=TIMEOUT_MS) for _ in range(200)))
             assert len(indexes) == 200
 
     async def test_a_raising_command_counts_as_applied_and_stops_nobody(self, cluster: Cluster) -> None:
@@ -320,20 +320,20 @@ class EngineConformance:
         leader = await cluster.leader()
         followers = [name for name in cluster.replica_ids if name != leader]
         for name in followers:
-            await retry_confirm_read(cluster.engines[name])
-            with pytest.raises(NotLeader) as refusal:
+            await retry_read_barrier(cluster.engines[name])
+            with pytest.raises(NotLeader) as rejection:
                 await cluster.engines[name].propose(b"no", timeout_ms=TIMEOUT_MS)
-            assert refusal.value.leader == leader
+            assert rejection.value.leader == leader
             assert cluster.engines[name].leadership().leader == leader
         assert await settled(cluster) == []
 
     async def test_status_tells_the_truth(self, cluster: Cluster) -> None:
         leader = await cluster.leader()
-        answer = await cluster.engines[leader].propose(b"one", timeout_ms=TIMEOUT_MS)
+        reply = await cluster.engines[leader].propose(b"one", timeout_ms=TIMEOUT_MS)
         status = cluster.engines[leader].status()
         assert status.replica_id == leader
         assert status.leadership == cluster.engines[leader].leadership()
-        assert status.applied_index >= answer.index
+        assert status.applied_index >= reply.index
         assert status.commit_index >= status.applied_index
         assert status.durable == (Ability.DURABLE in cluster.abilities)
         assert leader not in status.peers_connected
@@ -355,11 +355,11 @@ class EngineConformance:
         await cluster.stop(leader)
         await engine.stop()
         ends = await asyncio.gather(*(outcome(task) for task in pending))
-        assert all(isinstance(end, Applied | NotApplied | OutcomeUnknown) for end in ends)
+        assert all(isinstance(end, ApplyResult | NotApplied | OutcomeUnknown) for end in ends)
         with pytest.raises(NotApplied):
             await engine.propose(b"late", timeout_ms=TIMEOUT_MS)
         with pytest.raises(ReadFailed):
-            await engine.confirm_read(timeout_ms=TIMEOUT_MS)
+            await engine.read_barrier(timeout_ms=TIMEOUT_MS)
         assert not engine.leadership().is_local
 
     async def test_acknowledged_commands_survive_a_restart_of_all(self, cluster: Cluster) -> None:
@@ -413,9 +413,9 @@ class EngineConformance:
         commands = [b"lost%d" % number for number in range(10)]
         isolated = cluster.engines[old]
         ends = await asyncio.gather(*(outcome(isolated.propose(command, timeout_ms=3000)) for command in commands))
-        assert not any(isinstance(end, Applied) for end in ends)
+        assert not any(isinstance(end, ApplyResult) for end in ends)
         with pytest.raises(ReadFailed):
-            await isolated.confirm_read(timeout_ms=500)
+            await isolated.read_barrier(timeout_ms=500)
         await eventually(lambda: not isolated.leadership().is_local, "the isolated leader steps down")
         await cluster.append(b"kept", others)
         await cluster.heal()
@@ -444,7 +444,7 @@ class EngineConformance:
             await cluster.append(b"%d" % number)
         if Ability.COMPACT in cluster.abilities:
             for name in cluster.engines:
-                await retry_confirm_read(cluster.engines[name])
+                await retry_read_barrier(cluster.engines[name])
                 await cluster.compact(name)
             await cluster.append(b"after the snapshot")
         await cluster.start(away)
@@ -458,7 +458,7 @@ class EngineConformance:
         for command in before[:6]:
             await cluster.append(command)
         for name in cluster.replica_ids:
-            await retry_confirm_read(cluster.engines[name])
+            await retry_read_barrier(cluster.engines[name])
             await cluster.compact(name)
         for command in before[6:]:
             await cluster.append(command)
@@ -487,13 +487,13 @@ class EngineConformance:
 def assert_outcomes(
     log: Sequence[bytes],
     commands: Sequence[bytes],
-    ends: Sequence[Applied | NotApplied | OutcomeUnknown],
+    ends: Sequence[ApplyResult | NotApplied | OutcomeUnknown],
     others: Sequence[bytes] = (),
 ) -> None:
     """Applied means once in the log, surely-not means never, unknown means at most once; nothing else is there."""
     for command, end in zip(commands, ends, strict=True):
         count = log.count(command)
-        if isinstance(end, Applied):
+        if isinstance(end, ApplyResult):
             assert count == 1, f"{command!r} was acknowledged and is {count} times in the log"
             assert log[int(str(end.result)) - 1] == command, "the result belongs to another command"
         elif isinstance(end, NotApplied):

@@ -95,10 +95,10 @@ class EngineCluster(ProcessCluster):
         """See `Owner`."""
         return Random(f"{self._seed} {what}")
 
-    def saw(self, situation: DiskGoal) -> None:
+    def record_goal(self, situation: DiskGoal) -> None:
         """See `Owner`."""
 
-    def violate(self, name: str, text: str) -> None:
+    def report_violation(self, name: str, text: str) -> None:
         """See `Owner`."""
         self.violations.append(PropertyViolation(name, text))
         if self._body is not None:
@@ -108,7 +108,7 @@ class EngineCluster(ProcessCluster):
         """See `ProcessCluster`."""
         super().kill_replica(name)
         self.tcp.fail(name)
-        self.group.failed(name)
+        self.group.on_crash(name)
 
     def start_replica(self, name: str) -> None:
         """See `ProcessCluster`."""
@@ -120,13 +120,13 @@ class EngineCluster(ProcessCluster):
                 await self.start(name)
             except EngineStartError as error:
                 if not self.group.disks[name].failed:
-                    self.violate("EngineFailed", f"{name} does not start on a healthy disk: {error}")
+                    self.report_violation("EngineFailed", f"{name} does not start on a healthy disk: {error}")
 
     # -- for tests -----------------------------------------------------------------------------------------------------
 
     def build(self, replica_id: str, state_machine: ListMachine) -> Engine:
         """See `Cluster`."""
-        return self.group.engine(replica_id, state_machine)
+        return self.group.build_engine(replica_id, state_machine)
 
     async def lose_power(self, replica_id: str) -> None:
         """End a replica together with what its disk had not synced."""
@@ -187,4 +187,4 @@ class EngineCluster(ProcessCluster):
 
     def hear(self, replica_id: str, peer_id: str, message: codec.Message) -> None:
         """Let a replica receive a message that its peer never sent."""
-        self.replicas[replica_id].call(self.engine(replica_id).received, peer_id, codec.encode(message))
+        self.replicas[replica_id].call(self.engine(replica_id).on_message, peer_id, codec.encode(message))

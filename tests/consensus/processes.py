@@ -10,7 +10,7 @@ from typing import Any
 from attrs import define
 
 from callboard.consensus.interface import (
-    Applied,
+    ApplyResult,
     Engine,
     EngineFailed,
     EngineStartError,
@@ -19,12 +19,12 @@ from callboard.consensus.interface import (
     OutcomeUnknown,
 )
 from callboard.testing.links import Links
-from callboard.testing.virtual_time import Process, current_process, virtual_time_of_running_loop
+from callboard.testing.virtual_time import Process, current_process, get_virtual_loop
 from tests.consensus.conformance import TIMEOUT_MS, Ability, Cluster, outcome
 from tests.consensus.state_machine import ListMachine
 
 STEPS = 40
-Outcome = Applied | NotApplied | OutcomeUnknown
+Outcome = ApplyResult | NotApplied | OutcomeUnknown
 
 
 @define
@@ -48,7 +48,7 @@ class ProcessCluster(Cluster):
         super().__init__(tuple(replica_ids))
         self.links = links
         self.replicas: dict[str, Process] = {}
-        self.loop: Any = virtual_time_of_running_loop("a cluster of processes")
+        self.loop: Any = get_virtual_loop("a cluster of processes")
         self.failures: dict[str, EngineFailed] = {}
         """Why engines have stopped themselves. A test removes what it expects."""
 

@@ -18,8 +18,8 @@ MESSAGES: list[codec.Message] = [
     codec.Append(9, 3, 6, 7, 1, [(b"\x00set", 8, 2), (b"\x01", 9, 3)]),
     codec.SnapshotChunk(4, 3, 100, 2, 0, last=False, data=b"abc"),
     codec.Acknowledge(4, 3, 8, reset=True, success=False),
-    codec.ConfirmRead(1),
-    codec.ReadConfirmed(1, 12),
+    codec.ReadIndex(1),
+    codec.ReadIndexReply(1, 12),
 ]
 
 

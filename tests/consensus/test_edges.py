@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from attrs import field, frozen
 
+from callboard.consensus.common import LeadershipFeed
 from callboard.consensus.disk import RealDisk
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.directory import IDENTITY_FILE, ReplicaDirectory
@@ -17,9 +18,8 @@ from callboard.consensus.etcd_engine.election import Election
 from callboard.consensus.etcd_engine.errors import EtcdUnreachable, HistoryCompacted
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import Keys, end_of
-from callboard.consensus.etcd_engine.reads import RETRY_PAUSE_S, ConfirmedReads
+from callboard.consensus.etcd_engine.reads import RETRY_PAUSE_S, LinearizableReads
 from callboard.consensus.etcd_engine.settings import EtcdSettings
-from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
     EngineNotYetError,
     EngineSettings,
@@ -28,7 +28,7 @@ from callboard.consensus.interface import (
     Peer,
     ReadFailed,
     flag,
-    own_flags,
+    list_engine_flags,
 )
 from callboard.consensus.pysyncobj_engine import codec, snapshots, tracing
 from callboard.consensus.pysyncobj_engine import reads as raft_reads
@@ -74,11 +74,11 @@ async def test_a_new_group_that_cannot_listen_says_whether_to_try_again_and_free
     monkeypatch.setattr(Listener, "listen", Mock(side_effect=error))
     peers = (Peer("r2", "127.0.0.1", 1), Peer("r3", "127.0.0.1", 1))
     for _ in range(2):
-        with pytest.raises(EngineStartError, match=str(error)) as refused:
+        with pytest.raises(EngineStartError, match=str(error)) as rejected:
             await PysyncobjEngine(
                 PysyncobjOptions(data_dir=tmp_path, replica_id="r1", peers=peers), ListMachine()
             ).start()
-        assert isinstance(refused.value, EngineNotYetError) is passes
+        assert isinstance(rejected.value, EngineNotYetError) is passes
     assert salvage(tmp_path, ListMachine()) == (0, False), "a group that never met has no log"
 
 
@@ -118,7 +118,7 @@ def test_an_observer_that_raises_is_logged_and_stops_no_other(caplog: pytest.Log
 @pytest.mark.virtual_time
 async def test_a_confirmed_read_pauses_between_its_attempts() -> None:
     client = Mock(txn=AsyncMock(side_effect=[EtcdUnreachable("down")] * 100))
-    reads = ConfirmedReads(client, Keys("/test"), Mock(), Mock())
+    reads = LinearizableReads(client, Keys("/test"), Mock(), Mock())
     running = asyncio.ensure_future(reads.run())
     with pytest.raises(ReadFailed, match="down"):
         await reads.wait(timeout_ms=round(9.5 * RETRY_PAUSE_S * 1000))
@@ -134,7 +134,7 @@ async def test_the_watch_of_the_election_goes_on_from_the_next_list_after_a_comp
     )
     watching = asyncio.ensure_future(election.watch())
     for revision in (1, 9):
-        election.see([], revision)
+        election.set_candidates([], revision)
         await asyncio.sleep(10)
     assert [each.args[2] for each in client.watch.call_args_list] == [2, 10]
     watching.cancel()
@@ -149,10 +149,10 @@ async def test_a_follower_reads_the_log_itself_if_its_watch_is_slow() -> None:
 
 
 def test_reads_wait_for_the_empty_entry_that_is_under_way_though_an_earlier_entry_commits() -> None:
-    reads = raft_reads.ConfirmedReads(retry_s=1)
+    reads = raft_reads.LinearizableReads(retry_s=1)
     reads.add(raft_reads.ReadTicket(Mock()))
     assert reads.attach(None, 5)
-    reads.committed(4)
+    reads.on_committed(4)
     reads.add(raft_reads.ReadTicket(Mock()))
     assert not reads.attach(None, 6)
 
@@ -183,7 +183,7 @@ async def test_other_calls_avoid_an_endpoint_of_etcd_as_soon_as_one_call_has_fai
     failing = AsyncMock(side_effect=EtcdUnreachable("down"))
     pausing = asyncio.ensure_future(client._repeat("a read", failing, 1000, linearizable=False))
     await asyncio.sleep(0)
-    assert client._endpoint() is working
+    assert client._get_endpoint() is working
     pausing.cancel()
 
 
@@ -192,4 +192,4 @@ def test_a_field_with_a_flag_is_one_of_its_engine() -> None:
     class Settings(EngineSettings):
         size: int = field(default=0, metadata=flag("--size", "A size."))
 
-    assert [each.metadata["flag"] for each in own_flags(Settings)] == ["--size"]
+    assert [each.metadata["flag"] for each in list_engine_flags(Settings)] == ["--size"]

@@ -17,11 +17,11 @@ import pysyncobj.pickle
 import pytest
 from attrs import evolve
 
-from callboard.consensus.interface import Applied, EngineLimits, EngineStartError, Leadership, OutcomeUnknown
+from callboard.consensus.interface import ApplyResult, EngineLimits, EngineStartError, Leadership, OutcomeUnknown
 from callboard.consensus.pysyncobj_engine import codec
 from callboard.testing.virtual_time import compute, run
-from harness.seeded_bugs import BUGS, engine, put_in
-from harness.simulation.disk import works
+from harness.seeded_bugs import BUGS, engine, inject_bug
+from harness.simulation.disk import no_fault
 from tests.consensus import conformance
 from tests.consensus.conformance import EngineConformance, assert_outcomes, eventually, settled
 from tests.consensus.engine_cluster import SETTINGS, EngineCluster
@@ -93,7 +93,7 @@ async def test_an_acknowledgement_of_an_earlier_term_or_of_what_does_not_exist_d
         await asyncio.sleep(0.1)
         assert cluster.state_machines[leader].commands == []
         cluster.hear(leader, follower, codec.Acknowledge(10**6, view.term, next_index, reset=False, success=True))
-        assert isinstance(await proposal, Applied)
+        assert isinstance(await proposal, ApplyResult)
 
 
 async def test_an_old_snapshot_replaces_nothing() -> None:
@@ -179,7 +179,7 @@ async def test_receivers_of_outcomes_may_raise() -> None:
         core = cluster.engine(await cluster.leader())._core
         assert core is not None
         core.propose(b"x", broken)
-        core.confirm_read(broken)
+        core.read_barrier(broken)
         await asyncio.sleep(1)
         assert await settled(cluster) == [b"x"]
 
@@ -297,7 +297,7 @@ async def test_a_damaged_snapshot_is_refused() -> None:
         await cluster.compact(name)
         await cluster.kill(name)
         disk = cluster.group.disks[name]
-        (snapshot,) = [each for each in disk.names() if each.startswith("snapshot")]
+        (snapshot,) = [each for each in disk.list_files() if each.startswith("snapshot")]
         disk.damage(snapshot)
         with pytest.raises(EngineStartError, match="damaged"):
             await cluster.start(name)
@@ -341,11 +341,11 @@ async def test_a_disk_that_fails_stops_its_replica_and_nothing_is_lost(victim_le
                 (proposal,) = cluster.propose(await cluster.leader(), commands[-1:])
                 ends.append(await proposal)
             assert "the disk failed" in str(cluster.failures.pop(victim)), (operation, prefix)
-            cluster.group.disks[victim].fault = works
+            cluster.group.disks[victim].fault = no_fault
             await cluster.kill(victim)
             await cluster.start(victim)
         assert_outcomes(await settled(cluster), commands, ends)
-        assert sum(isinstance(end, Applied) for end in ends) >= len(ends) - len(FAULTS)
+        assert sum(isinstance(end, ApplyResult) for end in ends) >= len(ends) - len(FAULTS)
 
 
 @pytest.mark.parametrize(("operation", "prefix"), [("create", "snapshot"), ("create", "journal.tmp"), ("read", "snap")])
@@ -364,7 +364,7 @@ async def test_snapshots_wait_while_no_file_can_be_opened(operation: str, prefix
             await cluster.append(command, [leader])
         assert cluster.group.disks[leader].failed, "the leader has tried"
         for disk in cluster.group.disks.values():
-            disk.fault = works
+            disk.fault = no_fault
         assert await settled(cluster) == [*numbered(60), *numbered(60, b"more")]
         await eventually(lambda: cluster.view(leader).snapshot_index > 90, "the snapshot that waited is written")
 
@@ -402,9 +402,9 @@ async def test_reads_share_an_entry_that_is_younger_than_they_are() -> None:
         leader = await cluster.leader()
         for name in cluster.replica_ids:
             engine, before = cluster.engines[name], cluster.view(leader).log[-1][1]
-            first = asyncio.gather(*(engine.confirm_read(timeout_ms=1000) for _ in range(50)))
+            first = asyncio.gather(*(engine.read_barrier(timeout_ms=1000) for _ in range(50)))
             await asyncio.sleep(0.0005)  # the first one is on its way
-            second = engine.confirm_read(timeout_ms=1000)
+            second = engine.read_barrier(timeout_ms=1000)
             assert [set(await first), await second] == [{before + 1}, before + 2]
 
 
@@ -475,7 +475,7 @@ async def test_a_leader_that_contradicts_what_is_committed_stops_the_replica() -
 
 
 async def test_a_snapshot_that_cannot_be_restored_stops_the_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_state_machine: ListMachine, _snapshot: bytes) -> None:
+    def reject(_state_machine: ListMachine, _snapshot: bytes) -> None:
         raise ValueError("a feature level from the future")
 
     async with EngineCluster(settings=SMALL) as cluster:
@@ -483,7 +483,7 @@ async def test_a_snapshot_that_cannot_be_restored_stops_the_replica(monkeypatch:
         await cluster.kill(lagging)
         for command in numbered(60):
             await cluster.append(command)
-        monkeypatch.setattr(ListMachine, "restore", refuse)
+        monkeypatch.setattr(ListMachine, "restore", reject)
         await cluster.start(lagging)
         await eventually(lambda: lagging in cluster.failures, "the replica stops")
         assert "a feature level from the future" in str(cluster.failures.pop(lagging))
@@ -527,7 +527,7 @@ CAUGHT_BY: dict[str, Story] = {
     "votes_not_persisted": test_a_replica_votes_once_in_a_term,
     "votes_in_a_known_term_are_not_synced": test_a_replica_votes_once_in_a_term,
     "journal_not_synced": test_acknowledged_commands_survive_a_power_cut_at_any_write,
-    "answers_leave_before_the_sync": test_acknowledged_commands_survive_a_power_cut_at_any_write,
+    "replies_leave_before_the_sync": test_acknowledged_commands_survive_a_power_cut_at_any_write,
     "followers_cut_first": test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages,
     "commit_index_is_believed": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
     "old_acknowledgements_count": test_an_acknowledgement_of_an_earlier_term_or_of_what_does_not_exist_does_not_count,
@@ -542,11 +542,11 @@ CAUGHT_BY: dict[str, Story] = {
     "entries_change_on_the_way": test_a_long_conflicting_tail_is_repaired_quickly,
     "entries_are_applied_twice": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
     "success_is_reported_early": test_a_deposed_leader_tells_its_proposers_at_once,
-    "unknown_is_reported_as_refused": test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome,
+    "unknown_is_reported_as_rejected": test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome,
     "waiting_proposals_are_forgotten": test_a_deposed_leader_tells_its_proposers_at_once,
     "reads_without_quorum": of_suite("test_an_isolated_leader_confirms_nothing"),
-    "remote_reads_are_confirmed_at_once": test_reads_share_an_entry_that_is_younger_than_they_are,
-    "followers_never_answer": test_an_old_snapshot_replaces_nothing,
+    "remote_reads_skip_the_barrier": test_reads_share_an_entry_that_is_younger_than_they_are,
+    "followers_never_reply": test_an_old_snapshot_replaces_nothing,
 }
 
 
@@ -558,7 +558,7 @@ def test_each_seeded_bug_of_the_engine_has_its_story() -> None:
 def test_a_story_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs show only by never ending
     with (
-        put_in(BUGS[bug]),
+        inject_bug(BUGS[bug]),
         pytest.raises((AssertionError, EngineStartError, OutcomeUnknown, TimeoutError, pytest.fail.Exception)),
     ):
         run(CAUGHT_BY[bug]())

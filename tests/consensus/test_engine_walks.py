@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from attrs import evolve
 
-from harness.simulation.disk import works
+from harness.simulation.disk import no_fault
 from tests.consensus.conformance import Clients
 from tests.consensus.engine_cluster import SETTINGS, EngineCluster
 from tests.consensus.processes import Walk
@@ -28,7 +28,7 @@ class EngineWalk(Walk):
     async def repair(self) -> None:
         """See `Walk`."""
         for disk in self.cluster.group.disks.values():
-            disk.fault = works
+            disk.fault = no_fault
             disk.disarm()
         await super().repair()
         for name, failure in list(self.cluster.failures.items()):

@@ -52,9 +52,9 @@ def message(generator: random.Random, term: int, index: int) -> codec.Message:
             sequence, some_term, some_index, number(generator, term), 0, last=generator.random() < 0.2, data=data
         )
     if kind == 6:
-        return codec.ConfirmRead(number(generator, 5))
+        return codec.ReadIndex(number(generator, 5))
     if kind == 7:
-        return codec.ReadConfirmed(number(generator, 1), some_index)
+        return codec.ReadIndexReply(number(generator, 1), some_index)
     entry_term = min(some_term, number(generator, term))
     entries = [(b"\x00hostile", some_index + 1 + step, entry_term) for step in range(generator.randrange(4))]
     previous_term = min(entry_term, number(generator, term))
@@ -69,12 +69,12 @@ async def test_arbitrary_messages_of_a_member_meet_no_unexpected_exception(seed:
         for step in range(30):
             await cluster.append(b"%d" % step)
         victim = generator.choice(cluster.replica_ids)
-        liars = cluster.others(victim)
+        impostors = cluster.others(victim)
         await cluster.isolate(victim)  # so that its answers confuse nobody
         for _ in range(150):
             view = cluster.view(victim)
             with suppress(BadMessage):
-                cluster.hear(victim, generator.choice(liars), message(generator, view.term, view.log[-1][1]))
+                cluster.hear(victim, generator.choice(impostors), message(generator, view.term, view.log[-1][1]))
             await asyncio.sleep(0.05)
         cluster.state_machines[victim].assert_order()
         assert "unexpected" not in str(cluster.failures.pop(victim, ""))

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from callboard.consensus.interface import EngineStartError
-from callboard.consensus.pysyncobj_engine import identity as identities
-from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory, LinkHello, PeerRefused
+from callboard.consensus.pysyncobj_engine import identity
+from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory, LinkHello, PeerRejected
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 from harness.simulation.disk import SimDisk, SimulatedCrash
 
@@ -23,8 +23,8 @@ def fresh(replica_id: str, disk: SimDisk | None = None) -> Directory:
 
 def introduce(one: Directory, other: Directory) -> tuple[bool, bool]:
     """Both hellos cross, as on a link."""
-    first, second = one.hello(), other.hello()
-    return other.meet(first), one.meet(second)
+    first, second = one.build_hello(), other.build_hello()
+    return other.register_peer(first), one.register_peer(second)
 
 
 def formed_group() -> tuple[dict[str, SimDisk], dict[str, Directory]]:
@@ -41,7 +41,7 @@ def test_a_group_is_formed_when_everyone_met_everyone() -> None:
     disks, group = formed_group()
     assert len({directory.identity.cluster_id for directory in group.values()}) == 1
     assert all(directory.identity.formed for directory in group.values())
-    assert all(JOURNAL_FILE in disk.names() for disk in disks.values())
+    assert all(JOURNAL_FILE in disk.list_files() for disk in disks.values())
     assert introduce(group["a"], group["b"]) == (True, True)
 
 
@@ -51,10 +51,10 @@ def test_a_late_third_cannot_form_a_second_group_with_one_that_knows_nothing() -
     empty_a, empty_c = fresh("a"), fresh("c")
     introduce(empty_a, empty_c)
     assert not empty_a.identity.formed
-    with pytest.raises(PeerRefused):
-        group["b"].meet(empty_a.hello())
-    with pytest.raises(PeerRefused):
-        group["b"].meet(empty_c.hello())
+    with pytest.raises(PeerRejected):
+        group["b"].register_peer(empty_a.build_hello())
+    with pytest.raises(PeerRejected):
+        group["b"].register_peer(empty_c.build_hello())
 
 
 @pytest.mark.parametrize(
@@ -73,11 +73,11 @@ def test_a_late_third_cannot_form_a_second_group_with_one_that_knows_nothing() -
 )
 def test_strangers_are_refused(field: str, value: object, reason: str) -> None:
     _, group = formed_group()
-    hello: LinkHello = msgspec.structs.replace(group["b"].hello(), **{field: value})
-    with pytest.raises(PeerRefused, match=reason):
-        group["a"].meet(hello)
+    hello: LinkHello = msgspec.structs.replace(group["b"].build_hello(), **{field: value})
+    with pytest.raises(PeerRejected, match=reason):
+        group["a"].register_peer(hello)
     before = group["a"].identity
-    assert group["a"].meet(group["b"].hello())
+    assert group["a"].register_peer(group["b"].build_hello())
     assert group["a"].identity == before
 
 
@@ -101,7 +101,7 @@ def test_a_directory_without_identity_is_only_new_if_it_is_empty() -> None:
     foreign = SimDisk({"report.tmp": b"precious"})
     with pytest.raises(EngineStartError, match=r"report\.tmp"):
         fresh("a", foreign)
-    assert list(foreign.names()) == ["report.tmp"]
+    assert list(foreign.list_files()) == ["report.tmp"]
     assert not fresh("a", SimDisk({"lock": b"", "lost+found": b"", "identity.tmp": b"torn"})).identity.formed
 
 
@@ -123,7 +123,7 @@ def test_every_flipped_bit_of_the_identity_is_noticed() -> None:
         damaged = bytearray(data)
         damaged[position] ^= 1 << (position % 8)
         with pytest.raises(EngineStartError):
-            identities.decode(bytes(damaged))
+            identity.decode(bytes(damaged))
 
 
 def test_a_power_cut_at_any_write_while_forming_is_survived() -> None:
@@ -151,10 +151,10 @@ def test_a_power_cut_at_any_write_while_forming_is_survived() -> None:
 def test_a_directory_that_could_not_create_its_journal_is_formed_at_the_next_hello() -> None:
     disk = SimDisk()
     a, b, c = fresh("a", disk), fresh("b"), fresh("c")
-    a.meet(b.hello())
+    a.register_peer(b.build_hello())
     disk.fault = lambda _operation, name: errno.EMFILE if name.startswith(JOURNAL_FILE) else None
     with pytest.raises(OSError, match="open files"):
-        a.meet(c.hello())
+        a.register_peer(c.build_hello())
     disk.fault = lambda _operation, _name: None
-    a.meet(c.hello())
+    a.register_peer(c.build_hello())
     assert a.identity.formed

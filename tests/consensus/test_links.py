@@ -17,14 +17,13 @@ from attrs import define, evolve, field
 from callboard.consensus.interface import EngineStartError, LinkFailure, Peer
 from callboard.consensus.pysyncobj_engine import transport
 from callboard.consensus.pysyncobj_engine.codec import BadMessage
+from callboard.consensus.pysyncobj_engine.environment import Environment
 from callboard.consensus.pysyncobj_engine.identity import Directory
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
-from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
 from callboard.transport.identity import HostIdentity, OperatorIdentity, ReplicaIdentity
-from callboard.transport.tls import RenewedCertificates, TlsFiles
-from harness.cluster.certificates import Authority, Name
-from harness.cluster.certificates import replica as replica_identity
+from callboard.transport.tls import CertificateReloader, TlsFiles
+from harness.cluster.certificates import CertificateAuthority, Name, replica_identity
 from harness.cluster.processes import DEADLINE_S
 from harness.simulation.disk import SimDisk
 from tests.consensus.conformance import eventually
@@ -40,13 +39,13 @@ class Recorder:
     down: list[str] = field(factory=list)
     payloads: list[tuple[str, bytes]] = field(factory=list)
 
-    def link_up(self, peer_id: str) -> None:
+    def on_link_up(self, peer_id: str) -> None:
         self.up.append(peer_id)
 
-    def link_down(self, peer_id: str) -> None:
+    def on_link_down(self, peer_id: str) -> None:
         self.down.append(peer_id)
 
-    def received(self, peer_id: str, payload: bytes) -> None:
+    def on_message(self, peer_id: str, payload: bytes) -> None:
         if payload == b"bad":
             raise BadMessage("on purpose")
         self.payloads.append((peer_id, payload))
@@ -67,7 +66,7 @@ class Group:
     def __init__(self, tmp_path: Path, *, tls: bool) -> None:
         self.tls = tls
         self.tmp_path = tmp_path
-        self.authority = Authority()
+        self.ca = CertificateAuthority()
         self.directories = {
             replica: Directory.open(SimDisk(), replica, tuple(other for other in IDS if other != replica))
             for replica in IDS
@@ -75,13 +74,13 @@ class Group:
         for one in IDS:
             for other in IDS:
                 if one != other:
-                    self.directories[one].meet(self.directories[other].hello())
+                    self.directories[one].register_peer(self.directories[other].build_hello())
         self.sides: dict[str, Side] = {}
         self.callers: list[Caller] = []
 
-    def files(self, *names: Name, authority: Authority | None = None) -> TlsFiles:
-        folder = self.tmp_path / f"certificates-{len(list(self.tmp_path.iterdir()))}"
-        return (authority or self.authority).write(folder, *names)
+    def files(self, *names: Name, ca: CertificateAuthority | None = None) -> TlsFiles:
+        directory = self.tmp_path / f"certificates-{len(list(self.tmp_path.iterdir()))}"
+        return (ca or self.ca).write(directory, *names)
 
     def options(self, replica: str) -> PysyncobjOptions:
         ports = {other: side.links.port for other, side in self.sides.items()}
@@ -89,7 +88,7 @@ class Group:
             data_dir=self.tmp_path,
             replica_id=replica,
             peers=tuple(Peer(other, "127.0.0.1", ports.get(other, 1)) for other in IDS if other != replica),
-            tls=RenewedCertificates(self.files(replica_identity(replica))) if self.tls else None,
+            tls=CertificateReloader(self.files(replica_identity(replica))) if self.tls else None,
             reconnect_ms=20,
             silence_ms=60_000,
             handshake_ms=60_000,
@@ -99,7 +98,7 @@ class Group:
         self, replica: str, change: Callable[[PysyncobjOptions], PysyncobjOptions] = lambda options: options
     ) -> Side:
         events = Recorder()
-        links = RaftLinks(change(self.options(replica)), self.directories[replica], events, Surroundings())
+        links = RaftLinks(change(self.options(replica)), self.directories[replica], events, Environment())
         await links.start()
         side = Side(links, events, self.directories[replica])
         self.sides[replica] = side
@@ -114,7 +113,7 @@ class Group:
     async def greet(self, context: ssl.SSLContext | None = None, **changes: str) -> Caller:
         """Call replica a with the hello of replica b, but for changes."""
         caller = await self.call("a", context)
-        caller.send(msgspec.msgpack.encode(msgspec.structs.replace(self.directories["b"].hello(), **changes)))
+        caller.send(msgspec.msgpack.encode(msgspec.structs.replace(self.directories["b"].build_hello(), **changes)))
         return caller
 
     async def accepted(self) -> Caller:
@@ -220,30 +219,30 @@ async def test_a_silent_link_is_closed(plain: Group) -> None:
     caller = await plain.accepted()
     assert await caller.is_cut_off()
     await eventually(lambda: a.events.down == ["b"], "the link is gone")
-    assert "nothing was heard" in a.links.troubles["b"].text
+    assert "nothing was heard" in a.links.problems["b"].text
 
 
 async def test_the_callee_says_why_it_refuses(plain: Group) -> None:
     await plain.start("a")
     plain.directories["b"] = Directory.open(SimDisk(), "b", ("a", "c"))
     b = await plain.start("b")
-    await eventually(lambda: "lost or exchanged" in b.links.troubles.get("a", LinkFailure()).text, "b knows the reason")
+    await eventually(lambda: "lost or exchanged" in b.links.problems.get("a", LinkFailure()).text, "b knows the reason")
     assert b.events.up == []
 
 
 async def test_another_program_at_a_peers_address_is_named(plain: Group) -> None:
     """Dapr's placement service is there while callboard takes its place."""
 
-    def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"\x00\x89\xa4\x41 is no frame")
         writer.write_eof()
         plain.callers.append(Caller(reader, writer))
 
-    other = await asyncio.start_server(answer, "127.0.0.1", 0)
+    other = await asyncio.start_server(reply, "127.0.0.1", 0)
     peers = (Peer("a", "127.0.0.1", other.sockets[0].getsockname()[1]), Peer("c", "127.0.0.1", 1))
     b = await plain.start("b", lambda options: evolve(options, peers=peers, reconnect_ms=60_000))
     await eventually(
-        lambda: "another program than callboard" in b.links.troubles.get("a", LinkFailure()).text, "b knows the reason"
+        lambda: "another program than callboard" in b.links.problems.get("a", LinkFailure()).text, "b knows the reason"
     )
     other.close()
 
@@ -262,11 +261,11 @@ async def test_a_new_link_of_a_peer_replaces_the_old(plain: Group) -> None:
 @pytest.mark.parametrize("wrong", ["a", "b"], ids=["callee", "caller"])
 @pytest.mark.parametrize("identity", [ReplicaIdentity(frozenset("c")), HostIdentity("n", "b"), OperatorIdentity("a")])
 async def test_each_side_refuses_a_certificate_of_somebody_else(secure: Group, wrong: str, identity: Any) -> None:
-    tls = RenewedCertificates(secure.files(*identity.names))
+    tls = CertificateReloader(secure.files(*identity.names))
     for name in ("a", "b"):
         await secure.start(name, lambda options: evolve(options, tls=tls) if options.replica_id == wrong else options)
     b = secure.sides["b"]
-    await eventually(lambda: bool(b.links.troubles.get("a") or b.events.up), "the first attempt is over")
+    await eventually(lambda: bool(b.links.problems.get("a") or b.events.up), "the first attempt is over")
     assert secure.sides["a"].events.up == b.events.up == []
 
 
@@ -274,14 +273,14 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
     secure: Group, caplog: pytest.LogCaptureFixture
 ) -> None:
     files = secure.files(replica_identity("c"))
-    a = await secure.start("a", lambda options: evolve(options, tls=RenewedCertificates(files), silence_ms=2000))
+    a = await secure.start("a", lambda options: evolve(options, tls=CertificateReloader(files), silence_ms=2000))
     await secure.start("b", lambda options: evolve(options, silence_ms=2000))
     await eventually(
-        lambda: "speaks for replica c" in secure.sides["b"].links.troubles.get("a", LinkFailure()).text, "b refuses"
+        lambda: "speaks for replica c" in secure.sides["b"].links.problems.get("a", LinkFailure()).text, "b refuses"
     )
-    secure.authority.write(files.ca.parent, replica_identity("a"))
+    secure.ca.write(files.ca.parent, replica_identity("a"))
     await eventually(lambda: a.events.up == ["b"], "the renewed certificate is accepted")
-    files.certificate.write_bytes(secure.authority.issue(replica_identity("a"))[0])  # without its key
+    files.certificate.write_bytes(secure.ca.issue(replica_identity("a"))[0])  # without its key
     await eventually(lambda: "renewed TLS files are not used" in caplog.text, "it is reported")
     caller = await secure.greet(client_context(secure, replica_identity("b")))
     assert await caller.frame(), "the certificate from before is still in force"
@@ -302,5 +301,5 @@ async def test_plain_text_beyond_loopback_must_be_allowed(plain: Group, host: st
         await plain.start("a", lambda options: evolve(options, listen_host=host))
     options = evolve(plain.options("a"), peers=(Peer("b", host, 1),))
     with pytest.raises(EngineStartError, match="without TLS"):
-        transport.refuse_open_plaintext(options)
-    transport.refuse_open_plaintext(evolve(options, allow_plaintext=True))
+        transport.reject_open_plaintext(options)
+    transport.reject_open_plaintext(evolve(options, allow_plaintext=True))

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from callboard.consensus.interface import Applied, Engine, NotApplied, OutcomeUnknown
+from callboard.consensus.interface import ApplyResult, Engine, NotApplied, OutcomeUnknown
 from callboard.consensus.memory import MemoryEngine
 from tests.consensus import conformance
 from tests.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance
@@ -19,15 +19,15 @@ pytestmark = pytest.mark.virtual_time
 class Stale(MemoryEngine):
     """Confirms reads of an old state."""
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:
+    async def read_barrier(self, *, timeout_ms: int) -> int:
         return 0
 
 
 class Disorderly(MemoryEngine):
     """Acknowledges all commands at one position."""
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
-        return Applied(1, (await super().propose(command, timeout_ms=timeout_ms)).result)
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
+        return ApplyResult(1, (await super().propose(command, timeout_ms=timeout_ms)).result)
 
 
 class OneCluster(Cluster):
@@ -68,14 +68,14 @@ async def test_clients_notice_the_order(broken: type[MemoryEngine], what: str) -
 @pytest.mark.parametrize(
     ("log", "end"),
     [
-        ([], Applied(2, 1)),
-        ([b"x", b"x"], Applied(2, 1)),
-        ([b"y", b"x"], Applied(2, 1)),
+        ([], ApplyResult(2, 1)),
+        ([b"x", b"x"], ApplyResult(2, 1)),
+        ([b"y", b"x"], ApplyResult(2, 1)),
         ([b"x"], NotApplied("refused")),
         ([b"x", b"x"], OutcomeUnknown("lost")),
         ([b"x", b"z"], OutcomeUnknown("lost")),
     ],
 )
-def test_outcomes_that_lie_are_caught(log: list[bytes], end: Applied | NotApplied | OutcomeUnknown) -> None:
+def test_outcomes_that_lie_are_caught(log: list[bytes], end: ApplyResult | NotApplied | OutcomeUnknown) -> None:
     with pytest.raises(AssertionError):
         conformance.assert_outcomes(log, [b"x"], [end], others=[b"y"])

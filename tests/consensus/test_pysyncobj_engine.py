@@ -81,7 +81,7 @@ async def test_an_engine_whose_task_dies_says_so(tmp_path: Path, monkeypatch: py
     def broken() -> None:
         raise RuntimeError("on purpose")
 
-    monkeypatch.setattr(engine, "_form", broken)
+    monkeypatch.setattr(engine, "_form_group", broken)
     assert "on purpose" in str(await failed)
     with pytest.raises(NotApplied):
         await engine.propose(b"x", timeout_ms=TIMEOUT_MS)

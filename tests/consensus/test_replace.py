@@ -15,7 +15,7 @@ from attrs import evolve
 
 from callboard.consensus.interface import EngineStartError
 from callboard.consensus.pysyncobj_engine import codec, replace
-from callboard.consensus.pysyncobj_engine.core import Core, Joining
+from callboard.consensus.pysyncobj_engine.core import Core, JoinState
 from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory, open_real_directory
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
@@ -28,8 +28,8 @@ from tests.consensus.state_machine import ListMachine
 pytestmark = pytest.mark.virtual_time
 
 
-def troubles(cluster: EngineCluster, replica: str) -> list[str]:
-    return [reason.text for _, reason in cluster.engines[replica].status().troubles]
+def problems(cluster: EngineCluster, replica: str) -> list[str]:
+    return [reason.text for _, reason in cluster.engines[replica].status().problems]
 
 
 def details(cluster: EngineCluster, replica: str) -> dict[str, str]:
@@ -50,7 +50,7 @@ async def test_a_lost_directory_is_replaced_and_nothing_is_lost(live: bool) -> N
         cluster.group.lose_disk(lost)
         await cluster.start(lost)
         await asyncio.sleep(1)
-        assert any("lost or exchanged" in text for name in cluster.replica_ids for text in troubles(cluster, name))
+        assert any("lost or exchanged" in text for name in cluster.replica_ids for text in problems(cluster, name))
         assert not cluster.engines[lost].status().peers_connected
         await cluster.kill(lost)
 
@@ -109,19 +109,19 @@ async def test_a_survivor_that_did_not_accept_is_left_out() -> None:
         await cluster.replace_disk("r3", ["r1"])
         await cluster.start("r3")
         await asyncio.sleep(10)
-        assert any("has peer set" in text for text in troubles(cluster, "r2")), "r2 is refused, or refuses"
+        assert any("has peer set" in text for text in problems(cluster, "r2")), "r2 is refused, or refuses"
         # r1 and the replacement are two of three, but the replacement has no vote yet: nobody may lead.
         assert cluster.engines["r3"].status().peers_connected == ("r1",)
         assert not any(engine.leadership().is_local for engine in cluster.engines.values())
 
 
-@pytest.mark.parametrize("votes_at_once", [False, True])
+@pytest.mark.parametrize("votes_immediately", [False, True])
 async def test_the_entry_that_only_the_lost_and_one_survivor_had(
-    votes_at_once: bool, monkeypatch: pytest.MonkeyPatch
+    votes_immediately: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A successor that voted at once would elect the survivor that was away, and the entry would be gone."""
-    monkeypatch.setattr(Directory, "heard_from", lambda *_: True)  # as if it had met both survivors
-    if votes_at_once:
+    monkeypatch.setattr(Directory, "note_peer_active", lambda *_: True)  # as if it had met both survivors
+    if votes_immediately:
         monkeypatch.setattr(GuardedRaft, "joining", property(lambda _: False, lambda *_: None), raising=False)
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
@@ -135,8 +135,8 @@ async def test_the_entry_that_only_the_lost_and_one_survivor_had(
         await cluster.start(lost)
         await asyncio.sleep(10)
         elected = [name for name, engine in cluster.engines.items() if engine.leadership().is_local]
-        assert bool(elected) == votes_at_once
-        if not votes_at_once:
+        assert bool(elected) == votes_immediately
+        if not votes_immediately:
             await cluster.start(leader)
             assert await settled(cluster) == [b"acknowledged"]
 
@@ -149,19 +149,19 @@ async def _ticket_for_r3(cluster: EngineCluster) -> Callable[[], Awaitable[None]
     for name in ("r1", "r2"):
         cluster.replicas[name].call(cluster.engine(name).accept_replacement, line)
 
-    async def start_anew() -> None:
+    async def start_empty() -> None:
         cluster.group.lose_disk("r3")
         cluster.group.operate("r3", partial(replace.create_directory, ticket=replace.decode_ticket(line)))
         await cluster.start("r3")
         await asyncio.sleep(10)
 
-    return start_anew
+    return start_empty
 
 
 async def test_the_others_refuse_a_second_directory_of_one_ticket_also_after_their_restart(tmp_path: Path) -> None:
     async with EngineCluster() as cluster:
-        start_anew = await _ticket_for_r3(cluster)
-        await start_anew()
+        start_empty = await _ticket_for_r3(cluster)
+        await start_empty()
         assert details(cluster, "r3")["role_in_group"] == "full member"
         repeated = replace.decode_ticket(cluster.engine("r1").propose_replacement("r3").present)
         with pytest.raises(EngineStartError, match="r3 has had a directory of this ticket"):
@@ -170,8 +170,8 @@ async def test_the_others_refuse_a_second_directory_of_one_ticket_also_after_the
             await cluster.kill(name)
         for name in ("r1", "r2"):
             await cluster.start(name)
-        await start_anew()
-        assert ["lost or exchanged" in text for text in troubles(cluster, "r3")] == [True, True]
+        await start_empty()
+        assert ["lost or exchanged" in text for text in problems(cluster, "r3")] == [True, True]
         assert not cluster.engines["r3"].status().peers_connected
 
         await cluster.kill("r3")
@@ -182,12 +182,12 @@ async def test_the_others_refuse_a_second_directory_of_one_ticket_also_after_the
 
 async def test_a_directory_acknowledges_nothing_while_a_majority_would_admit_another_one_of_its_ticket() -> None:
     async with EngineCluster() as cluster:
-        start_anew = await _ticket_for_r3(cluster)
+        start_empty = await _ticket_for_r3(cluster)
         await cluster.append(b"in the new peer set")
         leader = await cluster.leader()
         (unaware,) = set(cluster.others(leader)) - {"r3"}
         cluster.links.cut(unaware, "r3")
-        await start_anew()
+        await start_empty()
         assert cluster.engines["r3"].status().peers_connected == (leader,)
         assert len(cluster.view("r3").log) == 1
         cluster.links.heal_all()
@@ -261,10 +261,10 @@ class Joiner:
             clock=lambda: self.now,
             generator=random.Random(1),
             directory_id="d",
-            joining=Joining(floor_index, self.finish),
+            joining=JoinState(floor_index, self.finish),
         )
         for peer in ("r1", "r3"):
-            self.core.connected(peer)
+            self.core.on_connected(peer)
 
     def send(self, peer_id: str, payload: bytes) -> bool:
         self.sent.append((peer_id, codec.decode(payload)))
@@ -282,7 +282,7 @@ class Joiner:
         self.sent.clear()
         self.core.receive(peer_id, codec.encode(message))
         self.core.tick()
-        return [answer for _, answer in self.sent]
+        return [reply for _, reply in self.sent]
 
 
 def test_a_replacement_neither_votes_nor_stands() -> None:
@@ -304,15 +304,15 @@ def test_a_replacement_becomes_a_member_by_a_committed_entry_of_the_present_lead
     assert not joiner.is_member(), "what is committed so far is of an earlier term"
     joiner.hear(codec.Append(3, 7, 3, 3, 3, [(b"\x01", 4, 7)]))
     assert not joiner.is_member(), "the entry of this term is not known to be committed"
-    answers = joiner.hear(codec.Append(4, 7, 4, 4, 7, []))
+    replies = joiner.hear(codec.Append(4, 7, 4, 4, 7, []))
     assert joiner.is_member()
     assert joiner.finished == 1
-    assert isinstance(answers[0], codec.Acknowledge)
+    assert isinstance(replies[0], codec.Acknowledge)
     # Its predecessor may have voted in term 7.
     assert joiner.core.inspect().voted_for == "r2"
     joiner.now += 100
-    assert not any(isinstance(answer, codec.Vote) for answer in joiner.hear(codec.RequestVote(7, 9, 7), "r3"))
-    assert any(isinstance(answer, codec.Vote) for answer in joiner.hear(codec.RequestVote(8, 9, 7), "r3"))
+    assert not any(isinstance(reply, codec.Vote) for reply in joiner.hear(codec.RequestVote(7, 9, 7), "r3"))
+    assert any(isinstance(reply, codec.Vote) for reply in joiner.hear(codec.RequestVote(8, 9, 7), "r3"))
 
 
 def test_a_replacement_waits_for_what_the_survivor_knew_to_be_committed() -> None:

@@ -14,7 +14,7 @@ from attrs import evolve
 from callboard.consensus.interface import Engine, Leadership, LeadershipObserver, NotApplied, OutcomeUnknown, ReadFailed
 from callboard.testing import shared_log
 from callboard.testing.links import Links
-from callboard.testing.shared_log import LogTimes, SharedLog, Situation
+from callboard.testing.shared_log import CoverageGoal, LogTimes, SharedLog
 from tests.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance, settled
 from tests.consensus.processes import ProcessCluster, Walk
 from tests.consensus.state_machine import ListMachine
@@ -22,10 +22,10 @@ from tests.consensus.state_machine import ListMachine
 pytestmark = pytest.mark.virtual_time
 
 STEADY = LogTimes(
-    commit_ms=(2, 2), follow_ms=(1, 1), lag_percent=0, late_percent=0, inherited_percent=0, answers_lost_percent=0
+    commit_ms=(2, 2), follow_ms=(1, 1), lag_percent=0, late_percent=0, inherited_percent=0, replies_lost_percent=0
 )
 """Only elections are left to chance."""
-WILD = LogTimes(lag_percent=10, answers_lost_percent=5, snapshot_entries=10)
+WILD = LogTimes(lag_percent=10, replies_lost_percent=5, snapshot_entries=10)
 
 
 class SharedLogCluster(ProcessCluster):
@@ -48,7 +48,7 @@ class SharedLogCluster(ProcessCluster):
     def build(self, replica_id: str, state_machine: ListMachine) -> Engine:
         """See `Cluster`."""
         self.lives.append(state_machine)
-        return self.log.engine(replica_id, state_machine)
+        return self.log.build_engine(replica_id, state_machine)
 
     async def start(self, replica_id: str, *observers: LeadershipObserver) -> Engine:
         """See `Cluster`."""
@@ -58,7 +58,7 @@ class SharedLogCluster(ProcessCluster):
     def kill_replica(self, name: str) -> None:
         """See `ProcessCluster`."""
         super().kill_replica(name)
-        self.log.failed(name)
+        self.log.on_crash(name)
 
     async def compact(self, replica_id: str) -> None:
         """See `Cluster`."""
@@ -133,7 +133,7 @@ async def test_a_late_message_of_the_former_leader_does_not_depose_the_new_one()
 async def test_an_engine_that_fails_says_why_and_ends_what_waits() -> None:
     cluster, leader, others = await started()
     (proposal,) = cluster.propose(leader, [b"open"])
-    read = asyncio.ensure_future(cluster.engines[leader].confirm_read(timeout_ms=1000))
+    read = asyncio.ensure_future(cluster.engines[leader].read_barrier(timeout_ms=1000))
     await asyncio.sleep(0)
     cluster.log.break_engine(leader, "no space left on device")
     assert isinstance(await proposal, OutcomeUnknown)
@@ -175,7 +175,7 @@ class LogWalk(Walk):
             self._disk_lost = True
 
 
-async def walk(seed: int) -> Counter[Situation]:
+async def walk(seed: int) -> Counter[CoverageGoal]:
     """Disturb a cluster whose clients check what they are told. Returns the situations that it met."""
     random = Random(seed)
     names = [f"r{number}" for number in range(1, random.choice([3, 3, 5]) + 1)]
@@ -197,13 +197,13 @@ async def walk(seed: int) -> Counter[Situation]:
     return cluster.log.seen
 
 
-async def walk_often() -> Counter[Situation]:
+async def walk_often() -> Counter[CoverageGoal]:
     """Walk until everything has been met."""
     return sum([await walk(seed) for seed in range(12)], start=Counter())
 
 
 async def test_the_contract_holds_under_all_faults_and_every_situation_occurs() -> None:
-    assert set(await walk_often()) == set(Situation)
+    assert set(await walk_often()) == set(CoverageGoal)
 
 
 def lose_a_commit(patched: pytest.MonkeyPatch) -> None:

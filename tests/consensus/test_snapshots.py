@@ -51,7 +51,7 @@ def test_a_missing_damaged_or_wrong_file_stops_the_start() -> None:
 def test_old_snapshots_are_removed() -> None:
     disk = SimDisk({"journal": b"", "snapshot-1-1": b"", "snapshot-42-4": b""})
     SnapshotStore(disk).remove_others(BASE)
-    assert set(disk.names()) == {"journal", "snapshot-42-4"}
+    assert set(disk.list_files()) == {"journal", "snapshot-42-4"}
 
 
 def test_chunks_out_of_order_of_another_sender_or_too_many_are_dropped() -> None:

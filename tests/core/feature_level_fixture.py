@@ -46,18 +46,18 @@ from callboard.core.state.commands import (
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import HostMark, NativeHostRecord, StoreFloor
+from callboard.core.state.slot_records import HostMark, HostRecord, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.versions import Policy
 
-FOLDER = Path(__file__).parent / "feature_levels"
+DIRECTORY = Path(__file__).parent / "feature_levels"
 
 
 def logs() -> dict[str, list[bytes]]:
     """By name, logs in which every kind of command stands."""
     return {
         "sidecars": encoded(sidecars()),
-        "native hosts": encoded(native_hosts()),
+        "native hosts": encoded(python_hosts()),
         "operators": encoded(operators()),
         "a move": encoded(a_move()),
     }
@@ -88,13 +88,13 @@ def sidecars() -> list[Command | Request]:
     ]
 
 
-def host(name: str, *types: str, process: str = "p1", **more: object) -> NativeHostRecord:
+def host(name: str, *types: str, process: str = "p1", **more: object) -> HostRecord:
     """A native host at an address of its own."""
     record = {"name": name, "address": f"{name}:1", "actor_types": types or ("Cart",), "process": process, **more}
-    return NativeHostRecord(**record)  # type: ignore[arg-type]
+    return HostRecord(**record)  # type: ignore[arg-type]
 
 
-def native_hosts() -> list[Command | Request]:
+def python_hosts() -> list[Command | Request]:
     """Hosts of two namespaces join, restart, are marked, leave and are removed, and their slots are handed over."""
     first = host("h1", labels=(("zone", "b"),), weight=50), host("h2", "Cart", "Lamp")
     again = host("h3", "Cart", "Lamp", weight=150), host("h1", process="p2")
@@ -122,8 +122,8 @@ def operators() -> list[Command | Request]:
     def asks(request_id: str, command: Command, digest: bytes = b"sixteen bytes ..") -> Request:
         return Request(command, operator=OperatorRequest(request_id, digest))
 
-    def keeps(name: str, store_id: str, *floor: str | int) -> CommitNativeBatch:
-        return CommitNativeBatch(1, "carts", (host(name, store_id=store_id, store_floor=StoreFloor(*floor)),))  # type: ignore[arg-type]
+    def keeps(name: str, store_id: str, *ownership: str | int) -> CommitNativeBatch:
+        return CommitNativeBatch(1, "carts", (host(name, store_id=store_id, store_floor=StoreOwnership(*ownership)),))  # type: ignore[arg-type]
 
     removal = CommitNativeBatch(1, "carts", removals=(Removal("h1", 1),))
     create = CreateNamespace("sidecars")
@@ -160,21 +160,21 @@ def a_move() -> list[Command | Request]:
 
 def replay(log: Sequence[bytes]) -> tuple[ReplicatedState, list[str]]:
     """The state after all entries, and the code and number of each answer."""
-    state, answers = ReplicatedState(), []
+    state, replies = ReplicatedState(), []
     for index, entry in enumerate(log, start=1):
-        state, answer = membership.apply(state, index, commands.decode_request(entry))
-        answers.append(f"{answer.code.value} {answer.number}")
-    return state, answers
+        state, result = membership.apply(state, index, commands.decode_request(entry))
+        replies.append(f"{result.code.value} {result.number}")
+    return state, replies
 
 
 def main() -> None:
     """Write the logs of the newest level, with the answers and the snapshot to which they lead."""
     found = {}
     for name, log in logs().items():
-        state, answers = replay(log)
+        state, replies = replay(log)
         entries = [entry.hex() for entry in log]
-        found[name] = {"answers": answers, "log": entries, "snapshot": snapshot.encode_state(state).hex()}
-    (FOLDER / f"level_{KNOWN_FEATURE_LEVEL}.json").write_text(json.dumps(found, indent=1) + "\n")
+        found[name] = {"answers": replies, "log": entries, "snapshot": snapshot.encode_state(state).hex()}
+    (DIRECTORY / f"level_{KNOWN_FEATURE_LEVEL}.json").write_text(json.dumps(found, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from callboard.core.hosts.host import HostPhase, NativeHost
+from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     Connected,
     GoneReceived,
     GrantsReceived,
+    HeldGrant,
     HostEffect,
     HostEvent,
-    Right,
+    ReplyReceived,
     SendRenewal,
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.hosts.messages import Gone, Grants, Held, Renewal, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.messages import Gone, Grants, HeldSpan, Renewal, RenewalReply, Tick, Welcome
 from callboard.core.hosts.tables import diff
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, SlotTable
+from callboard.core.state.slot_records import HandoffSettings, HostRecord, SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.core.state.tracing import Fields
 from callboard.core.state.versions import Policy
@@ -29,8 +29,8 @@ ME, OTHER = 7, 8
 EPOCH = 3
 SLOT_BITS = 2
 START_MS = 10_000
-GATE_MS = START_MS + SETTINGS.lease_ms
-CANCEL_MS = GATE_MS - SETTINGS.margin_ms
+EXPIRY_MS = START_MS + SETTINGS.lease_ms
+CANCEL_MS = EXPIRY_MS - SETTINGS.margin_ms
 ADMIT_MS = CANCEL_MS - SETTINGS.drain_ms
 """Deadlines of a lease that counts from START_MS."""
 Effect = TypeVar("Effect")
@@ -52,8 +52,8 @@ class Driver:
     """A host, its clock, and the effects of the last event."""
 
     def __init__(self, policy: Policy = Policy.EXCLUSIVE, settings: HandoffSettings = SETTINGS) -> None:
-        record = NativeHostRecord("host7", "10.0.0.7:80", ("cart", "user"), "token", store_id="store")
-        self.protocol = NativeHost("shop", policy, record)
+        record = HostRecord("host7", "10.0.0.7:80", ("cart", "user"), "token", store_id="store")
+        self.protocol = HostProtocol("shop", policy, record)
         self.settings = settings
         self.now_ms = START_MS
         self.connection = 0
@@ -105,11 +105,11 @@ class Driver:
         self.event(TableReceived(self.connection, diff(before, after)))
         self.table = after
 
-    def answer(
+    def reply(
         self,
         number: int,
         *,
-        grants: tuple[Held, ...] = (),
+        grants: tuple[HeldSpan, ...] = (),
         epoch: int = EPOCH,
         incarnation: int = ME,
         holding_known: bool = True,
@@ -117,7 +117,7 @@ class Driver:
         leaves: bool = False,
         cancel: tuple[tuple[str, str], ...] = (),
     ) -> None:
-        answer = RenewalAnswer(
+        reply = RenewalReply(
             number=number,
             incarnation=incarnation,
             epoch=epoch,
@@ -127,9 +127,9 @@ class Driver:
             leaves=leaves,
             cancel=cancel,
         )
-        self.event(AnswerReceived(self.connection, answer))
+        self.event(ReplyReceived(self.connection, reply))
 
-    def grant(self, *grants: Held, epoch: int = EPOCH, incarnation: int = ME) -> None:
+    def grant(self, *grants: HeldSpan, epoch: int = EPOCH, incarnation: int = ME) -> None:
         self.event(GrantsReceived(self.connection, Grants(incarnation, epoch, grants)))
 
     def gone(self, incarnation: int = ME, *, replaced: bool = False) -> None:
@@ -141,9 +141,9 @@ class Driver:
         self.protocol.trace = lambda action, fields: steps.append((action, fields))
         return steps
 
-    def right(self, slot: int) -> Right:
+    def held_grant(self, slot: int) -> HeldGrant:
         admitted = self.protocol.admit("cart", slot, self.now_ms)
-        assert isinstance(admitted, Right), admitted
+        assert isinstance(admitted, HeldGrant), admitted
         return admitted
 
 
@@ -154,7 +154,9 @@ def serving(policy: Policy = Policy.EXCLUSIVE, settings: HandoffSettings = SETTI
     driver.connect()
     driver.welcome()
     driver.install(view(4, {"cart": (ME, ME, OTHER, OTHER)}))
-    driver.answer(driver.renewals[-1].number, grants=(Held("cart", 0, 2, 4, 5),) if policy is Policy.EXCLUSIVE else ())
+    driver.reply(
+        driver.renewals[-1].number, grants=(HeldSpan("cart", 0, 2, 4, 5),) if policy is Policy.EXCLUSIVE else ()
+    )
     assert driver.protocol.admit("cart", 0, driver.now_ms), "not serving"
     return driver
 
@@ -165,7 +167,7 @@ def joined(owners: tuple[int, ...] = (ME, ME, OTHER, OTHER), policy: Policy = Po
     driver.connect()
     driver.welcome()
     driver.install(view(4, {"cart": owners}))
-    driver.answer(driver.renewals[-1].number)
+    driver.reply(driver.renewals[-1].number)
     return driver
 
 

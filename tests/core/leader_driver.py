@@ -4,41 +4,41 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from callboard.core.hosts.leader import TAKEOVER_AFTER_MS, NativeLeader
+from callboard.core.hosts.leader import TAKEOVER_AFTER_MS, LeaderProtocol
 from callboard.core.hosts.leader_events import (
     CloseStream,
-    FarewellReceived,
+    DeregistrationReceived,
     HelloReceived,
     LeaderEffect,
     LeaderEvent,
     LeaderLimits,
-    LeadershipConfirmed,
-    LeadershipNotConfirmed,
     ProposalDone,
     ProposalFailed,
     Propose,
+    QuorumCheckFailed,
+    QuorumConfirmed,
     RenewalReceived,
-    RequestLeadershipCheck,
-    SendAnswer,
+    RequestQuorumCheck,
     SendGrants,
+    SendReply,
     StateChanged,
     StreamEnded,
     TableRequested,
 )
 from callboard.core.hosts.messages import (
-    Farewell,
-    Held,
+    Deregistration,
+    HeldSpan,
     Hello,
     Renewal,
-    RenewalAnswer,
+    RenewalReply,
     RetainedActors,
     SlotRun,
     TableRequest,
     Tick,
 )
 from callboard.core.state.commands import Command, CommitNativeBatch, CreateNativeNamespace, Removal, StartEpoch
-from callboard.core.state.records import Answer
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, NativeNamespace
+from callboard.core.state.records import CommandResult
+from callboard.core.state.slot_records import HandoffSettings, HostNamespace, HostRecord
 from callboard.core.state.versions import Policy
 from tests.core.log_driver import Log
 from tests.support.log_entries import check_fits
@@ -52,8 +52,8 @@ SLOT_BITS = 4
 Effect = TypeVar("Effect")
 
 
-def record(name: str, *kinds: str, process: str = "p1", weight: int = 100) -> NativeHostRecord:
-    return NativeHostRecord(name, f"{name}:80", kinds or ("cart",), process, weight=weight)
+def record(name: str, *kinds: str, process: str = "p1", weight: int = 100) -> HostRecord:
+    return HostRecord(name, f"{name}:80", kinds or ("cart",), process, weight=weight)
 
 
 class LeaderDriver(Log):
@@ -71,7 +71,7 @@ class LeaderDriver(Log):
         self.protocol = self._leader()
 
     @property
-    def namespace(self) -> NativeNamespace:
+    def namespace(self) -> HostNamespace:
         return self.state.native[NAME]
 
     def new_leader(self) -> None:
@@ -80,8 +80,8 @@ class LeaderDriver(Log):
         self.proposals, self.checks = {}, []
         self.protocol = self._leader()
 
-    def _leader(self) -> NativeLeader:
-        return NativeLeader(NAME, self.state.epoch, self.namespace, self.now_ms, self.limits)
+    def _leader(self) -> LeaderProtocol:
+        return LeaderProtocol(NAME, self.state.epoch, self.namespace, self.now_ms, self.limits)
 
     # ---- events
 
@@ -91,7 +91,7 @@ class LeaderDriver(Log):
             if isinstance(effect, Propose):
                 check_fits(effect.command)
                 self.proposals[effect.proposal_id] = effect.command
-            if isinstance(effect, RequestLeadershipCheck):
+            if isinstance(effect, RequestQuorumCheck):
                 self.checks.append(effect.check_id)
         return self.effects
 
@@ -111,13 +111,13 @@ class LeaderDriver(Log):
         self.add(command)
         return self.event(StateChanged(self.namespace, self.state.epoch))
 
-    def commit(self) -> Answer:
+    def commit(self) -> CommandResult:
         """The oldest proposal commits and its answer comes. The effects of both events are kept."""
         number = min(self.proposals)
-        answer = self.add(self.proposals.pop(number))
+        result = self.add(self.proposals.pop(number))
         first = self.event(StateChanged(self.namespace, self.state.epoch))
-        self.effects = [*first, *self.event(ProposalDone(number, answer))]
-        return answer
+        self.effects = [*first, *self.event(ProposalDone(number, result))]
+        return result
 
     def commit_all(self) -> None:
         """Whatever is proposed commits, also what is proposed after it within a tick."""
@@ -133,21 +133,21 @@ class LeaderDriver(Log):
         del self.proposals[number]
         return self.event(ProposalFailed(number))
 
-    def confirm_leadership(self) -> list[LeaderEffect]:
-        return self.event(LeadershipConfirmed(self.checks[-1]))
+    def confirm_quorum(self) -> list[LeaderEffect]:
+        return self.event(QuorumConfirmed(self.checks[-1]))
 
-    def check_leadership(self) -> list[LeaderEffect]:
+    def check_quorum(self) -> list[LeaderEffect]:
         """A tick passes, and a leadership check succeeds: the leader answers what came before."""
         self.at(self.now_ms + self.namespace.settings.tick_ms)
-        return self.confirm_leadership()
+        return self.confirm_quorum()
 
-    def fail_leadership_check(self) -> list[LeaderEffect]:
-        return self.event(LeadershipNotConfirmed(self.checks[-1]))
+    def fail_quorum_check(self) -> list[LeaderEffect]:
+        return self.event(QuorumCheckFailed(self.checks[-1]))
 
     def hello(
         self,
         stream_id: int,
-        host: NativeHostRecord,
+        host: HostRecord,
         incarnation: int = 0,
         connection: int = 1,
         *,
@@ -160,7 +160,7 @@ class LeaderDriver(Log):
         hello = Hello(NAME, spoken, host, incarnation, connection, have_version, have_digest, by_relay)
         return self.event(HelloReceived(stream_id, hello))
 
-    def take_over(self, stream_id: int, host: NativeHostRecord) -> None:
+    def take_over(self, stream_id: int, host: HostRecord) -> None:
         """A process asks for the name of a member that is connected, and asks again."""
         self.hello(stream_id, host)
         self.now_ms += TAKEOVER_AFTER_MS
@@ -175,9 +175,9 @@ class LeaderDriver(Log):
         connection: int = 1,
         version: int | None = None,
         base: int = 0,
-        taken: tuple[Held, ...] = (),
+        taken: tuple[HeldSpan, ...] = (),
         dropped: tuple[SlotRun, ...] = (),
-        requests: tuple[Held, ...] = (),
+        requests: tuple[HeldSpan, ...] = (),
         leaving: bool = False,
         retained: tuple[RetainedActors, ...] = (),
     ) -> list[LeaderEffect]:
@@ -197,8 +197,8 @@ class LeaderDriver(Log):
         )
         return self.event(RenewalReceived(stream_id, renewal))
 
-    def farewell(self, stream_id: int, incarnation: int, process: str = "") -> list[LeaderEffect]:
-        return self.event(FarewellReceived(stream_id, Farewell(incarnation, process)))
+    def deregistration(self, stream_id: int, incarnation: int, process: str = "") -> list[LeaderEffect]:
+        return self.event(DeregistrationReceived(stream_id, Deregistration(incarnation, process)))
 
     def request_table(self, stream_id: int, incarnation: int) -> list[LeaderEffect]:
         return self.event(TableRequested(stream_id, TableRequest(incarnation, 0)))
@@ -208,7 +208,7 @@ class LeaderDriver(Log):
 
     # ---- short cuts
 
-    def join(self, stream_id: int, host: NativeHostRecord) -> int:
+    def join(self, stream_id: int, host: HostRecord) -> int:
         """The host says hello and becomes a member. Returns its incarnation."""
         self.hello(stream_id, host)
         self.now_ms += self.namespace.settings.tick_ms
@@ -222,10 +222,10 @@ class LeaderDriver(Log):
         removals = tuple(Removal(names[each], each) for each in incarnations)
         return self.log(CommitNativeBatch(self.state.epoch, NAME, (), removals, reason="operator"))
 
-    def answers(self) -> list[RenewalAnswer]:
-        return [each.answer for each in self.of(SendAnswer)]
+    def replies(self) -> list[RenewalReply]:
+        return [each.reply for each in self.of(SendReply)]
 
-    def granted(self) -> list[tuple[int, Held]]:
+    def granted(self) -> list[tuple[int, HeldSpan]]:
         """Grants that were pushed, with the incarnation."""
         return [(each.grants.incarnation, held) for each in self.of(SendGrants) for held in each.grants.grants]
 
@@ -239,13 +239,13 @@ def one_host(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int]:
     return driver, driver.join(1, record("a"))
 
 
-def all_held(driver: LeaderDriver, incarnation: int) -> tuple[Held, ...]:
+def all_held(driver: LeaderDriver, incarnation: int) -> tuple[HeldSpan, ...]:
     """Return what the host holds once it took all that it is granted."""
-    table, rights = driver.namespace.tables["cart"], driver.namespace.rights["cart"]
+    table, grants = driver.namespace.tables["cart"], driver.namespace.grants["cart"]
     return tuple(
-        Held("cart", slot, 1, table.since[slot], rights.fences[slot])
+        HeldSpan("cart", slot, 1, table.since[slot], grants.fences[slot])
         for slot, owner in enumerate(table.owners)
-        if owner == incarnation and slot not in rights.pending
+        if owner == incarnation and slot not in grants.pending
     )
 
 
@@ -254,12 +254,12 @@ def two_hosts(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int, int]:
     driver, first = one_host(slot_bits)
     driver.renew(1, first, 1, taken=all_held(driver, first))
     driver.now_ms += SETTINGS.tick_ms
-    driver.confirm_leadership()
+    driver.confirm_quorum()
     second = driver.join(2, record("b"))
-    assert len(driver.namespace.rights["cart"].pending) == (1 << slot_bits) // 2
+    assert len(driver.namespace.grants["cart"].pending) == (1 << slot_bits) // 2
     return driver, first, second
 
 
 def moved(driver: LeaderDriver) -> list[int]:
     """Slots that wait for earlier owners."""
-    return sorted(driver.namespace.rights["cart"].pending)
+    return sorted(driver.namespace.grants["cart"].pending)

@@ -21,9 +21,9 @@ from callboard.core.state.commands import (
     encode_request,
 )
 from callboard.core.state.membership import apply
-from callboard.core.state.records import Answer, AnswerCode, ReplicatedState
+from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import HostMark, NativeHostRecord, NativeNamespace
+from callboard.core.state.slot_records import HostMark, HostNamespace, HostRecord
 from callboard.core.state.versions import Policy
 
 
@@ -36,18 +36,18 @@ class Log:
 
     def add(
         self, *commands: Command, request_id: RequestId = UNPROTECTED, operator: OperatorRequest | None = None
-    ) -> Answer:
+    ) -> CommandResult:
         """Commit these commands. Returns the last answer."""
         for command in commands:
             entry = encode_request(Request(command, request_id, operator))
-            self.state, answer = apply(self.state, self.state.applied_index + 1, decode_request(entry))
-        return answer
+            self.state, result = apply(self.state, self.state.applied_index + 1, decode_request(entry))
+        return result
 
-    def refused(self, command: Command, code: AnswerCode, words: str) -> None:
+    def rejected(self, command: Command, code: ResultCode, words: str) -> None:
         """The command is refused with these words and changes nothing but the count of entries."""
         before = self.state
-        answer = self.add(command)
-        assert (answer.code, words in answer.detail) == (code, True), answer
+        result = self.add(command)
+        assert (result.code, words in result.detail) == (code, True), result
         index, entries = before.applied_index, before.entries_applied
         assert evolve(self.state, applied_index=index, entries_applied=entries) == before
 
@@ -56,8 +56,8 @@ def sidecar(**changes: Any) -> SidecarRecord:
     return evolve(SidecarRecord("h", "app", ("T",)), **changes)
 
 
-def native(**changes: Any) -> NativeHostRecord:
-    return evolve(NativeHostRecord("h", "h:1", ("T",), "p"), **changes)
+def python_host(**changes: Any) -> HostRecord:
+    return evolve(HostRecord("h", "h:1", ("T",), "p"), **changes)
 
 
 def two_namespaces() -> Log:
@@ -65,17 +65,17 @@ def two_namespaces() -> Log:
     return Log(CreateNamespace("dapr"), CreateNativeNamespace("shop", Policy.EXCLUSIVE, 4))
 
 
-class NativeLog(Log):
+class LogDriver(Log):
     """A log with the native namespace `shop`."""
 
     def __init__(self, policy: Policy = Policy.EXCLUSIVE) -> None:
         super().__init__(CreateNativeNamespace("shop", policy, 4))
 
     @property
-    def namespace(self) -> NativeNamespace:
+    def namespace(self) -> HostNamespace:
         return self.state.native["shop"]
 
-    def batch(self, *upserts: NativeHostRecord, removed: str = "", marks: tuple[HostMark, ...] = ()) -> Answer:
+    def batch(self, *upserts: HostRecord, removed: str = "", marks: tuple[HostMark, ...] = ()) -> CommandResult:
         """Commit a batch of the leader. `removed`: the name of a member."""
         removals = (Removal(removed, self.incarnation(removed)),) if removed else ()
         return self.add(CommitNativeBatch(self.state.epoch, "shop", upserts, removals, marks))

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.state import membership, slot_membership
-from callboard.core.state import sidecar_membership as sidecars
+from callboard.core.state import membership, sidecar_membership, slot_membership
 from callboard.core.state.commands import (
     AnnounceService,
     BeginRestore,
@@ -30,13 +29,13 @@ from callboard.core.state.commands import (
     StartEpoch,
     encoded_bytes,
 )
-from callboard.core.state.records import Answer, AnswerCode, LeaderService, ReplicatedState
-from callboard.core.state.sidecar_membership import host_problem
+from callboard.core.state.records import CommandResult, LeaderService, ReplicatedState, ResultCode
+from callboard.core.state.sidecar_membership import find_sidecar_problem
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_membership import native_host_problem
-from callboard.core.state.slot_records import FORMER_LIFE, HostMark, NativeHostRecord
+from callboard.core.state.slot_membership import find_host_problem
+from callboard.core.state.slot_records import FORMER_LIFE, HostMark, HostRecord
 from callboard.core.state.versions import MAX_GENERATION, Policy
-from tests.core.log_driver import Log, native, sidecar, two_namespaces
+from tests.core.log_driver import Log, python_host, sidecar, two_namespaces
 
 NAME_MAX = 255
 SLOTS = 16
@@ -60,47 +59,57 @@ def kinds(count: int) -> tuple[str, ...]:
     ],
 )
 def test_hosts_behind_sidecars(good: SidecarRecord, bad: SidecarRecord, words: str) -> None:
-    assert host_problem(good) is None
-    assert words in (host_problem(bad) or "")
+    assert find_sidecar_problem(good) is None
+    assert words in (find_sidecar_problem(bad) or "")
 
 
 @pytest.mark.parametrize(
     ("good", "bad", "words"),
     [
-        (native(name="h" * NAME_MAX), native(name="h" * (NAME_MAX + 1)), "host name must have 1 to 255"),
-        (native(), native(name=""), "host name must"),
-        (native(address="a" * NAME_MAX), native(address="a" * (NAME_MAX + 1)), "host address must"),
-        (native(address="a"), native(address=""), "host address must"),
-        (native(process="p" * NAME_MAX), native(process="p" * (NAME_MAX + 1)), "host process token must"),
-        (native(process="p"), native(process=""), "host process token must"),
-        (native(), native(name=FORMER_LIFE), "is reserved"),
-        (native(), native(actor_types=()), "has no actor types"),
-        (native(actor_types=kinds(1000)), native(actor_types=kinds(1001)), "1001 actor types; the limit is 1000"),
-        (native(actor_types=("T" * NAME_MAX,)), native(actor_types=("T" * (NAME_MAX + 1),)), "has 256 characters"),
-        (native(actor_types=("T",)), native(actor_types=("",)), "has 0 characters"),
-        (native(actor_types=("A", "B")), native(actor_types=("A", "A")), "not sorted and distinct"),
+        (python_host(name="h" * NAME_MAX), python_host(name="h" * (NAME_MAX + 1)), "host name must have 1 to 255"),
+        (python_host(), python_host(name=""), "host name must"),
+        (python_host(address="a" * NAME_MAX), python_host(address="a" * (NAME_MAX + 1)), "host address must"),
+        (python_host(address="a"), python_host(address=""), "host address must"),
+        (python_host(process="p" * NAME_MAX), python_host(process="p" * (NAME_MAX + 1)), "host process token must"),
+        (python_host(process="p"), python_host(process=""), "host process token must"),
+        (python_host(), python_host(name=FORMER_LIFE), "is reserved"),
+        (python_host(), python_host(actor_types=()), "has no actor types"),
         (
-            native(labels=tuple((f"{n:02}", "") for n in range(32))),
-            native(labels=tuple((f"{n:02}", "") for n in range(33))),
+            python_host(actor_types=kinds(1000)),
+            python_host(actor_types=kinds(1001)),
+            "1001 actor types; the limit is 1000",
+        ),
+        (
+            python_host(actor_types=("T" * NAME_MAX,)),
+            python_host(actor_types=("T" * (NAME_MAX + 1),)),
+            "has 256 characters",
+        ),
+        (python_host(actor_types=("T",)), python_host(actor_types=("",)), "has 0 characters"),
+        (python_host(actor_types=("A", "B")), python_host(actor_types=("A", "A")), "not sorted and distinct"),
+        (
+            python_host(labels=tuple((f"{n:02}", "") for n in range(32))),
+            python_host(labels=tuple((f"{n:02}", "") for n in range(33))),
             "at most 32",
         ),
-        (native(labels=(("a", "1"), ("b", "0"))), native(labels=(("b", "0"), ("a", "1"))), "must be sorted"),
+        (python_host(labels=(("a", "1"), ("b", "0"))), python_host(labels=(("b", "0"), ("a", "1"))), "must be sorted"),
         (
-            native(store_id="s" * NAME_MAX),
-            native(store_id="s" * (NAME_MAX + 1)),
+            python_host(store_id="s" * NAME_MAX),
+            python_host(store_id="s" * (NAME_MAX + 1)),
             "store id of host h has 256 characters",
         ),
-        (native(weight=1), native(weight=0), "weight 0 of host h is not between 1 and 10000"),
-        (native(weight=10_000), native(weight=10_001), "weight 10001"),
+        (python_host(weight=1), python_host(weight=0), "weight 0 of host h is not between 1 and 10000"),
+        (python_host(weight=10_000), python_host(weight=10_001), "weight 10001"),
     ],
 )
-def test_native_hosts(good: NativeHostRecord, bad: NativeHostRecord, words: str) -> None:
-    assert native_host_problem(good) is None
-    assert words in (native_host_problem(bad) or "")
+def test_native_hosts(good: HostRecord, bad: HostRecord, words: str) -> None:
+    assert find_host_problem(good) is None
+    assert words in (find_host_problem(bad) or "")
 
 
 @pytest.mark.parametrize(
-    ("problem", "host"), [(host_problem, sidecar()), (native_host_problem, native())], ids=["sidecar", "native host"]
+    ("problem", "host"),
+    [(find_sidecar_problem, sidecar()), (find_host_problem, python_host())],
+    ids=["sidecar", "native host"],
 )
 def test_the_size_of_a_record(problem: Callable[[Any], str | None], host: Any) -> None:
     limit = 32 * 1024
@@ -118,29 +127,31 @@ def test_the_size_of_a_record(problem: Callable[[Any], str | None], host: Any) -
 @pytest.mark.parametrize("name", ["", "n" * (NAME_MAX + 1)])
 def test_names_of_namespaces(name: str) -> None:
     log = two_namespaces()
-    log.refused(CreateNamespace(name), AnswerCode.INVALID, "must have 1 to 255 characters")
+    log.rejected(CreateNamespace(name), ResultCode.INVALID, "must have 1 to 255 characters")
     command = CreateNativeNamespace(name, Policy.EXCLUSIVE, 4)
-    log.refused(command, AnswerCode.INVALID, "must have 1 to 255 characters")
-    assert log.add(CreateNamespace("n" * NAME_MAX)).code is AnswerCode.OK
-    assert log.add(evolve(command, namespace="m" * NAME_MAX)).code is AnswerCode.OK
+    log.rejected(command, ResultCode.INVALID, "must have 1 to 255 characters")
+    assert log.add(CreateNamespace("n" * NAME_MAX)).code is ResultCode.OK
+    assert log.add(evolve(command, namespace="m" * NAME_MAX)).code is ResultCode.OK
 
 
 def test_namespaces_of_hosts_and_of_sidecars_do_not_share_names() -> None:
     log = two_namespaces()
-    native_dapr = CreateNativeNamespace("dapr", Policy.EXCLUSIVE, 4)
-    log.refused(native_dapr, AnswerCode.CONFLICT, "namespace dapr exists with policy barrier")
-    log.refused(CreateNamespace("shop"), AnswerCode.CONFLICT, "exists with policy exclusive")
-    assert log.add(CreateNamespace("dapr")).code is AnswerCode.UNCHANGED
-    log.refused(evolve(native_dapr, namespace="x", policy=Policy.BARRIER), AnswerCode.INVALID, "eventual or exclusive")
+    hosts_in_dapr = CreateNativeNamespace("dapr", Policy.EXCLUSIVE, 4)
+    log.rejected(hosts_in_dapr, ResultCode.CONFLICT, "namespace dapr exists with policy barrier")
+    log.rejected(CreateNamespace("shop"), ResultCode.CONFLICT, "exists with policy exclusive")
+    assert log.add(CreateNamespace("dapr")).code is ResultCode.UNCHANGED
+    log.rejected(
+        evolve(hosts_in_dapr, namespace="x", policy=Policy.BARRIER), ResultCode.INVALID, "eventual or exclusive"
+    )
 
 
 @pytest.mark.parametrize(("bits", "fits"), [(3, False), (4, True), (16, True), (17, False)])
 def test_slot_bits(bits: int, fits: bool) -> None:
     log = two_namespaces()
-    answer = log.add(CreateNativeNamespace("x", Policy.EXCLUSIVE, bits))
-    assert answer.succeeded is fits
+    result = log.add(CreateNativeNamespace("x", Policy.EXCLUSIVE, bits))
+    assert result.succeeded is fits
     if not fits:
-        assert f"slot bits {bits} are not between 4 and 16" in answer.detail
+        assert f"slot bits {bits} are not between 4 and 16" in result.detail
 
 
 def test_each_name_that_was_ever_used_counts_once_towards_the_limit_of_namespaces(
@@ -150,33 +161,33 @@ def test_each_name_that_was_ever_used_counts_once_towards_the_limit_of_namespace
     log = two_namespaces()
     for command in (CreateNamespace("a"), CreateNativeNamespace("b", Policy.EVENTUAL, 4)):
         for again in (command, DeleteNamespace(command.namespace), command):
-            assert log.add(again).code is AnswerCode.OK
+            assert log.add(again).code is ResultCode.OK
     assert {**log.state.deleted_namespaces, **log.state.deleted_native} == {}
     for change in (CreateNamespace("c"), DeleteNamespace("a"), DeleteNamespace("b")):
-        assert log.add(change).code is AnswerCode.OK
-    log.refused(CreateNamespace("d"), AnswerCode.LIMIT, "more than 5 namespaces, deleted ones included")
+        assert log.add(change).code is ResultCode.OK
+    log.rejected(CreateNamespace("d"), ResultCode.LIMIT, "more than 5 namespaces, deleted ones included")
     for command in (CreateNamespace("b"), CreateNativeNamespace("a", Policy.EVENTUAL, 4)):
-        assert log.add(command).code is AnswerCode.OK
+        assert log.add(command).code is ResultCode.OK
 
 
 def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
     log = two_namespaces()
     log.add(CommitBatch(1, "dapr", (sidecar(),)))
-    log.refused(DeleteNamespace("dapr"), AnswerCode.CONFLICT, "still has 1 members")
-    log.add(CommitNativeBatch(1, "shop", (native(),)))
-    log.refused(DeleteNamespace("shop"), AnswerCode.CONFLICT, "still has 1 members")
+    log.rejected(DeleteNamespace("dapr"), ResultCode.CONFLICT, "still has 1 members")
+    log.add(CommitNativeBatch(1, "shop", (python_host(),)))
+    log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "still has 1 members")
     incarnation = log.state.native["shop"].members["h"].incarnation
     log.add(CommitNativeBatch(1, "shop", (), (Removal("h", incarnation),)))
-    log.refused(DeleteNamespace("shop"), AnswerCode.CONFLICT, "waits for the leases")
+    log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "waits for the leases")
     version = log.state.native["shop"].version
     fence = log.state.native["shop"].fence
     assert fence > 0
     log.add(RemoveTombstones("shop", (incarnation,)))
-    assert log.add(DeleteNamespace("shop")).code is AnswerCode.OK
+    assert log.add(DeleteNamespace("shop")).code is ResultCode.OK
     assert log.add(CreateNativeNamespace("shop", Policy.EXCLUSIVE, 4)).number == version.wire
     assert log.state.native["shop"].fence == fence
     assert log.add(DeleteNamespace("shop"), CreateNamespace("shop")).number == version.wire, "also for sidecars"
-    log.refused(DeleteNamespace("nothing"), AnswerCode.NOT_FOUND, "no namespace nothing")
+    log.rejected(DeleteNamespace("nothing"), ResultCode.NOT_FOUND, "no namespace nothing")
 
 
 # ---- epochs, generations, restores, levels
@@ -184,13 +195,13 @@ def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
 
 def test_a_leader_announces_where_it_serves() -> None:
     log = two_namespaces()
-    assert log.add(AnnounceService(1, "r1", "r1:50005")) == Answer(AnswerCode.OK)
+    assert log.add(AnnounceService(1, "r1", "r1:50005")) == CommandResult(ResultCode.OK)
     assert log.state.leader_service == LeaderService("r1", "r1:50005")
-    log.refused(AnnounceService(2, "r2", "r2:50005"), AnswerCode.STALE_EPOCH, "epoch 2 is over")
+    log.rejected(AnnounceService(2, "r2", "r2:50005"), ResultCode.STALE_EPOCH, "epoch 2 is over")
     for length, accepted in ((0, False), (1, True), (300, True), (301, False)):
-        answer = log.add(AnnounceService(1, "r1", "x" * length))
-        assert answer.code is (AnswerCode.OK if accepted else AnswerCode.INVALID)
-    assert "address of r1 must have 1 to 300 characters" in answer.detail
+        result = log.add(AnnounceService(1, "r1", "x" * length))
+        assert result.code is (ResultCode.OK if accepted else ResultCode.INVALID)
+    assert "address of r1 must have 1 to 300 characters" in result.detail
 
 
 @pytest.mark.parametrize(
@@ -205,23 +216,23 @@ def test_a_leader_announces_where_it_serves() -> None:
 def test_a_group_ends_for_a_successor_that_can_be_found(successor: str, addresses: tuple[str, ...], found: str) -> None:
     log = two_namespaces()
     limits = "a name and 1 to 20 addresses of up to 300 characters"
-    log.refused(EndGroup(successor, addresses), AnswerCode.INVALID, f"{limits}, not {found}")
-    assert log.add(EndGroup("two", ("h" * 298 + ":1",) * 20)).code is AnswerCode.OK
+    log.rejected(EndGroup(successor, addresses), ResultCode.INVALID, f"{limits}, not {found}")
+    assert log.add(EndGroup("two", ("h" * 298 + ":1",) * 20)).code is ResultCode.OK
 
 
 def test_a_leader_that_repeats_its_start_keeps_its_epoch() -> None:
-    assert Log().add(StartEpoch("r1", "n1")) == Answer(AnswerCode.UNCHANGED, 1)
+    assert Log().add(StartEpoch("r1", "n1")) == CommandResult(ResultCode.UNCHANGED, 1)
 
 
 def empty(generation: int = 3) -> ReplicatedState:
     return ReplicatedState(epoch=4, epoch_holder="r/1", generation=generation, next_incarnation=10)
 
 
-def applied(state: ReplicatedState, command: Command) -> tuple[ReplicatedState, Answer]:
+def applied(state: ReplicatedState, command: Command) -> tuple[ReplicatedState, CommandResult]:
     log = Log()
     log.state = state
-    answer = log.add(command)
-    return log.state, answer
+    result = log.add(command)
+    return log.state, result
 
 
 def test_a_cluster_is_new_until_somebody_used_it() -> None:
@@ -230,38 +241,41 @@ def test_a_cluster_is_new_until_somebody_used_it() -> None:
     used, _ = applied(state, CreateNamespace("one"))
     emptied, _ = applied(used, DeleteNamespace("one"))
     restored, _ = applied(state, BeginRestore("backup", 8, 6, 20))
-    native, _ = applied(empty(0), CreateNativeNamespace("two", Policy.EXCLUSIVE, 4))
-    native_emptied, _ = applied(native, DeleteNamespace("two"))
-    assert (len(native.native), len(native_emptied.native)) == (1, 0)
-    assert not any(each.is_new for each in (used, emptied, restored, native, native_emptied))
+    host_service, _ = applied(empty(0), CreateNativeNamespace("two", Policy.EXCLUSIVE, 4))
+    hosts_emptied, _ = applied(host_service, DeleteNamespace("two"))
+    assert (len(host_service.native), len(hosts_emptied.native)) == (1, 0)
+    assert not any(each.is_new for each in (used, emptied, restored, host_service, hosts_emptied))
 
 
 @pytest.mark.parametrize(("generation", "fits"), [(3, False), (4, True), (MAX_GENERATION, True), (1 << 32, False)])
 def test_the_generation_of_a_restore_is_above_the_cluster(generation: int, fits: bool) -> None:
-    state, answer = applied(empty(), BeginRestore("backup", generation, 6, 20))
-    assert answer.succeeded is fits
+    state, result = applied(empty(), BeginRestore("backup", generation, 6, 20))
+    assert result.succeeded is fits
     assert state.restored_from == ("backup" if fits else "")
 
 
 def test_only_an_empty_cluster_is_restored() -> None:
     log = two_namespaces()
-    log.refused(BeginRestore("backup", 8, 6, 20), AnswerCode.CONFLICT, "this one has 2 namespaces")
+    log.rejected(BeginRestore("backup", 8, 6, 20), ResultCode.CONFLICT, "this one has 2 namespaces")
     for name in ("dapr", "shop"):
         log = two_namespaces()
         log.add(DeleteNamespace(name))
-        log.refused(BeginRestore("backup", 8, 6, 20), AnswerCode.CONFLICT, "this one has 1 namespaces")
+        log.rejected(BeginRestore("backup", 8, 6, 20), ResultCode.CONFLICT, "this one has 1 namespaces")
 
 
 @pytest.mark.parametrize(("backup_epoch", "epoch"), [(2, 5), (6, 7)])
 def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup(backup_epoch: int, epoch: int) -> None:
     log = Log()
     log.state = evolve(empty(), awaiting="two", arrived=(b"a part of another group's state",))
-    log.refused(CompleteRestore("backup"), AnswerCode.CONFLICT, "never began: no backup did")
+    log.rejected(CompleteRestore("backup"), ResultCode.CONFLICT, "never began: no backup did")
     for step in (BeginRestore("backup", 8, backup_epoch, 20), CompleteRestore("backup")):
-        assert [log.add(step), log.add(step)] == [Answer(AnswerCode.OK, 8), Answer(AnswerCode.UNCHANGED, 8)]
+        assert [log.add(step), log.add(step)] == [
+            CommandResult(ResultCode.OK, 8),
+            CommandResult(ResultCode.UNCHANGED, 8),
+        ]
         assert (log.state.epoch, log.state.epoch_holder, log.state.awaiting, log.state.arrived) == (epoch, "", "", ())
-        log.refused(BeginRestore("other", 9, 0, 1), AnswerCode.CONFLICT, "this one has backup backup")
-        log.refused(CompleteRestore("other"), AnswerCode.CONFLICT, "never began: backup backup did")
+        log.rejected(BeginRestore("other", 9, 0, 1), ResultCode.CONFLICT, "this one has backup backup")
+        log.rejected(CompleteRestore("other"), ResultCode.CONFLICT, "never began: backup backup did")
         epoch = log.add(StartEpoch("r1", "n2")).number + 1
 
 
@@ -269,28 +283,30 @@ def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup
 
 
 def test_the_number_of_members_behind_sidecars(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sidecars, "MEMBERS_MAX", 2)
+    monkeypatch.setattr(sidecar_membership, "MEMBERS_MAX", 2)
     log = two_namespaces()
-    log.refused(CommitBatch(1, "dapr", tuple(sidecar(name=n) for n in "abc")), AnswerCode.LIMIT, "more than 2 members")
+    log.rejected(CommitBatch(1, "dapr", tuple(sidecar(name=n) for n in "abc")), ResultCode.LIMIT, "more than 2 members")
     assert log.add(CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b")), (Removal("stranger", 1),))).succeeded
 
 
 def test_the_numbers_of_a_native_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("NATIVE_MEMBERS_MAX", "TOMBSTONES_MAX", "MARKS_MAX", "ACTOR_TYPES_PER_NAMESPACE_MAX"):
+    for name in ("HOST_MEMBERS_MAX", "TOMBSTONES_MAX", "MARKS_MAX", "ACTOR_TYPES_PER_NAMESPACE_MAX"):
         monkeypatch.setattr(slot_membership, name, 2)
     log = two_namespaces()
-    three = tuple(native(name=name) for name in "abc")
-    log.refused(CommitNativeBatch(1, "shop", three), AnswerCode.LIMIT, "more than 2 members")
+    three = tuple(python_host(name=name) for name in "abc")
+    log.rejected(CommitNativeBatch(1, "shop", three), ResultCode.LIMIT, "more than 2 members")
     marks = tuple(HostMark(name, cordoned=True) for name in "abc")
-    log.refused(CommitNativeBatch(1, "shop", marks=marks), AnswerCode.LIMIT, "more than 2 marks")
-    many = native(actor_types=("A", "B", "C"))
-    log.refused(CommitNativeBatch(1, "shop", (many,)), AnswerCode.LIMIT, "more than 2 actor types")
-    assert log.add(CommitNativeBatch(1, "shop", (native(actor_types=("A", "B")),), marks=marks[:2])).succeeded
+    log.rejected(CommitNativeBatch(1, "shop", marks=marks), ResultCode.LIMIT, "more than 2 marks")
+    many = python_host(actor_types=("A", "B", "C"))
+    log.rejected(CommitNativeBatch(1, "shop", (many,)), ResultCode.LIMIT, "more than 2 actor types")
+    assert log.add(CommitNativeBatch(1, "shop", (python_host(actor_types=("A", "B")),), marks=marks[:2])).succeeded
     for process in ("q", "r"):
-        assert log.add(CommitNativeBatch(1, "shop", (native(actor_types=("A",), process=process),))).succeeded
-    log.refused(CommitNativeBatch(1, "shop", (native(process="s", actor_types=("A",)),)), AnswerCode.LIMIT, "2 tomb")
-    other = native(name="o", actor_types=("C",))
-    log.refused(CommitNativeBatch(1, "shop", (other,)), AnswerCode.LIMIT, "more than 2 actor types")
+        assert log.add(CommitNativeBatch(1, "shop", (python_host(actor_types=("A",), process=process),))).succeeded
+    log.rejected(
+        CommitNativeBatch(1, "shop", (python_host(process="s", actor_types=("A",)),)), ResultCode.LIMIT, "2 tomb"
+    )
+    other = python_host(name="o", actor_types=("C",))
+    log.rejected(CommitNativeBatch(1, "shop", (other,)), ResultCode.LIMIT, "more than 2 actor types")
 
 
 @pytest.mark.parametrize(
@@ -304,7 +320,7 @@ def test_the_numbers_of_a_native_namespace(monkeypatch: pytest.MonkeyPatch) -> N
 )
 def test_marks(good: HostMark, bad: HostMark, words: str) -> None:
     log = two_namespaces()
-    log.refused(CommitNativeBatch(1, "shop", marks=(bad,)), AnswerCode.INVALID, words)
+    log.rejected(CommitNativeBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
     assert log.add(CommitNativeBatch(1, "shop", marks=(good,))).succeeded
     assert log.state.native["shop"].marks == {good.name: good}
     log.add(CommitNativeBatch(1, "shop", marks=(HostMark(good.name),)))
@@ -313,10 +329,10 @@ def test_marks(good: HostMark, bad: HostMark, words: str) -> None:
 
 def test_reasons_and_hosts_of_a_batch() -> None:
     log = two_namespaces()
-    batch = CommitNativeBatch(1, "shop", (native(),), reason="r" * 200)
-    log.refused(evolve(batch, reason="r" * 201), AnswerCode.INVALID, "reason has 201 characters; the limit is 200")
-    log.refused(evolve(batch, upserts=(native(weight=0),)), AnswerCode.INVALID, "weight 0")
-    log.refused(CommitBatch(1, "dapr", (sidecar(), sidecar(name=""))), AnswerCode.INVALID, "host name")
+    batch = CommitNativeBatch(1, "shop", (python_host(),), reason="r" * 200)
+    log.rejected(evolve(batch, reason="r" * 201), ResultCode.INVALID, "reason has 201 characters; the limit is 200")
+    log.rejected(evolve(batch, upserts=(python_host(weight=0),)), ResultCode.INVALID, "weight 0")
+    log.rejected(CommitBatch(1, "dapr", (sidecar(), sidecar(name=""))), ResultCode.INVALID, "host name")
     assert log.add(batch).succeeded
 
 
@@ -326,25 +342,25 @@ def test_reasons_and_hosts_of_a_batch() -> None:
 )
 def test_spans_of_slots(first: int, count: int, fits: bool) -> None:
     log = two_namespaces()
-    log.add(CommitNativeBatch(1, "shop", (native(),)))
+    log.add(CommitNativeBatch(1, "shop", (python_host(),)))
     for command in (
         ConfirmClear("shop", (SlotSpan("T", first, count, 1),)),
         RaiseFences("shop", (FenceSpan("T", first, count, 7, 1),)),
     ):
-        answer = log.add(command)
-        assert answer.succeeded is fits
+        result = log.add(command)
+        assert result.succeeded is fits
         if not fits:
-            assert answer.detail == f"slots {first} to {first + count - 1} are not within 0 to 15"
+            assert result.detail == f"slots {first} to {first + count - 1} are not within 0 to 15"
 
 
 def test_spans_of_what_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
     log = two_namespaces()
-    log.add(CommitNativeBatch(1, "shop", (native(),)))
+    log.add(CommitNativeBatch(1, "shop", (python_host(),)))
     span = SlotSpan("T", 0, 1, 1)
-    log.refused(ConfirmClear("shop", (evolve(span, actor_type="U"),)), AnswerCode.INVALID, "no actor type U")
-    log.refused(RaiseFences("shop", (FenceSpan("U", 0, 1, 1, 1),)), AnswerCode.INVALID, "no actor type U")
+    log.rejected(ConfirmClear("shop", (evolve(span, actor_type="U"),)), ResultCode.INVALID, "no actor type U")
+    log.rejected(RaiseFences("shop", (FenceSpan("U", 0, 1, 1, 1),)), ResultCode.INVALID, "no actor type U")
     monkeypatch.setattr(slot_membership, "SPANS_MAX", 2)
-    log.refused(ConfirmClear("shop", (span,) * 3), AnswerCode.INVALID, "3 spans; the limit is 2")
+    log.rejected(ConfirmClear("shop", (span,) * 3), ResultCode.INVALID, "3 spans; the limit is 2")
     assert log.add(ConfirmClear("shop", (span,) * 2)).succeeded
     log.add(CreateNativeNamespace("soft", Policy.EVENTUAL, 4))
-    log.refused(ConfirmClear("soft", (span,)), AnswerCode.INVALID, "a namespace of policy eventual has no handoff")
+    log.rejected(ConfirmClear("soft", (span,)), ResultCode.INVALID, "a namespace of policy eventual has no handoff")

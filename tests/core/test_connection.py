@@ -24,13 +24,13 @@ from callboard.core.hosts.connection import (
     Welcomed,
 )
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     Connected,
     Disconnected,
     GoneReceived,
     Granted,
     LeaveRequested,
-    SendFarewell,
+    ReplyReceived,
+    SendDeregistration,
     SendHello,
     SendRenewal,
     StopAdmitting,
@@ -38,30 +38,36 @@ from callboard.core.hosts.host_events import (
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.hosts.leases import BLOCKED_MS, patience_ms, stood_still
-from callboard.core.hosts.messages import Farewell, Gone, Held, Hello, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.leases import BLOCKED_MS, reply_timeout_ms, was_stalled
+from callboard.core.hosts.messages import Deregistration, Gone, HeldSpan, Hello, RenewalReply, Tick, Welcome
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.hosts.tables import diff
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, StoreFloor
+from callboard.core.state.slot_records import HandoffSettings, HostRecord, StoreOwnership
 from callboard.core.state.versions import Policy
-from callboard.util.addresses import moved_text
+from callboard.util.addresses import format_redirect
 from tests.core.host_driver import view
 
 REPLICAS = ("r1:1", "r2:1", "r3:1")
 TIMES = HandoffSettings(lease_ms=6000)
-PATIENCE_MS = 2000
-RECORD = NativeHostRecord("a", "a:1", ("cart",), process="-")
+TIMEOUT_MS = 2000
+RECORD = HostRecord("a", "a:1", ("cart",), process="-")
 Effect = TypeVar("Effect")
 
 
 class Driver:
     """A connection, its clock, and the effects of the last event."""
 
-    def __init__(self, *, cut: float = 0, farewell_of: Hello | None = None) -> None:
+    def __init__(self, *, cut: float = 0, build_deregistration: Hello | None = None) -> None:
         tokens = map(str, count(1))
         addresses = ReplicaAddresses(REPLICAS, 0)
         self.connection = Connection(
-            "shop", Policy.EXCLUSIVE, RECORD, addresses, lambda: next(tokens), lambda: cut, farewell_of=farewell_of
+            "shop",
+            Policy.EXCLUSIVE,
+            RECORD,
+            addresses,
+            lambda: next(tokens),
+            lambda: cut,
+            build_deregistration=build_deregistration,
         )
         self.now_ms = 10_000
         self.effects: list[ConnectionEffect] = []
@@ -109,7 +115,7 @@ class Driver:
         self.connect()
         self.welcome(incarnation)
 
-    def answer(self, *grants: Held) -> None:
+    def reply(self, *grants: HeldSpan) -> None:
         """Let the host renew, and answer."""
         self.effects = []
         while not self.of(SendRenewal):
@@ -118,8 +124,8 @@ class Driver:
             self.now_ms = due_ms
             self.event(Tick())
         (renewal,) = self.of(SendRenewal)
-        answer = RenewalAnswer(renewal.renewal.number, 7, 1, 0, True, grants, leaves=False)
-        self.event(AnswerReceived(self.number, answer))
+        reply = RenewalReply(renewal.renewal.number, 7, 1, 0, True, grants, leaves=False)
+        self.event(ReplyReceived(self.number, reply))
 
     def silent_for(self) -> int:
         """How long the host then waits for an answer, in milliseconds."""
@@ -176,7 +182,7 @@ def test_a_host_follows_its_cluster_to_other_addresses_at_once() -> None:
     driver.dial()
     driver.end()
     driver.dial()
-    driver.end(moved_text(["m1:1"]))
+    driver.end(format_redirect(["m1:1"]))
     assert driver.connection.next_deadline_ms() == driver.now_ms + FIRST_PAUSE_MS
     assert driver.dial().address == "m1:1"
 
@@ -195,9 +201,9 @@ def test_events_of_former_streams_are_ignored() -> None:
 def test_the_hello_of_a_host_that_joins_names_the_floor_of_its_store() -> None:
     driver = Driver()
     driver.dial()
-    floor = StoreFloor("us/1", 3, 4)
-    driver.event(Connected(1, floor))
-    assert [each.hello.host.store_floor for each in driver.of(SendHello)] == [floor]
+    ownership = StoreOwnership("us/1", 3, 4)
+    driver.event(Connected(1, ownership))
+    assert [each.hello.host.store_floor for each in driver.of(SendHello)] == [ownership]
 
 
 def test_a_dead_replica_of_the_new_group_hides_no_other_while_former_ones_answer() -> None:
@@ -209,7 +215,7 @@ def test_a_dead_replica_of_the_new_group_hides_no_other_while_former_ones_answer
             if address in new:
                 dialled.add(address)
             else:
-                replicas.follow(moved_text(new))
+                replicas.follow(format_redirect(new))
         assert dialled == set(new)
 
 
@@ -217,7 +223,7 @@ def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
     """Seed 2097 of the simulator: the new group was not ready yet, and the pauses grew at the former replicas."""
     driver, dials = Driver(), []
     driver.dial()
-    driver.end(moved_text(("m1:1", "m2:1")))
+    driver.end(format_redirect(("m1:1", "m2:1")))
     for _ in range(8):
         ended_ms = driver.now_ms
         dials.append((driver.dial().address, (driver.now_ms - ended_ms) / FIRST_PAUSE_MS))
@@ -234,7 +240,7 @@ def test_hosts_go_round_the_replicas_in_both_directions() -> None:
 
 @pytest.mark.parametrize(("first", "begins", "again"), [(5, "o:1", "m:1"), ((1 << 16) + 1, "o:1", "o:1")])
 def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str) -> None:
-    replicas, text = ReplicaAddresses(("a:1", "m:1"), first), moved_text(("m:1", "n:1", "o:1"))
+    replicas, text = ReplicaAddresses(("a:1", "m:1"), first), format_redirect(("m:1", "n:1", "o:1"))
     assert replicas.follow("overloaded") is False
     assert replicas.follow(text) is True
     assert replicas.addresses == ("m:1", "n:1", "o:1", "a:1")
@@ -248,7 +254,7 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
 
 
 @pytest.mark.parametrize(
-    ("policy", "times", "patience"),
+    ("policy", "times", "timeout"),
     [
         (Policy.EXCLUSIVE, HandoffSettings(lease_ms=6000), 2000),
         (Policy.EXCLUSIVE, HandoffSettings(lease_ms=900), 1000),
@@ -258,9 +264,9 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
     ],
 )
 def test_a_member_waits_for_a_third_of_what_it_may_be_without_an_answer(
-    policy: Policy, times: HandoffSettings, patience: int
+    policy: Policy, times: HandoffSettings, timeout: int
 ) -> None:
-    assert patience_ms(policy, times) == patience
+    assert reply_timeout_ms(policy, times) == timeout
 
 
 def test_a_host_that_joins_leaves_a_silent_replica() -> None:
@@ -276,9 +282,9 @@ def test_a_host_that_joins_leaves_a_silent_replica() -> None:
 def test_a_member_stays_with_a_replica_that_answers() -> None:
     driver = Driver()
     driver.join()
-    until_ms = driver.now_ms + 5 * PATIENCE_MS
+    until_ms = driver.now_ms + 5 * TIMEOUT_MS
     while driver.now_ms < until_ms:
-        driver.answer()
+        driver.reply()
         assert not driver.of(EndStream)
 
 
@@ -303,14 +309,14 @@ def test_a_member_waits_longer_with_each_silent_replica_until_one_answers() -> N
         driver.end()
         driver.connect()
         driver.event(Reached(driver.number))
-    assert waited == [PATIENCE_MS << doubled for doubled in (0, 1, 2, 3, 4, 4)]
+    assert waited == [TIMEOUT_MS << doubled for doubled in (0, 1, 2, 3, 4, 4)]
     driver.welcome()
-    driver.answer()
+    driver.reply()
     assert driver.of(LeaseRenewed)
     sent_ms = driver.now_ms
     driver.effects = []
     driver.silent_for()
-    assert driver.now_ms < sent_ms + 2 * PATIENCE_MS
+    assert driver.now_ms < sent_ms + 2 * TIMEOUT_MS
 
 
 @pytest.mark.parametrize(
@@ -346,7 +352,7 @@ def test_a_host_that_stood_still_gives_its_replica_time_to_answer() -> None:
         driver.event(Tick())
         driver.now_ms += BLOCKED_MS - 1
     assert driver.silent_for() == 0, "it was never late by so much"
-    assert stood_still(due_ms, due_ms + BLOCKED_MS)
+    assert was_stalled(due_ms, due_ms + BLOCKED_MS)
 
 
 # ---- C3: hosts that are out for good
@@ -354,15 +360,15 @@ def test_a_host_that_stood_still_gives_its_replica_time_to_answer() -> None:
 
 def test_a_host_that_every_replica_refuses_is_out() -> None:
     driver = Driver()
-    for refusals in ((True, True, False), (True, True)):
-        for is_refusal in refusals:
+    for rejections in ((True, True, False), (True, True)):
+        for is_rejection in rejections:
             driver.dial()
-            driver.end("no such namespace", is_refusal=is_refusal)
+            driver.end("no such namespace", is_rejection=is_rejection)
             assert driver.connection.over is None
     assert driver.connection.is_unwelcome
-    assert driver.connection.is_refused
+    assert driver.connection.is_rejected
     driver.dial()
-    driver.end("no such namespace", is_refusal=True)
+    driver.end("no such namespace", is_rejection=True)
     text = "no such namespace (answer of replica r3:1)"
     assert driver.effects == [Stopped(text)]
     assert driver.connection.has_left
@@ -374,10 +380,10 @@ def test_a_member_goes_on_although_every_replica_refuses_it() -> None:
     driver.join()
     driver.end()
     assert not driver.connection.is_unwelcome
-    assert not driver.connection.is_refused
+    assert not driver.connection.is_rejected
     for _ in range(5):
         driver.dial()
-        driver.end("a restored cluster", is_refusal=True)
+        driver.end("a restored cluster", is_rejection=True)
     assert driver.dial()
 
 
@@ -386,7 +392,7 @@ def test_a_host_whose_name_another_process_took_is_out_and_says_farewell() -> No
     driver.join()
     driver.gone(replaced=True)
     text = "another process took the name a (each host needs its own): it was removed"
-    assert driver.effects == [SendFarewell(1, Farewell(7, "1")), Stopped(text, replaced=True)]
+    assert driver.effects == [SendDeregistration(1, Deregistration(7, "1")), Stopped(text, replaced=True)]
     driver.gone()
     assert driver.effects == [Left(is_heard=True)]
 
@@ -406,34 +412,38 @@ def test_a_removed_host_joins_again_and_the_next_leader_hears_its_farewell_once(
     driver.join()
     driver.gone()
     reason = "it was removed"
-    assert driver.effects == [SendFarewell(1, Farewell(7, "1")), Stopped(reason, returns=True), EndStream(reason)]
+    assert driver.effects == [
+        SendDeregistration(1, Deregistration(7, "1")),
+        Stopped(reason, returns=True),
+        EndStream(reason),
+    ]
     driver.gone()
     assert driver.effects == [], "the answer to the farewell, on a stream that ends"
     driver.end()
     hello = driver.connect()
     assert (hello.incarnation, hello.host.process) == (0, "2")
     driver.welcome(8)
-    assert driver.of(SendFarewell) == [SendFarewell(2, Farewell(7, "1"))]
+    assert driver.of(SendDeregistration) == [SendDeregistration(2, Deregistration(7, "1"))]
     (welcomed,) = driver.of(Welcomed)
     assert (welcomed.hello.incarnation, welcomed.hello.connection) == (8, 2)
     driver.welcome(8)
-    assert not driver.of(SendFarewell)
+    assert not driver.of(SendDeregistration)
 
 
 def test_a_host_repeats_its_farewell_until_a_leader_has_it() -> None:
     driver = Driver()
     driver.join()
     driver.event(LeaveRequested("stop"))
-    assert driver.effects == [SendFarewell(1, Farewell(7, "1")), Stopped("stop")]
+    assert driver.effects == [SendDeregistration(1, Deregistration(7, "1")), Stopped("stop")]
     driver.gone(6)
     assert driver.effects == [], "that is another incarnation"
-    driver.gone(awaits_farewell=True)
-    assert driver.effects == [SendFarewell(1, Farewell(7, "1"))]
+    driver.gone(awaits_deregistration=True)
+    assert driver.effects == [SendDeregistration(1, Deregistration(7, "1"))]
     driver.end()
     hello = driver.connect()
     assert (hello.incarnation, hello.connection, hello.host.process) == (7, 2, "1")
     driver.welcome()
-    assert driver.effects == [SendFarewell(2, Farewell(7, "1"))]
+    assert driver.effects == [SendDeregistration(2, Deregistration(7, "1"))]
     driver.event(TableReceived(2, diff(None, view(4, {}))))
     assert driver.connection.next_deadline_ms() is None, "the replica is not silent"
     driver.gone()
@@ -483,7 +493,7 @@ def test_a_host_that_stops_waits_for_nobody_to_take_its_slots_if_no_replica_runs
     driver = Driver()
     driver.join()
     driver.event(TableReceived(1, diff(None, view(4, {"cart": (7,) * 4}))))
-    driver.answer(Held("cart", 0, 4, 4, 5))
+    driver.reply(HeldSpan("cart", 0, 4, 4, 5))
     assert driver.of(Granted)
     driver.event(LeaveRequested("stop"))
     driver.end()
@@ -525,12 +535,12 @@ def test_the_farewell_of_a_dead_host_needs_only_its_last_hello() -> None:
     driver = Driver()
     driver.join()
     (welcomed,) = driver.of(Welcomed)
-    speaker = Driver(farewell_of=welcomed.hello)
+    speaker = Driver(build_deregistration=welcomed.hello)
     speaker.event(LeaveRequested("the process is dead"))
     assert speaker.effects == [Stopped("the process is dead"), Dial(2, "r1:1")]
     hello = speaker.connect()
     assert (hello.incarnation, hello.connection, hello.host.process) == (7, 2, "1")
-    speaker.gone(awaits_farewell=True)
-    assert speaker.effects == [SendFarewell(2, Farewell(7, "1"))]
+    speaker.gone(awaits_deregistration=True)
+    assert speaker.effects == [SendDeregistration(2, Deregistration(7, "1"))]
     speaker.gone()
     assert speaker.effects == [Left(is_heard=True)]

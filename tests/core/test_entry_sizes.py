@@ -12,35 +12,35 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from callboard.consensus.interface import EngineLimits
-from callboard.core.hosts.messages import Held
+from callboard.core.hosts.messages import HeldSpan
 from callboard.core.state.commands import (
     LAST_ID,
     Command,
     CommitBatch,
     CommitNativeBatch,
     ConfirmClear,
+    EntryBudget,
     FenceSpan,
     RaiseFences,
     RaiseGeneration,
     Removal,
     RemoveTombstones,
     Request,
-    Room,
     SlotSpan,
     encode_request,
     encoded_bytes,
 )
 from callboard.core.state.moves import ADDRESS_LENGTH_MAX, SUCCESSOR_ADDRESSES_MAX
-from callboard.core.state.sidecar_membership import host_problem
+from callboard.core.state.sidecar_membership import find_sidecar_problem
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_membership import REASON_LENGTH_MAX, native_host_problem
-from callboard.core.state.slot_records import LEASE_MS_MAX, HostMark, NativeHostRecord, StoreFloor
+from callboard.core.state.slot_membership import REASON_LENGTH_MAX, find_host_problem
+from callboard.core.state.slot_records import LEASE_MS_MAX, HostMark, HostRecord, StoreOwnership
 from callboard.core.state.store_owners import FENCE_MAX
 from callboard.core.state.versions import MAX_GENERATION
 from callboard.server.admin.restore import PART_BYTES
-from harness.seeded_bugs import BUGS, put_in
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
-from tests.core.log_driver import native, sidecar
+from tests.core.log_driver import python_host, sidecar
 
 ENTRY_BYTES = EngineLimits().command_bytes
 LONGEST = "\U0001f600" * 255
@@ -62,7 +62,7 @@ names = st.sampled_from(["a", "Counter", "n" * 255, LONGEST])
         (
             CommitNativeBatch(2**64 - 1, LONGEST, reason=LONGEST[:REASON_LENGTH_MAX]),
             "upserts",
-            st.builds(NativeHostRecord, names, names, st.tuples(names), names, carried=st.binary()),
+            st.builds(HostRecord, names, names, st.tuples(names), names, carried=st.binary()),
         ),
     ],
     ids=lambda each: each if isinstance(each, str) else type(each).__name__,
@@ -73,7 +73,7 @@ def test_a_full_command_fits_and_has_room_for_no_further_item(
 ) -> None:
     some = data.draw(st.lists(items, min_size=1, max_size=5))
     many = some * (ENTRY_BYTES // sum(encoded_bytes(each) for each in some) + 1)
-    fitting = Room.beside(command, ENTRY_BYTES).take(many)
+    fitting = EntryBudget.for_command(command, ENTRY_BYTES).take(many)
     assert len(fitting) < len(many)
     size = len(encode_request(Request(evolve(command, **{filled: fitting}), LAST_ID)))
     assert size <= ENTRY_BYTES < size + encoded_bytes(many[len(fitting)]) + 16
@@ -100,7 +100,7 @@ def largest_entries(kind: Any) -> list[int]:
     lists = [name for name, each in hints.items() if get_origin(each) is tuple and name not in bounded]
     empty = evolve(command, **dict.fromkeys(lists, ()), **{name: bounded[name] for name in hints.keys() & bounded})
     filled = [
-        evolve(empty, **{name: Room.beside(empty, ENTRY_BYTES).take(getattr(command, name) * ENTRY_BYTES)})
+        evolve(empty, **{name: EntryBudget.for_command(empty, ENTRY_BYTES).take(getattr(command, name) * ENTRY_BYTES)})
         for name in lists
     ]
     return [len(encode_request(Request(each, LAST_ID))) for each in (empty, *filled)]
@@ -112,16 +112,18 @@ def test_every_command_fits_an_entry(kind: type) -> None:
 
 
 def test_an_entry_takes_the_largest_record_of_a_host() -> None:
-    floor = StoreFloor(LONGEST, FENCE_MAX, LEASE_MS_MAX)
-    full = native(name=LONGEST, address=LONGEST, process=LONGEST, store_id=LONGEST, store_floor=floor, leaving=True)
+    ownership = StoreOwnership(LONGEST, FENCE_MAX, LEASE_MS_MAX)
+    full = python_host(
+        name=LONGEST, address=LONGEST, process=LONGEST, store_id=LONGEST, store_floor=ownership, leaving=True
+    )
     kinds: tuple[str, ...] = ()
-    while native_host_problem(longer := evolve(full, actor_types=(*kinds, f"{len(kinds):03}"))) is None:
+    while find_host_problem(longer := evolve(full, actor_types=(*kinds, f"{len(kinds):03}"))) is None:
         full, kinds = longer, longer.actor_types
     batch = CommitNativeBatch(2**64 - 1, LONGEST, reason=LONGEST[:REASON_LENGTH_MAX])
-    assert encoded_bytes(full) < Room.beside(batch, ENTRY_BYTES).bytes_max
+    assert encoded_bytes(full) < EntryBudget.for_command(batch, ENTRY_BYTES).bytes_max
     other = sidecar(name=LONGEST, app_id=LONGEST, actor_types=tuple(f"{number:031}" for number in range(900)))
-    assert host_problem(other) is None
-    assert encoded_bytes(other) < Room.beside(CommitBatch(2**64 - 1, LONGEST), ENTRY_BYTES).bytes_max
+    assert find_sidecar_problem(other) is None
+    assert encoded_bytes(other) < EntryBudget.for_command(CommitBatch(2**64 - 1, LONGEST), ENTRY_BYTES).bytes_max
 
 
 def ask_for_every_other_slot(kinds: int) -> int:
@@ -134,10 +136,10 @@ def ask_for_every_other_slot(kinds: int) -> int:
     driver.at(driver.now_ms + SETTINGS.wait_ms())
     driver.commit_all()
 
-    def wanted() -> tuple[Held, ...]:
-        tables, rights = driver.namespace.tables, driver.namespace.rights
+    def wanted() -> tuple[HeldSpan, ...]:
+        tables, grants = driver.namespace.tables, driver.namespace.grants
         return tuple(
-            Held(kind, slot, 1, tables[kind].since[slot], rights[kind].fences[slot])
+            HeldSpan(kind, slot, 1, tables[kind].since[slot], grants[kind].fences[slot])
             for kind in sorted(tables)
             for slot in range(0, driver.namespace.slots, 2)
         )
@@ -156,7 +158,7 @@ def test_after_a_restore_each_command_for_new_fences_fits() -> None:
 
 
 def test_seeded_bug_sizes_are_estimated_is_found() -> None:
-    with put_in(BUGS["sizes_are_estimated"]), pytest.raises(AssertionError, match="a log entry takes 49152"):
+    with inject_bug(BUGS["sizes_are_estimated"]), pytest.raises(AssertionError, match="a log entry takes 49152"):
         ask_for_every_other_slot(kinds=4)
-    with put_in(BUGS["sizes_are_estimated"]):
+    with inject_bug(BUGS["sizes_are_estimated"]):
         assert max(largest_entries(RaiseFences)) > ENTRY_BYTES

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from callboard.core.hosts.leader_events import SendAnswer
+from callboard.core.hosts.leader_events import SendReply
 from callboard.core.state.commands import CommitNativeBatch, RemoveTombstones
 from callboard.core.state.snapshot import decode_state, encode_state
 from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, record
 
 VICTIM = record("victim", process="secret of the victim")
-LIAR = record("liar", process="secret of the liar")
-STRANGER = 9
+IMPOSTOR = record("liar", process="secret of the liar")
+NON_MEMBER = 9
 """A stream of a process that is no member: its hello was never answered with a welcome."""
 
 
@@ -20,40 +20,40 @@ STRANGER = 9
 def cluster() -> tuple[LeaderDriver, int, int]:
     """The victim on stream 1 and the liar on stream 2 are members."""
     driver = LeaderDriver()
-    victim, liar = driver.join(1, VICTIM), driver.join(2, LIAR)
+    victim, impostor = driver.join(1, VICTIM), driver.join(2, IMPOSTOR)
     driver.now_ms += SETTINGS.tick_ms
-    return driver, victim, liar
+    return driver, victim, impostor
 
 
 def nothing_changed(driver: LeaderDriver, victim: int) -> bool:
     """Return whether the victim is a member on its stream, and nobody wants to remove it."""
     driver.now_ms += SETTINGS.tick_ms
     driver.renew(1, victim, 1000)
-    driver.check_leadership()
-    answered = [each.answer.incarnation for each in driver.of(SendAnswer)]
+    driver.check_quorum()
+    answered = [each.reply.incarnation for each in driver.of(SendReply)]
     return answered == [victim] and not driver.proposed(CommitNativeBatch) and not driver.proposed(RemoveTombstones)
 
 
-@pytest.mark.parametrize("guess", ["", LIAR.process, "another secret", VICTIM.process])
+@pytest.mark.parametrize("guess", ["", IMPOSTOR.process, "another secret", VICTIM.process])
 def test_a_member_says_no_farewell_for_another(cluster: tuple[LeaderDriver, int, int], guess: str) -> None:
     """A stolen token does not help: with TLS the leader compares the name in the certificate too."""
     driver, victim, _ = cluster
-    driver.farewell(2, victim, guess)
+    driver.deregistration(2, victim, guess)
     assert driver.closed() == [(2, "PERMISSION_DENIED")]
     assert nothing_changed(driver, victim)
     driver.remove(victim)
-    driver.hello(3, LIAR, driver.namespace.members["liar"].incarnation, 2)
-    driver.farewell(3, victim, guess)
+    driver.hello(3, IMPOSTOR, driver.namespace.members["liar"].incarnation, 2)
+    driver.deregistration(3, victim, guess)
     assert not driver.proposed(RemoveTombstones), "the victim keeps its lease"
 
 
 def test_nor_does_a_stranger_or_a_stream_without_a_hello(cluster: tuple[LeaderDriver, int, int]) -> None:
     driver, victim, _ = cluster
-    driver.hello(STRANGER, evolve(VICTIM, process="a guess"), victim)
-    driver.farewell(STRANGER, victim)
-    assert driver.closed() == [(STRANGER, "PERMISSION_DENIED")]
-    driver.farewell(STRANGER + 1, victim, VICTIM.process)
-    assert driver.closed() == [(STRANGER + 1, "PERMISSION_DENIED")]
+    driver.hello(NON_MEMBER, evolve(VICTIM, process="a guess"), victim)
+    driver.deregistration(NON_MEMBER, victim)
+    assert driver.closed() == [(NON_MEMBER, "PERMISSION_DENIED")]
+    driver.deregistration(NON_MEMBER + 1, victim, VICTIM.process)
+    assert driver.closed() == [(NON_MEMBER + 1, "PERMISSION_DENIED")]
     assert nothing_changed(driver, victim)
 
 
@@ -67,14 +67,14 @@ def test_a_late_farewell_on_the_next_stream_of_the_process_counts(leader_epochs:
     for _ in range(leader_epochs):
         driver.new_leader()
     driver.hello(2, evolve(VICTIM, process="secret of its next life"))
-    driver.farewell(2, victim, VICTIM.process)
+    driver.deregistration(2, victim, VICTIM.process)
     assert driver.proposed(RemoveTombstones) == [RemoveTombstones(NAME, (victim,))]
 
 
 def test_nobody_renews_or_leaves_for_another(cluster: tuple[LeaderDriver, int, int]) -> None:
     driver, victim, _ = cluster
-    driver.hello(STRANGER, evolve(VICTIM, process="a guess"), victim)
-    for stream_id in (2, STRANGER):
+    driver.hello(NON_MEMBER, evolve(VICTIM, process="a guess"), victim)
+    for stream_id in (2, NON_MEMBER):
         driver.renew(stream_id, victim, 5000, leaving=True)
         driver.at(driver.now_ms + SETTINGS.tick_ms)
         assert not driver.checks, "there is nothing to answer"

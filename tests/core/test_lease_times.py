@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from attrs import evolve
 
-from callboard.core.hosts.leases import renew_every_ms, sign_of_life_ms, silence_ms
+from callboard.core.hosts.leases import renew_every_ms, sign_of_life_ms, watch_timeout_ms
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 
@@ -30,4 +30,4 @@ def test_routers_hear_of_a_quiet_replica_as_often_as_it_hears_of_hosts_but_not_m
     slow = HandoffSettings(lease_ms=86_400_000, drain_ms=200, margin_ms=100, tick_ms=100, failure_timeout_ms=10**8)
     assert renew_every_ms(Policy.EXCLUSIVE, quick) < 2000 == sign_of_life_ms(Policy.EXCLUSIVE, quick)
     assert sign_of_life_ms(Policy.EXCLUSIVE, slow) == renew_every_ms(Policy.EXCLUSIVE, slow) > 2000
-    assert silence_ms(Policy.EXCLUSIVE, quick) == 3 * 2000 + 1000
+    assert watch_timeout_ms(Policy.EXCLUSIVE, quick) == 3 * 2000 + 1000

@@ -21,15 +21,15 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL, UnknownFeatureLevelError
 from callboard.core.state.membership import apply
-from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.records import CommandResult, ResultCode
 from tests.core.log_driver import Log
 
 
 def test_entries_at_or_below_the_applied_index_are_skipped() -> None:
     before = Log().state
-    state, answer = apply(before, before.applied_index, Request(OpenSession()))
+    state, result = apply(before, before.applied_index, Request(OpenSession()))
     assert state is before
-    assert answer.code is AnswerCode.STALE_REQUEST
+    assert result.code is ResultCode.STALE_REQUEST
 
 
 def test_an_unknown_feature_level_stops_the_replica() -> None:
@@ -44,9 +44,9 @@ def test_an_unknown_feature_level_stops_the_replica() -> None:
 def test_only_the_present_leader_raises_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
     log, level = Log(), KNOWN_FEATURE_LEVEL + 1
     monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", level)
-    log.refused(RaiseFeatureLevel(2, level), AnswerCode.STALE_EPOCH, "the current one is 1")
-    assert log.add(RaiseFeatureLevel(1, level)) == Answer(AnswerCode.OK, level)
-    assert log.add(RaiseFeatureLevel(1, level - 1)) == Answer(AnswerCode.UNCHANGED, level)
+    log.rejected(RaiseFeatureLevel(2, level), ResultCode.STALE_EPOCH, "the current one is 1")
+    assert log.add(RaiseFeatureLevel(1, level)) == CommandResult(ResultCode.OK, level)
+    assert log.add(RaiseFeatureLevel(1, level - 1)) == CommandResult(ResultCode.UNCHANGED, level)
 
 
 @given(st.binary(max_size=200))

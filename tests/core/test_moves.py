@@ -17,7 +17,7 @@ from callboard.core.state.commands import (
     StartEpoch,
     TakeState,
 )
-from callboard.core.state.records import AnswerCode, LeaderService
+from callboard.core.state.records import LeaderService, ResultCode
 from callboard.core.state.snapshot import digest, encode_state
 from tests.core.log_driver import Log
 
@@ -28,7 +28,7 @@ END = EndGroup("two", ("h:1",))
 class Group(Log):
     """The log of a group of replicas."""
 
-    def code(self, *commands: Command) -> AnswerCode:
+    def code(self, *commands: Command) -> ResultCode:
         """Commit these commands. Returns the code of the last answer."""
         return self.add(*commands).code
 
@@ -42,35 +42,35 @@ class Group(Log):
 def test_a_group_that_awaits_a_state_has_no_namespaces_that_the_state_could_replace() -> None:
     """A late command of a replica that was started without --await-restore."""
     new = Group(AwaitState("two"))
-    assert new.code(SIDECARS) is AnswerCode.CONFLICT
+    assert new.code(SIDECARS) is ResultCode.CONFLICT
     assert new.state.is_new
 
 
 def test_only_a_new_group_awaits_a_state_and_only_one_in_use_ends() -> None:
-    assert Group().code(AwaitState("")) is AnswerCode.CONFLICT, "the former group has to end for a name"
-    assert Group(SIDECARS).code(AwaitState("two")) is AnswerCode.CONFLICT
-    assert Group().code(END) is AnswerCode.CONFLICT
+    assert Group().code(AwaitState("")) is ResultCode.CONFLICT, "the former group has to end for a name"
+    assert Group(SIDECARS).code(AwaitState("two")) is ResultCode.CONFLICT
+    assert Group().code(END) is ResultCode.CONFLICT
     assert Group(SIDECARS, END).state.epoch_holder == "", "its leader is deposed"
 
 
 def test_a_group_takes_only_a_state_that_ended_for_it() -> None:
     new = Group(AwaitState("two"))
     for other in (Group(SIDECARS), Group(SIDECARS, EndGroup("three", ("h:1",)))):
-        assert new.code(*other.parts()) is AnswerCode.CONFLICT
+        assert new.code(*other.parts()) is ResultCode.CONFLICT
         assert (new.state.is_new, new.state.arrived) == (True, ())
 
 
 def test_a_group_does_not_end_before_it_has_all_of_a_backup() -> None:
     group = Group(BeginRestore("backup", 1, 0, 1), SIDECARS)
-    assert group.code(END) is AnswerCode.CONFLICT
-    assert group.code(CompleteRestore("backup"), END) is AnswerCode.OK
+    assert group.code(END) is ResultCode.CONFLICT
+    assert group.code(CompleteRestore("backup"), END) is ResultCode.OK
 
 
 def test_leaders_sessions_and_generation_of_the_new_group_stay_its_own() -> None:
     former = Group(AnnounceService(1, "r1", "old:1"), SIDECARS, END, StartEpoch("r2", "n2"), OpenSession())
     new = Group(AnnounceService(1, "r1", "new:1"), RaiseGeneration(7), AwaitState("two"), *[OpenSession()] * 2)
     new.state = evolve(new.state, feature_level=former.state.feature_level + 1)
-    assert new.code(*former.parts()) is AnswerCode.OK
+    assert new.code(*former.parts()) is ResultCode.OK
     assert new.state.feature_level > former.state.feature_level, "older replicas could not read this log"
     assert new.state.leader_service == LeaderService("r1", "new:1")
     assert new.state.epoch_holder == "", "the next leader begins an epoch"
@@ -85,10 +85,10 @@ def test_the_last_state_arrives_whole_although_two_commands_bring_it_at_once() -
     first = former.parts()
     former.code(StartEpoch("r2", "n2"))
     second = former.parts()
-    assert new.code(first[0], second[0], first[1]) is AnswerCode.OK
-    assert new.code(second[2]) is AnswerCode.INVALID, "a mixture"
-    assert new.code(second[2]) is AnswerCode.CONFLICT, "all parts have to come again"
-    assert new.code(*second) is AnswerCode.OK
-    assert new.code(*first) is AnswerCode.CONFLICT, "taken twice"
+    assert new.code(first[0], second[0], first[1]) is ResultCode.OK
+    assert new.code(second[2]) is ResultCode.INVALID, "a mixture"
+    assert new.code(second[2]) is ResultCode.CONFLICT, "all parts have to come again"
+    assert new.code(*second) is ResultCode.OK
+    assert new.code(*first) is ResultCode.CONFLICT, "taken twice"
     assert new.state.namespaces == former.state.namespaces
     assert new.state.epoch > former.state.epoch

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import pytest
 
+from callboard.core.hosts.grants import RETAINED_BYTES_MAX
 from callboard.core.hosts.host import RETAIN_AFTER_MS, HostPhase
 from callboard.core.hosts.host_events import (
     CancelTurn,
@@ -14,24 +15,23 @@ from callboard.core.hosts.host_events import (
     Ended,
     EndReason,
     Granted,
+    HeldGrant,
     LeaveRequested,
     NotAdmitted,
     ReportTurns,
     Retained,
-    Right,
-    SendFarewell,
+    SendDeregistration,
     SendHello,
     StopAdmitting,
     Stopped,
     TurnsLeft,
     TurnsOf,
 )
-from callboard.core.hosts.messages import Held, Renewal, RetainedActors, SlotRun
-from callboard.core.hosts.rights import RETAINED_BYTES_MAX
+from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors, SlotRun
 from callboard.core.state.versions import Policy
 from tests.core.host_driver import (
     ADMIT_MS,
-    GATE_MS,
+    EXPIRY_MS,
     ME,
     OTHER,
     SETTINGS,
@@ -52,19 +52,19 @@ OVERDUE_MS = CANCEL_DRAINING_MS + SETTINGS.margin_ms
 def serving_all() -> Driver:
     """It serves all slots."""
     driver = joined((ME,) * 4)
-    driver.answer(driver.renewals[-1].number)
-    driver.grant(Held("cart", 0, 4, 4, 5))
+    driver.reply(driver.renewals[-1].number)
+    driver.grant(HeldSpan("cart", 0, 4, 4, 5))
     return driver
 
 
-def retaining() -> tuple[Driver, Right]:
+def retaining() -> tuple[Driver, HeldGrant]:
     """Slot 0 has moved, but a turn of ada runs there under the returned right."""
     driver = serving()
-    right = driver.right(0)
+    grant = driver.held_grant(0)
     lose_slot_0(driver)
     assert driver.at(START_MS + RETAIN_AFTER_MS)[0] == ReportTurns(SLOT_0)
-    driver.event(TurnsLeft(right, ("ada",)))
-    return driver, right
+    driver.event(TurnsLeft(grant, ("ada",)))
+    return driver, grant
 
 
 def next_renewal(driver: Driver) -> Renewal:
@@ -78,84 +78,90 @@ def next_renewal(driver: Driver) -> Renewal:
 
 def test_a_moved_slot_is_released_but_for_busy_actors_until_their_last_turns_end() -> None:
     driver = serving()
-    steps, right = driver.trace(), driver.right(0)
+    steps, grant = driver.trace(), driver.held_grant(0)
     lose_slot_0(driver)
     next_renewal(driver)
     driver.at(driver.now_ms + RETAIN_AFTER_MS)
     assert driver.of(ReportTurns) == [ReportTurns(SLOT_0)]
-    driver.event(TurnsLeft(right, ("bob", "ada")))
-    assert driver.of(Retained) == [Retained(right)]
-    assert "LetGo" in [action for action, _ in steps]
+    driver.event(TurnsLeft(grant, ("bob", "ada")))
+    assert driver.of(Retained) == [Retained(grant)]
+    assert "Release" in [action for action, _ in steps]
     said = next_renewal(driver)
     assert (said.dropped, said.retained) == (SLOT_0, (RetainedActors("cart", 0, ("ada", "bob")),))
     assert driver.protocol.live_runs() == (SlotRun("cart", 0, 2),)
-    driver.event(TurnsLeft(right, ("ada",)))
+    driver.event(TurnsLeft(grant, ("ada",)))
     assert next_renewal(driver).retained == (RetainedActors("cart", 0, ("ada",)),)
-    assert driver.protocol.gate_open(right, OVERDUE_MS)
-    assert not driver.protocol.gate_open(Right("cart", 0, 4, 5), driver.now_ms), "a turn under another right"
-    driver.event(TurnsLeft(right, ()))
+    assert driver.protocol.passes_lease_check(grant, OVERDUE_MS)
+    assert not driver.protocol.passes_lease_check(HeldGrant("cart", 0, 4, 5), driver.now_ms), (
+        "a turn under another right"
+    )
+    driver.event(TurnsLeft(grant, ()))
     assert next_renewal(driver).retained == (RetainedActors("cart", 0, ()),)
-    assert not driver.protocol.gate_open(right, driver.now_ms)
+    assert not driver.protocol.passes_lease_check(grant, driver.now_ms)
     assert driver.protocol.live_runs() == SLOT_1
 
 
 def test_a_host_retains_only_busy_actors_of_a_right_that_drains() -> None:
     driver = serving()
-    right, admitting = driver.right(0), driver.right(1)
+    grant, admitting = driver.held_grant(0), driver.held_grant(1)
     lose_slot_0(driver)
-    for report in (TurnsLeft(admitting, ("ada",)), TurnsLeft(Right("cart", 0, 3, 4), ("ada",)), TurnsLeft(right, ())):
+    for report in (
+        TurnsLeft(admitting, ("ada",)),
+        TurnsLeft(HeldGrant("cart", 0, 3, 4), ("ada",)),
+        TurnsLeft(grant, ()),
+    ):
         driver.event(report)
         assert not driver.of(Retained)
-    driver.event(TurnsLeft(right, ("ada",)))
+    driver.event(TurnsLeft(grant, ("ada",)))
     driver.run_until(OVERDUE_MS)
     assert driver.of(CancelTurns) == [], "nothing drains any more"
 
 
 def test_calls_may_begin_beside_a_turn_of_a_retained_actor_while_the_host_admits_any() -> None:
-    driver, right = retaining()
-    assert driver.protocol.admits_within(right, ADMIT_MS - 1) is True
-    assert driver.protocol.gate_open(right, ADMIT_MS)
-    assert driver.protocol.admits_within(right, ADMIT_MS) is False
-    driver.event(TurnsLeft(right, ()))
-    assert driver.protocol.admits_within(right, driver.now_ms) is False
+    driver, grant = retaining()
+    assert driver.protocol.admits_within(grant, ADMIT_MS - 1) is True
+    assert driver.protocol.passes_lease_check(grant, ADMIT_MS)
+    assert driver.protocol.admits_within(grant, ADMIT_MS) is False
+    driver.event(TurnsLeft(grant, ()))
+    assert driver.protocol.admits_within(grant, driver.now_ms) is False
 
 
 @pytest.mark.parametrize("why", ["the host is removed", "policy eventual"])
 def test_turns_that_may_not_be_retained_are_cancelled_after_the_drain_time(why: str) -> None:
     driver = serving(Policy.EVENTUAL if why == "policy eventual" else Policy.EXCLUSIVE)
-    right = driver.right(0)
+    grant = driver.held_grant(0)
     lose_slot_0(driver)
     if why == "the host is removed":
         driver.gone()
     driver.run_until(START_MS + RETAIN_AFTER_MS)
     assert not driver.of(ReportTurns)
-    driver.event(TurnsLeft(right, ("ada",)))
-    assert not driver.protocol.retains(right)
+    driver.event(TurnsLeft(grant, ("ada",)))
+    assert not driver.protocol.retains(grant)
     driver.run_until(CANCEL_DRAINING_MS)
     assert driver.of(CancelTurns)[0] == CancelTurns(SLOT_0, OVERDUE_MS, TurnsOf.DRAINING)
 
 
 def test_an_operator_may_cancel_the_turn_of_a_retained_actor() -> None:
     driver, _ = retaining()
-    driver.answer(1, cancel=(("cart", "ada"),))
+    driver.reply(1, cancel=(("cart", "ada"),))
     assert driver.effects == [CancelTurn("cart", "ada")]
 
 
 def test_a_removed_host_ends_with_the_last_turn_of_its_retained_actors() -> None:
-    driver, right = retaining()
+    driver, grant = retaining()
     driver.gone()
     driver.event(Drained("cart", (1,)))
-    driver.event(TurnsLeft(right, ()))
-    assert [type(each) for each in driver.effects] == [SendFarewell, Stopped]
+    driver.event(TurnsLeft(grant, ()))
+    assert [type(each) for each in driver.effects] == [SendDeregistration, Stopped]
 
 
 def test_turns_of_retained_actors_end_with_the_lease() -> None:
-    driver, right = retaining()
+    driver, grant = retaining()
     next_renewal(driver)
-    driver.at(GATE_MS)
+    driver.at(EXPIRY_MS)
     assert [each.spans for each in driver.of(Ended)] == [(SlotRun("cart", 0, 2),)]
     assert next_renewal(driver).retained == (RetainedActors("cart", 0, ()),)
-    assert not driver.protocol.retains(right)
+    assert not driver.protocol.retains(grant)
 
 
 @pytest.mark.parametrize("lapsed", [False, True], ids=["first lease", "after a lapsed lease"])
@@ -163,48 +169,48 @@ def test_a_host_retains_actors_up_to_a_size(lapsed: bool) -> None:
     """A slot that would retain too many waits until other actors' turns end."""
     driver = serving_all()
     if lapsed:
-        right = driver.right(0)
+        grant = driver.held_grant(0)
         lose_slot_0(driver)
-        driver.event(TurnsLeft(right, ("a",)))
-        driver.at(GATE_MS)
+        driver.event(TurnsLeft(grant, ("a",)))
+        driver.at(EXPIRY_MS)
         driver.install(view(6, {"cart": (ME,) * 4}, {"cart": (6,) * 4}))
-        driver.answer(driver.renewals[-1].number)
-        driver.grant(Held("cart", 0, 4, 6, 7))
-    rights = [driver.right(slot) for slot in range(3)]
+        driver.reply(driver.renewals[-1].number)
+        driver.grant(HeldSpan("cart", 0, 4, 6, 7))
+    grants = [driver.held_grant(slot) for slot in range(3)]
     driver.install(view(7, {"cart": (OTHER,) * 4}))
 
-    def retains(right: Right, *actor_ids: str) -> bool:
-        driver.event(TurnsLeft(right, actor_ids))
-        return driver.protocol.retains(right)
+    def retains(grant: HeldGrant, *actor_ids: str) -> bool:
+        driver.event(TurnsLeft(grant, actor_ids))
+        return driver.protocol.retains(grant)
 
     rest = RETAINED_BYTES_MAX - 2 * 8 - 4
-    assert retains(rights[0], "four", "é" * 50)
-    assert not retains(rights[1], "x" * (rest - 8 - 100 + 1))
-    assert retains(rights[1], "x" * (rest - 8 - 100))
-    assert retains(rights[0], "four")
-    assert not retains(rights[2], "x" * 101)
-    assert retains(rights[2], "x" * 100)
+    assert retains(grants[0], "four", "é" * 50)
+    assert not retains(grants[1], "x" * (rest - 8 - 100 + 1))
+    assert retains(grants[1], "x" * (rest - 8 - 100))
+    assert retains(grants[0], "four")
+    assert not retains(grants[2], "x" * 101)
+    assert retains(grants[2], "x" * 100)
 
 
 # ---- at the new owner
 
 
-def without(*actor_ids: str, since: int = 4, fence: int = 5) -> Held:
+def without(*actor_ids: str, since: int = 4, fence: int = 5) -> HeldSpan:
     """Slot 0 but for these actors, which another host retains."""
-    return Held("cart", 0, 1, since, fence, actor_ids, (OTHER,) * len(actor_ids))
+    return HeldSpan("cart", 0, 1, since, fence, actor_ids, (OTHER,) * len(actor_ids))
 
 
 def test_a_host_serves_each_actor_of_a_slot_from_when_a_grant_covers_it() -> None:
     driver = joined()
-    driver.grant(without("a", "b"), Held("cart", 1, 1, 4, 5))
-    assert driver.of(Granted) == [Granted((without("a", "b"), Held("cart", 1, 1, 4, 5)))]
-    assert next_renewal(driver).taken == (without("a", "b"), Held("cart", 1, 1, 4, 5))
-    right = driver.right(0)
+    driver.grant(without("a", "b"), HeldSpan("cart", 1, 1, 4, 5))
+    assert driver.of(Granted) == [Granted((without("a", "b"), HeldSpan("cart", 1, 1, 4, 5)))]
+    assert next_renewal(driver).taken == (without("a", "b"), HeldSpan("cart", 1, 1, 4, 5))
+    grant = driver.held_grant(0)
 
     def admitted(actor_id: str) -> bool:
         found = driver.protocol.admit("cart", 0, driver.now_ms, actor_id)
-        assert found in {right, NotAdmitted.RETAINED}
-        return found is right
+        assert found in {grant, NotAdmitted.RETAINED}
+        return found is grant
 
     assert [admitted(each) for each in "abc"] == [False, False, True]
     driver.grant(without("b"))
@@ -217,19 +223,19 @@ def test_a_host_serves_each_actor_of_a_slot_from_when_a_grant_covers_it() -> Non
     assert not admitted("b")
     driver.grant(without())
     assert admitted("b")
-    driver.answer(driver.renewals[-1].number, holding_known=False)
-    assert next_renewal(driver).taken == (Held("cart", 0, 2, 4, 5),)
+    driver.reply(driver.renewals[-1].number, holding_known=False)
+    assert next_renewal(driver).taken == (HeldSpan("cart", 0, 2, 4, 5),)
 
 
 def test_after_the_end_of_a_lease_only_the_new_grant_of_a_slot_says_which_actors_are_retained() -> None:
     driver = joined()
     driver.grant(without("a"))
-    driver.at(GATE_MS)
-    driver.answer(driver.renewals[-1].number, grants=(Held("cart", 1, 1, 4, 5, ("b",), (OTHER,)),))
+    driver.at(EXPIRY_MS)
+    driver.reply(driver.renewals[-1].number, grants=(HeldSpan("cart", 1, 1, 4, 5, ("b",), (OTHER,)),))
     driver.grant(without())
     assert not driver.of(Granted), "its fence is the old one"
     driver.grant(without(fence=6))
-    assert driver.protocol.admit("cart", 0, driver.now_ms, "a") is driver.right(0)
+    assert driver.protocol.admit("cart", 0, driver.now_ms, "a") is driver.held_grant(0)
 
 
 def test_a_new_owner_knows_which_other_host_retains_an_actor() -> None:
@@ -238,7 +244,7 @@ def test_a_new_owner_knows_which_other_host_retains_an_actor() -> None:
     driver.welcome()
     assert driver.protocol.retained_by("cart", 0, "ada") is None, "there is no table yet"
     driver = joined()
-    driver.grant(Held("cart", 0, 1, 4, 5, ("ada", "bob"), (OTHER, ME)), Held("cart", 1, 1, 4, 5, ("eve",)))
+    driver.grant(HeldSpan("cart", 0, 1, 4, 5, ("ada", "bob"), (OTHER, ME)), HeldSpan("cart", 1, 1, 4, 5, ("eve",)))
     other = driver.protocol.retained_by("cart", 0, "ada")
     assert other is not None
     assert other.incarnation == OTHER
@@ -254,38 +260,38 @@ def test_a_host_that_stops_serves_until_others_have_its_slots() -> None:
     driver.event(LeaveRequested("stop"))
     assert [each.hello.host.leaving for each in driver.of(SendHello)] == [True]
     assert driver.event(LeaveRequested("stop")) == [], "said once"
-    driver.answer(1, version=4)
-    assert driver.right(0), "the leader has not heard of it"
-    driver.answer(1, leaves=True, version=5)
-    assert driver.right(0), "table 5 may name slots that nobody else can have"
+    driver.reply(1, version=4)
+    assert driver.held_grant(0), "the leader has not heard of it"
+    driver.reply(1, leaves=True, version=5)
+    assert driver.held_grant(0), "table 5 may name slots that nobody else can have"
     lose_slot_0(driver)
     assert driver.of(StopAdmitting)[0].spans == SLOT_0
-    assert driver.right(1)
-    driver.answer(1, leaves=True, version=5)
+    assert driver.held_grant(1)
+    driver.reply(1, leaves=True, version=5)
     assert driver.of(StopAdmitting)[0].spans == SLOT_1
     driver.event(Drained("cart", (1,)))
-    driver.grant(Held("cart", 1, 1, 4, 9))
+    driver.grant(HeldSpan("cart", 1, 1, 4, 9))
     assert driver.protocol.admit("cart", 1, driver.now_ms) is NotAdmitted.LEAVING
     driver.event(Drained("cart", (0,)))
-    assert [type(each) for each in driver.effects] == [Ended, SendFarewell, Stopped]
+    assert [type(each) for each in driver.effects] == [Ended, SendDeregistration, Stopped]
 
 
 def test_a_host_that_stops_says_farewell_after_the_last_turn_of_its_retained_actors() -> None:
-    driver, right = retaining()
+    driver, grant = retaining()
     driver.event(LeaveRequested("stop"))
-    driver.answer(1, leaves=True, version=5)
+    driver.reply(1, leaves=True, version=5)
     driver.event(Drained("cart", (1,)))
     assert driver.effects[0] == Ended(SLOT_1, EndReason.RELEASED)
     assert driver.phase is HostPhase.RUNNING
-    driver.event(TurnsLeft(right, ()))
-    assert [type(each) for each in driver.effects] == [SendFarewell, Stopped]
+    driver.event(TurnsLeft(grant, ()))
+    assert [type(each) for each in driver.effects] == [SendDeregistration, Stopped]
 
 
 @pytest.mark.parametrize("loses_connection", ["before", "after it said that it leaves"])
 def test_a_host_that_stops_without_a_connection_only_finishes_its_turns(loses_connection: str) -> None:
     """Nobody takes its slots over. Its turns go on, for a drain time and longer."""
     driver = serving()
-    right = driver.right(0)
+    grant = driver.held_grant(0)
     if loses_connection != "before":
         driver.event(LeaveRequested("stop"))
         assert not driver.of(StopAdmitting)
@@ -293,24 +299,24 @@ def test_a_host_that_stops_without_a_connection_only_finishes_its_turns(loses_co
     driver.event(LeaveRequested("stop"))
     assert [type(each) for each in driver.effects] == [StopAdmitting]
     driver.at(START_MS + RETAIN_AFTER_MS)
-    driver.event(TurnsLeft(right, ("ada",)))
+    driver.event(TurnsLeft(grant, ("ada",)))
     driver.event(Drained("cart", (1,)))
     driver.at(OVERDUE_MS)
-    assert driver.protocol.retains(right)
+    assert driver.protocol.retains(grant)
     driver.connect()
     assert [each.hello.host.leaving for each in driver.of(SendHello)] == [True]
     driver.event(Disconnected(2))
-    driver.event(TurnsLeft(right, ()))
+    driver.event(TurnsLeft(grant, ()))
     assert driver.effects == [Stopped("stop")]
 
 
 def test_a_host_that_stood_still_reports_its_last_turns_before_anybody_counts_their_time() -> None:
     """Found in web workers: two seconds without processor time after a slot had moved ended their hosts for good."""
     driver = serving()
-    right = driver.right(0)
+    grant = driver.held_grant(0)
     lose_slot_0(driver)
-    assert driver.at(GATE_MS - SETTINGS.margin_ms - 1)[0] == ReportTurns(SLOT_0)
+    assert driver.at(EXPIRY_MS - SETTINGS.margin_ms - 1)[0] == ReportTurns(SLOT_0)
     assert driver.phase is HostPhase.RUNNING
-    driver.event(TurnsLeft(right, ("ada",)))
-    assert driver.protocol.retains(right)
+    driver.event(TurnsLeft(grant, ("ada",)))
+    assert driver.protocol.retains(grant)
     assert not driver.of(CancelTurns)

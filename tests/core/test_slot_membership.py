@@ -22,14 +22,14 @@ from callboard.core.state.commands import (
     RemoveTombstones,
     SlotSpan,
 )
-from callboard.core.state.records import AnswerCode
+from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_assignment import Candidate, assign, empty_table
-from callboard.core.state.slot_records import FORMER_LIFE, HostMark, SlotRights, slot_of
+from callboard.core.state.slot_records import FORMER_LIFE, HostMark, SlotGrants, slot_of
 from callboard.core.state.versions import Policy
 from spec.model.exclusive import Server
 from tests.core.leader_driver import record
-from tests.core.log_driver import Log, NativeLog
-from tests.properties.reference.support import agree_on_rights
+from tests.core.log_driver import Log, LogDriver
+from tests.properties.reference.support import agree_on_grants
 from tests.properties.reference.table_machine import as_member
 
 SLOTS = 16
@@ -48,7 +48,7 @@ def test_a_successor_takes_exactly_its_predecessors_slots(weights: list[int]) ->
 
 @pytest.mark.parametrize("mark", [HostMark("g", cordoned=True), HostMark("g", draining=True), HostMark("g", weight=1)])
 def test_a_host_that_loses_its_mark_gets_its_share_although_nobody_is_above_the_cap(mark: HostMark) -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(*(record(name) for name in "abcdefg"), marks=(mark,))
     assert log.incarnation("g") not in log.owners()
     log.batch(marks=(HostMark("g"),))
@@ -56,23 +56,23 @@ def test_a_host_that_loses_its_mark_gets_its_share_although_nobody_is_above_the_
 
 
 def test_no_host_gets_more_than_its_share_rounded_up_although_it_would_be_the_least_loaded() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(record("strong", weight=1000), *(record(name) for name in "abcdefghij"))
     assert log.owners().count(log.incarnation("strong")) == SLOTS // 2
 
 
 def test_a_mark_raises_the_version_only_if_it_moves_slots_of_some_type() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(record("a", "A", "B"), record("b", "A"))
     codes = [log.batch(marks=(mark,)).code for mark in (HostMark("b", cordoned=True), HostMark("b", draining=True))]
-    assert codes == [AnswerCode.UNCHANGED, AnswerCode.OK]
+    assert codes == [ResultCode.UNCHANGED, ResultCode.OK]
 
 
 def test_when_a_host_without_slots_leaves_no_slot_moves_and_no_fence_rises() -> None:
     """Not even to host a, whose share is then 8 slots."""
-    log = NativeLog()
+    log = LogDriver()
     log.batch(record("idle"), marks=(HostMark("idle", cordoned=True),))
-    assert log.namespace.rights["cart"] == SlotRights((0,) * SLOTS), "no slot has had an owner"
+    assert log.namespace.grants["cart"] == SlotGrants((0,) * SLOTS), "no slot has had an owner"
     log.batch(record("b", weight=56), record("c", weight=44), record("leaves", weight=1))
     log.batch(record("a"))
     before = log.namespace
@@ -85,10 +85,10 @@ def test_when_a_host_without_slots_leaves_no_slot_moves_and_no_fence_rises() -> 
 
 
 def test_a_late_removal_removes_no_other_incarnation() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(record("a"), record("a", process="p2"))
     late = CommitNativeBatch(1, "shop", removals=(Removal("a", 1), Removal("stranger", 2)))
-    assert log.add(late).code is AnswerCode.UNCHANGED
+    assert log.add(late).code is ResultCode.UNCHANGED
 
 
 @pytest.mark.parametrize(("policy", "waits_for"), [(Policy.EXCLUSIVE, [FORMER_LIFE]), (Policy.EVENTUAL, [])])
@@ -101,10 +101,10 @@ def test_only_an_exclusive_namespace_waits_for_hosts_of_a_former_generation(
 
 
 def test_members_are_found_by_incarnation() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(*(record(name) for name in "abc"))
     members = log.namespace.members
-    assert [log.namespace.member_of(number) for number in range(1, 5)] == [*(members[name] for name in "abc"), None]
+    assert [log.namespace.find_member(number) for number in range(1, 5)] == [*(members[name] for name in "abc"), None]
 
 
 # ---- actor types
@@ -114,7 +114,7 @@ def test_members_are_found_by_incarnation() -> None:
 def test_types_that_nobody_can_serve_make_room_for_new_ones(policy: Policy, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_membership, "ACTOR_TYPES_PER_NAMESPACE_MAX", 3)
     exclusive = policy is Policy.EXCLUSIVE
-    log, model = NativeLog(policy), Server(SLOTS, one_store=exclusive, kinds_max=3)
+    log, model = LogDriver(policy), Server(SLOTS, one_store=exclusive, kinds_max=3)
 
     def join(name: str, *kinds: str) -> str:
         host = record(name, *kinds)
@@ -122,40 +122,40 @@ def test_types_that_nobody_can_serve_make_room_for_new_ones(policy: Policy, monk
         model.batch([(name, as_member(host))])
         assert log.namespace.tables.keys() == model.kinds
         if exclusive:
-            agree_on_rights(log.namespace, model)
+            agree_on_grants(log.namespace, model)
         return "".join(log.namespace.tables)
 
     join("stays", "S")
     for name, kinds, others, known in (("a", "AB", "C", "ABS"), ("b", "C", "DE", "CS"), ("c", "A", "DE", "ACS")):
         assert join(name, *kinds) == known
         incarnation = log.incarnation(name)
-        assert log.batch(record("next", *others), removed=name).code is AnswerCode.LIMIT
+        assert log.batch(record("next", *others), removed=name).code is ResultCode.LIMIT
         log.batch(removed=name)
         model.batch([], [(name, incarnation)])
         if exclusive:
-            assert log.batch(record("next", *others)).code is AnswerCode.LIMIT, "its lease may still run"
+            assert log.batch(record("next", *others)).code is ResultCode.LIMIT, "its lease may still run"
             log.add(RemoveTombstones("shop", (incarnation,)))
             model.remove_tombstones(incarnation)
 
 
 def test_types_go_on_sharing_their_table_after_a_handoff_in_several_commands() -> None:
     """Otherwise each later change costs replicas and hosts as many times more as there are types."""
-    log = NativeLog()
+    log = LogDriver()
     for name in "ab":
         log.batch(record(name, "A", "B"))
     log.add(ConfirmClear("shop", (SlotSpan("A", 0, SLOTS, log.namespace.version.wire),)))
     log.batch(record("c", "A", "B"))
     assert log.namespace.tables["A"] is log.namespace.tables["B"]
-    assert log.namespace.rights["A"] != log.namespace.rights["B"]
+    assert log.namespace.grants["A"] != log.namespace.grants["B"]
 
 
 def test_fences_rise_only_where_since_and_fence_are_the_present_ones_and_types_go_on_sharing_their_rights() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(record("a", *"ABCD"))
     named = ("A", 1, 1), ("B", 1, 1), ("C", 0, 1), ("D", 1, 0)
     log.add(RaiseFences("shop", tuple(FenceSpan(kind, 0, 1, since, fence) for kind, since, fence in named)))
-    assert [each.fences[0] for each in log.namespace.rights.values()] == [2, 2, 1, 1]
-    assert log.namespace.rights["A"] is log.namespace.rights["B"]
+    assert [each.fences[0] for each in log.namespace.grants.values()] == [2, 2, 1, 1]
+    assert log.namespace.grants["A"] is log.namespace.grants["B"]
 
 
 # ---- slots of actors

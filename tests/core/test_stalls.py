@@ -11,9 +11,9 @@ from callboard.core.hosts.host_events import CancelTurns, Ended, EndReason, Host
 from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs.handoff import BUGS
-from tests.core.native_checks import check_healed
-from tests.core.native_network import NativeNetwork
-from tests.core.native_parts import KINDS, SETTINGS, SLOT_BITS, Process, Slot, slots_of
+from tests.core.protocol_checks import check_healed
+from tests.core.protocol_network import ProtocolNetwork
+from tests.core.protocol_parts import KINDS, SETTINGS, SLOT_BITS, Process, Slot, slots_of
 
 TIMES = evolve(SETTINGS, tick_ms=10)
 """Of the time of a stall, turns may lose a tick."""
@@ -22,7 +22,7 @@ STEPS = 20
 
 
 @define(eq=False)
-class StallingNetwork(NativeNetwork):
+class StallingNetwork(ProtocolNetwork):
     """Counts for how long each process ran while its turns had to end, and refuses to see them end sooner."""
 
     ran_ms: dict[Process, int] = field(init=False, factory=dict)
@@ -44,7 +44,7 @@ class StallingNetwork(NativeNetwork):
                 self._note(process, slots_of(*spans))
                 self.cancelled += 1
             case Ended(spans, EndReason.RELEASED):
-                busy = {(turn.right.actor_type, turn.right.slot) for turn in process.turns if not turn.cut_off}
+                busy = {(turn.grant.actor_type, turn.grant.slot) for turn in process.turns if not turn.cut_off}
                 self._had(process, [slot for slot in slots_of(*spans) if slot in busy], TIMES.margin_ms)
         super()._carry_out_host(process, effect)
 

@@ -20,31 +20,31 @@ from callboard.core.state.commands import (
     StartEpoch,
     TakeStore,
 )
-from callboard.core.state.records import AnswerCode
-from callboard.core.state.slot_records import FORMER_LIFE, LEASE_MS_MAX, NativeHostRecord, OwnedStore, StoreFloor
+from callboard.core.state.records import ResultCode
+from callboard.core.state.slot_records import FORMER_LIFE, LEASE_MS_MAX, HostRecord, OwnedStore, StoreOwnership
 from callboard.core.state.store_owners import (
-    DRAWN_GENERATIONS,
     FAILOVER,
     FENCE_MAX,
+    RANDOM_GENERATIONS,
     STORES_KEPT,
-    changed_store_problem,
-    floor_of,
+    find_changed_store_problem,
+    find_lost_store_problem,
+    find_ownership,
     generation_after,
-    lost_store_problem,
 )
 from callboard.core.state.versions import MAX_NEW_GENERATION, Policy
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
-from tests.core.log_driver import NativeLog
+from tests.core.log_driver import LogDriver
 
-NONE = StoreFloor()
-OTHER = StoreFloor("other/1", 7 << 32, 20_000)
+NONE = StoreOwnership()
+OTHER = StoreOwnership("other/1", 7 << 32, 20_000)
 
 
-def host(name: str, found: StoreFloor | None, store_id: str = "db", process: str = "p1") -> NativeHostRecord:
+def host(name: str, found: StoreOwnership | None, store_id: str = "db", process: str = "p1") -> HostRecord:
     return evolve(record(name, process=process), store_id=store_id, store_floor=found)
 
 
-def ours(log: NativeLog, store_id: str = "db") -> StoreFloor:
+def ours(log: LogDriver, store_id: str = "db") -> StoreOwnership:
     """The floor that hosts set in a store."""
     return next(owned.floor for owned in log.namespace.stores if owned.store_id == store_id)
 
@@ -53,54 +53,56 @@ def ours(log: NativeLog, store_id: str = "db") -> StoreFloor:
 
 
 def test_a_new_store_is_taken_without_a_wait() -> None:
-    log = NativeLog()
-    assert log.batch(host("a", NONE)).code is AnswerCode.OK
+    log = LogDriver()
+    assert log.batch(host("a", NONE)).code is ResultCode.OK
     assert (ours(log).fence, ours(log).lease_ms) == (0, log.namespace.settings.lease_ms)
     assert ours(log).owner.startswith("r1/n1/")
     assert not log.namespace.tombstones
-    assert set(log.namespace.rights["cart"].fences) == {1}
+    assert set(log.namespace.grants["cart"].fences) == {1}
 
 
-@pytest.mark.parametrize("found", [OTHER, evolve(OTHER, fence=0), StoreFloor(fence=(7 << 32) + 5), StoreFloor(fence=3)])
-def test_a_store_of_another_cluster_is_taken_over_once(found: StoreFloor) -> None:
-    log = NativeLog()
-    assert log.batch(host("a", found), host("b", found)).code is AnswerCode.OK
+@pytest.mark.parametrize(
+    "found", [OTHER, evolve(OTHER, fence=0), StoreOwnership(fence=(7 << 32) + 5), StoreOwnership(fence=3)]
+)
+def test_a_store_of_another_cluster_is_taken_over_once(found: StoreOwnership) -> None:
+    log = LogDriver()
+    assert log.batch(host("a", found), host("b", found)).code is ResultCode.OK
     assert ours(log).fence == (found.fence >> 32) + 1 << 32 > found.fence
-    rights = log.namespace.rights["cart"]
-    assert min(rights.fences) > ours(log).fence
+    grants = log.namespace.grants["cart"]
+    assert min(grants.fences) > ours(log).fence
     ((number, tombstone),) = log.namespace.tombstones.items()
     assert (tombstone.name, tombstone.lease_ms) == (FORMER_LIFE, max(found.lease_ms, log.namespace.settings.lease_ms))
-    assert rights.pending == dict.fromkeys(range(16), (number,)), "every slot waits for the hosts of the other cluster"
-    floor = ours(log)
-    assert log.batch(host("c", found)).code is AnswerCode.OK, "nobody has set the floor yet"
-    assert log.batch(host("d", floor)).code is AnswerCode.OK
-    assert ours(log) == floor
+    assert grants.pending == dict.fromkeys(range(16), (number,)), "every slot waits for the hosts of the other cluster"
+    ownership = ours(log)
+    assert log.batch(host("c", found)).code is ResultCode.OK, "nobody has set the floor yet"
+    assert log.batch(host("d", ownership)).code is ResultCode.OK
+    assert ours(log) == ownership
     assert len(log.namespace.tombstones) == 1
 
 
 def test_a_namespace_that_comes_back_to_its_store_waits_for_nobody_else() -> None:
     """Two applications of one cluster, each with a store of its own, run one after the other."""
-    log = NativeLog()
+    log = LogDriver()
     log.batch(host("a", NONE, "one"))
     one = ours(log, "one")
     log.batch(host("b", NONE, "two"), removed="a")
-    assert log.batch(host("c", one, "one"), removed="b").code is AnswerCode.OK
+    assert log.batch(host("c", one, "one"), removed="b").code is ResultCode.OK
     assert ours(log, "one") == one
     assert log.namespace.stores[-1].store_id == "one"
-    assert changed_store_problem("shop", log.namespace, host("c", one, "one")) is None
+    assert find_changed_store_problem("shop", log.namespace, host("c", one, "one")) is None
     assert [each.name for each in log.namespace.tombstones.values()] == ["a", "b"]
 
     log.batch(host("d", OTHER, "three"), removed="c")
-    assert log.batch(host("e", one, "one"), removed="d").code is AnswerCode.OK
+    assert log.batch(host("e", one, "one"), removed="d").code is ResultCode.OK
     assert [each.name for each in log.namespace.tombstones.values()].count(FORMER_LIFE) == 1, "of store three"
     assert ours(log, "one").fence == ours(log, "three").fence == 8 << 32, "the hosts have fences of this generation"
     assert ours(log, "one").owner != one.owner
-    assert min(log.namespace.rights["cart"].fences) > 8 << 32
+    assert min(log.namespace.grants["cart"].fences) > 8 << 32
 
 
 def test_a_store_whose_floor_nobody_raised_is_still_anothers() -> None:
     """The namespace took it, but its host died before it set the floor, and other hosts used another store."""
-    log = NativeLog()
+    log = LogDriver()
     log.batch(host("a", OTHER, "one"))
     log.batch(host("b", NONE, "two"), removed="a")
     log.batch(host("c", OTHER, "one"), removed="b")
@@ -110,103 +112,103 @@ def test_a_store_whose_floor_nobody_raised_is_still_anothers() -> None:
 
 def test_a_third_cluster_waits_for_the_hosts_of_the_first() -> None:
     """The second one may end while the first one's hosts still have leases."""
-    second, third = NativeLog(), NativeLog()
+    second, third = LogDriver(), LogDriver()
     second.batch(host("a", OTHER))
-    found = floor_of(second.namespace, host("a", OTHER))
+    found = find_ownership(second.namespace, host("a", OTHER))
     assert found == evolve(ours(second), lease_ms=OTHER.lease_ms)
     third.batch(host("a", found))
     (former,) = third.namespace.tombstones.values()
     assert former.lease_ms == OTHER.lease_ms
     second.add(RemoveTombstones("shop", tuple(second.namespace.tombstones)))
-    assert floor_of(second.namespace, host("b", found)) == ours(second), "all leases of the first one are over"
+    assert find_ownership(second.namespace, host("b", found)) == ours(second), "all leases of the first one are over"
 
 
 def test_a_cluster_that_lost_its_store_gets_it_back_from_an_operator_only() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(host("a", NONE))
     before = log.state
-    answer = log.batch(host("b", OTHER))
-    assert answer.code is AnswerCode.CONFLICT
-    assert answer.detail == (
+    result = log.batch(host("b", OTHER))
+    assert result.code is ResultCode.CONFLICT
+    assert result.detail == (
         "store db of host b belongs to another placement cluster since generation 7; this cluster took it in "
         "generation 0. Start the host there. Or, while the replicas of this cluster run, stop the other one's hosts "
         "and take the store back: callboard namespace take-store shop"
     )
     assert log.namespace is before.native["shop"]
-    assert log.add(TakeStore("shop")).code is AnswerCode.OK
+    assert log.add(TakeStore("shop")).code is ResultCode.OK
     assert not log.namespace.members, "they come back, and find the floor of the other cluster"
-    assert log.batch(host("b", OTHER)).code is AnswerCode.OK
+    assert log.batch(host("b", OTHER)).code is ResultCode.OK
     assert ours(log).fence == 8 << 32
-    assert log.batch(host("a", OTHER, process="p2")).code is AnswerCode.OK
-    assert log.batch(host("c", evolve(OTHER, owner="third/1"))).code is AnswerCode.CONFLICT
+    assert log.batch(host("a", OTHER, process="p2")).code is ResultCode.OK
+    assert log.batch(host("c", evolve(OTHER, owner="third/1"))).code is ResultCode.CONFLICT
 
 
 @pytest.mark.parametrize("reason", ["", "an operator wants it"])
 def test_members_without_that_store_begin_anew_with_the_namespace(reason: str) -> None:
     """Their fences would lie below the floor: hosts that know no floors, and a store with higher fences."""
-    log = NativeLog()
+    log = LogDriver()
     log.batch(host("a", None), host("old", None))
     before = log.namespace
-    log.add(CommitNativeBatch(1, "shop", (host("b", StoreFloor(fence=50)),), reason=reason))
+    log.add(CommitNativeBatch(1, "shop", (host("b", StoreOwnership(fence=50)),), reason=reason))
     assert list(log.namespace.members) == ["b"]
     taken = "store db was another cluster's"
     reasons = {each.name: each.reason for each in log.namespace.tombstones.values()}
     assert reasons == {"a": reason or taken, "old": reason or taken, FORMER_LIFE: taken}
     assert log.namespace.version == before.version.next()
-    assert min(log.namespace.rights["cart"].fences) > 1 << 32
+    assert min(log.namespace.grants["cart"].fences) > 1 << 32
 
 
 def test_an_operator_may_take_a_store_that_nobody_has() -> None:
-    assert NativeLog().add(TakeStore("shop")).code is AnswerCode.OK
-    NativeLog(Policy.EVENTUAL).refused(TakeStore("shop"), AnswerCode.INVALID, "has policy eventual: it owns no store")
+    assert LogDriver().add(TakeStore("shop")).code is ResultCode.OK
+    LogDriver(Policy.EVENTUAL).rejected(TakeStore("shop"), ResultCode.INVALID, "has policy eventual: it owns no store")
 
 
 def test_the_newest_stores_are_remembered() -> None:
-    log = NativeLog()
+    log = LogDriver()
     for number in range(STORES_KEPT + 1):
-        assert log.batch(host("a", NONE, f"db-{number}", f"p{number}")).code is AnswerCode.OK
+        assert log.batch(host("a", NONE, f"db-{number}", f"p{number}")).code is ResultCode.OK
     assert [owned.store_id for owned in log.namespace.stores] == [f"db-{n}" for n in range(1, STORES_KEPT + 1)]
 
 
 def test_only_hosts_that_know_floors_have_one_to_set() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.batch(host("nameless", OTHER, store_id=""))
-    assert (floor_of(log.namespace, host("a", NONE)), log.namespace.stores) == (None, ())
+    assert (find_ownership(log.namespace, host("a", NONE)), log.namespace.stores) == (None, ())
     log.batch(host("a", OTHER))
-    assert floor_of(log.namespace, host("b", NONE)) == evolve(ours(log), lease_ms=OTHER.lease_ms)
-    assert floor_of(log.namespace, host("b", None)) is None
-    assert lost_store_problem("shop", log.namespace, host("b", None)) is None
-    lost = lost_store_problem("shop", log.namespace, host("b", StoreFloor("third", 9 << 32)))
+    assert find_ownership(log.namespace, host("b", NONE)) == evolve(ours(log), lease_ms=OTHER.lease_ms)
+    assert find_ownership(log.namespace, host("b", None)) is None
+    assert find_lost_store_problem("shop", log.namespace, host("b", None)) is None
+    lost = find_lost_store_problem("shop", log.namespace, host("b", StoreOwnership("third", 9 << 32)))
     assert "since generation 9; this cluster took it in generation 8." in str(lost)
 
 
 @pytest.mark.parametrize(
-    ("floor", "text"),
+    ("ownership", "text"),
     [
-        (StoreFloor("o", -1), "fence -1 in a store's floor is not between 0 and 9223372036854775807"),
-        (StoreFloor("o", 1 << 63), "fence 9223372036854775808 in a store's floor is not between"),
-        (StoreFloor("o" * 256), "the owner in a store's floor has 256 characters; the limit is 255"),
-        (StoreFloor("o", 1, -5), "lease_ms -5 in a store's floor is not between 0 and 86400000"),
-        (StoreFloor("o", 1, 86_400_001), "lease_ms 86400001 in a store's floor is not between 0 and 86400000"),
+        (StoreOwnership("o", -1), "fence -1 in a store's floor is not between 0 and 9223372036854775807"),
+        (StoreOwnership("o", 1 << 63), "fence 9223372036854775808 in a store's floor is not between"),
+        (StoreOwnership("o" * 256), "the owner in a store's floor has 256 characters; the limit is 255"),
+        (StoreOwnership("o", 1, -5), "lease_ms -5 in a store's floor is not between 0 and 86400000"),
+        (StoreOwnership("o", 1, 86_400_001), "lease_ms 86400001 in a store's floor is not between 0 and 86400000"),
     ],
 )
-def test_floors_are_bounded(floor: StoreFloor, text: str) -> None:
-    log = NativeLog()
-    log.refused(CommitNativeBatch(1, "shop", (host("a", floor),)), AnswerCode.INVALID, text)
-    assert log.batch(host("a", StoreFloor("o" * 255, FENCE_MAX, LEASE_MS_MAX))).code is AnswerCode.OK
+def test_floors_are_bounded(ownership: StoreOwnership, text: str) -> None:
+    log = LogDriver()
+    log.rejected(CommitNativeBatch(1, "shop", (host("a", ownership),)), ResultCode.INVALID, text)
+    assert log.batch(host("a", StoreOwnership("o" * 255, FENCE_MAX, LEASE_MS_MAX))).code is ResultCode.OK
 
 
 def test_no_generation_is_the_last() -> None:
     """Each owner gets another generation than all before it, wherever the store's number stood."""
-    seen, found, log = {0, (1 << 31) - 1}, StoreFloor("o", FENCE_MAX), NativeLog()
+    seen, found, log = {0, (1 << 31) - 1}, StoreOwnership("o", FENCE_MAX), LogDriver()
     for number in range(20):
-        assert log.batch(host("a", found, process=f"p{number}")).code is AnswerCode.OK
-        fences = {fence >> 32 for fence in log.namespace.rights["cart"].fences}
+        assert log.batch(host("a", found, process=f"p{number}")).code is ResultCode.OK
+        fences = {fence >> 32 for fence in log.namespace.grants["cart"].fences}
         assert fences == {ours(log).fence >> 32}
         assert fences.isdisjoint(seen)
         seen |= fences
         found = ours(log)
-        assert log.add(TakeStore("shop")).code is AnswerCode.OK
+        assert log.add(TakeStore("shop")).code is ResultCode.OK
 
 
 @pytest.mark.parametrize(("found", "own"), [(1 << 29, 0), (0, 1 << 29)])
@@ -216,7 +218,7 @@ def test_after_a_drawn_generation_replicas_of_all_releases_draw_the_same_next_on
 
 def test_generations_are_drawn_only_beyond_the_last_one() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7") == MAX_NEW_GENERATION
-    assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7", has_failed_over=True) in DRAWN_GENERATIONS
+    assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7", has_failed_over=True) in RANDOM_GENERATIONS
 
 
 def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> None:
@@ -229,7 +231,7 @@ def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> 
     taken_ms, wait_ms = driver.now_ms, SETTINGS.wait_ms(OTHER.lease_ms)
     assert wait_ms > OTHER.lease_ms > SETTINGS.wait_ms()
     former = min(driver.namespace.tombstones)
-    assert [type(each) for each in driver.farewell(1, former)] == [SendGone], "nobody speaks for all these hosts"
+    assert [type(each) for each in driver.deregistration(1, former)] == [SendGone], "nobody speaks for all these hosts"
     driver.at(taken_ms + wait_ms - 1)
     assert not driver.proposed(RemoveTombstones)
     driver.at(taken_ms + wait_ms)
@@ -241,38 +243,38 @@ def test_the_leader_refuses_hosts_of_a_lost_store_with_the_command_that_helps() 
     driver.join(1, host("a", NONE))
     driver.hello(2, host("b", OTHER))
     assert driver.proposals == {}
-    driver.check_leadership()
+    driver.check_quorum()
     (closed,) = driver.of(CloseStream)
     assert (closed.stream_id, closed.status) == (2, "FAILED_PRECONDITION")
     assert closed.text.endswith("callboard namespace take-store shop")
     driver.hello(3, host("c", OTHER), incarnation=50)
-    driver.check_leadership()
+    driver.check_quorum()
     assert [type(each) for each in driver.effects] == [SendGone], "a member of a former cluster read its floor long ago"
 
 
 @pytest.mark.parametrize("is_set", [True, False])
 def test_a_cluster_takes_its_store_anew_after_each_failover(is_set: bool) -> None:
     """`is_set`: whether the floor of the first failover was in the store before the second one."""
-    log = NativeLog()
+    log = LogDriver()
     log.batch(host("a", NONE), host("b", NONE))
     stored = ours(log)
     for number in (1, 2):
         found, before = evolve(stored, owner=f"{stored.owner}{FAILOVER}{number}"), ours(log).fence
-        assert log.batch(host("a", found, process=f"q{number}")).code is AnswerCode.OK
+        assert log.batch(host("a", found, process=f"q{number}")).code is ResultCode.OK
         assert list(log.namespace.members) == ["a"], "the others load their actors again, too"
         assert (fence := ours(log).fence) > before
-        assert log.batch(host("b", found, process=f"q{number}")).code is AnswerCode.OK
+        assert log.batch(host("b", found, process=f"q{number}")).code is ResultCode.OK
         assert log.batch(host("late", stored, process=f"q{number}")).succeeded, "it read the floor before the failover"
         assert (ours(log).fence, list(log.namespace.members)) == (fence, ["a", "b", "late"])
         stored = ours(log) if is_set else stored
     assert "store db has failed over" in {each.reason for each in log.namespace.tombstones.values()}
-    assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is AnswerCode.CONFLICT
+    assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is ResultCode.CONFLICT
 
 
 def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
     """Tries each order of five steps. A store would serve two clusters that have the same generation."""
     for steps in product(("first takes", "second takes", "replicate", "fail over"), repeat=5):
-        logs = {"first takes": NativeLog(), "second takes": NativeLog()}
+        logs = {"first takes": LogDriver(), "second takes": LogDriver()}
         logs["second takes"].add(StartEpoch("r2", "n2"))
         stored = standby = NONE
         takers: dict[int, str] = {}
@@ -298,23 +300,23 @@ def test_seeded_bug_a_cluster_skips_no_generation_after_a_failover(monkeypatch: 
 
 
 @pytest.mark.parametrize(
-    ("former", "present", "refused"),
+    ("former", "present", "rejected"),
     [("db", "db", False), ("db", "", False), ("db", "file", True), ("db", "memory-2", True), ("memory-1", "db", False)],
 )
-def test_another_store_needs_the_word_of_an_operator(former: str, present: str, refused: bool) -> None:
-    log = NativeLog()
+def test_another_store_needs_the_word_of_an_operator(former: str, present: str, rejected: bool) -> None:
+    log = LogDriver()
     log.batch(host("a", NONE, former))
     log.batch(removed="a")
-    assert bool(changed_store_problem("shop", log.namespace, host("b", NONE, present))) == refused
+    assert bool(find_changed_store_problem("shop", log.namespace, host("b", NONE, present))) == rejected
     log.add(TakeStore("shop"))
-    assert changed_store_problem("shop", log.namespace, host("b", NONE, present)) is None
+    assert find_changed_store_problem("shop", log.namespace, host("b", NONE, present)) is None
 
 
 def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
-    log = NativeLog()
+    log = LogDriver()
     log.add(CreateNativeNamespace("restored", Policy.EXCLUSIVE, restored_store_id="db"))
     restored = log.state.native["restored"]
-    assert changed_store_problem("restored", restored, host("a", NONE, "file"))
+    assert find_changed_store_problem("restored", restored, host("a", NONE, "file"))
     assert evolve(restored, stores=(OwnedStore("file", NONE),)).store_id == "file"
     log.add(TakeStore("restored"))
     assert log.state.native["restored"].store_id == ""
@@ -326,7 +328,7 @@ def test_the_leader_names_both_stores_unless_it_is_for_development(may_change: b
     driver.join(1, host("a", NONE))
     driver.hello(2, host("a", NONE, "file", "p2"))
     if driver.checks:
-        driver.check_leadership()
+        driver.check_quorum()
     text = (
         "host a keeps state in store file, but namespace shop has its state in store db. Check the host's database "
         "address (by default a file in its directory). If the change is meant, stop all hosts with the former store, "
@@ -335,27 +337,27 @@ def test_the_leader_names_both_stores_unless_it_is_for_development(may_change: b
     assert driver.of(CloseStream) == ([] if may_change else [CloseStream(2, "FAILED_PRECONDITION", text)])
 
 
-REFUSAL = (
+REJECTION = (
     "host b keeps state in store file-2, but host a in store file-1: "
     "hosts of one namespace need the same store (by default a file in their directory). Give this one the store of the "
     "others, or a namespace of its own"
 )
 
 
-def keeps(name: str, store_id: str, process: str = "p1") -> NativeHostRecord:
+def keeps(name: str, store_id: str, process: str = "p1") -> HostRecord:
     """A host that knows no floors."""
     return host(name, None, store_id, process)
 
 
 def test_a_batch_with_another_store_than_the_first_committed_one_is_refused_whole() -> None:
-    log = NativeLog()
+    log = LogDriver()
     two_stores = CommitNativeBatch(1, "shop", (keeps("a", "file-1"), keeps("b", "file-2")))
-    log.refused(two_stores, AnswerCode.CONFLICT, REFUSAL)
-    assert log.batch(keeps("a", "file-1"), keeps("none", "")).code is AnswerCode.OK
-    log.refused(two_stores, AnswerCode.CONFLICT, REFUSAL)
-    log.refused(CommitNativeBatch(1, "shop", (host("b", OTHER, "file-2"),)), AnswerCode.CONFLICT, REFUSAL)
-    assert log.batch(keeps("c", "file-1")).code is AnswerCode.OK
-    assert NativeLog(Policy.EVENTUAL).add(two_stores).code is AnswerCode.OK, "this policy has no fences"
+    log.rejected(two_stores, ResultCode.CONFLICT, REJECTION)
+    assert log.batch(keeps("a", "file-1"), keeps("none", "")).code is ResultCode.OK
+    log.rejected(two_stores, ResultCode.CONFLICT, REJECTION)
+    log.rejected(CommitNativeBatch(1, "shop", (host("b", OTHER, "file-2"),)), ResultCode.CONFLICT, REJECTION)
+    assert log.batch(keeps("c", "file-1")).code is ResultCode.OK
+    assert LogDriver(Policy.EVENTUAL).add(two_stores).code is ResultCode.OK, "this policy has no fences"
 
 
 def test_hosts_of_two_stores_that_come_together_are_told_apart_by_the_log() -> None:
@@ -369,6 +371,6 @@ def test_hosts_of_two_stores_that_come_together_are_told_apart_by_the_log() -> N
             driver.commit()
             closed += driver.of(CloseStream)
             welcomed += driver.of(SendWelcome)
-    assert closed == [CloseStream(2, "FAILED_PRECONDITION", REFUSAL)]
+    assert closed == [CloseStream(2, "FAILED_PRECONDITION", REJECTION)]
     assert sorted(each.stream_id for each in welcomed) == [1, 3]
     assert sorted(driver.namespace.members) == ["a", "c"]

@@ -22,19 +22,19 @@ from callboard.core.hosts.tables import (
     TypeChanges,
     changed_types,
     diff,
-    former_owners,
+    find_former_owners,
+    find_runs,
     patch,
-    runs,
 )
-from callboard.core.state.slot_records import NativeNamespace, SlotTable
+from callboard.core.state.slot_records import HostNamespace, SlotTable
 from callboard.core.state.table_view import (
     HostEntry,
     TableError,
     TableView,
+    build_view,
     changed_slots,
     empty_view,
     make_view,
-    view_of,
 )
 from callboard.core.state.versions import Policy, Version
 
@@ -106,7 +106,7 @@ def test_a_host_finds_which_types_and_former_owners_a_delta_concerns() -> None:
     after = make_view(2, BITS, {}, {"S": same, "T": SlotTable((3, 3, *same.owners[2:]), (2, 2, *same.since[2:]))})
     delta = diff(before, after)
     assert patch(before, delta) == after
-    assert (former_owners(before, delta), changed_types(before, after)) == ({1, 2}, ("T",))
+    assert (find_former_owners(before, delta), changed_types(before, after)) == ({1, 2}, ("T",))
     with_host = evolve(after, hosts={9: HostEntry(9, "h", "h:1")})
     assert changed_types(after, with_host) == changed_types(None, after) == ("S", "T")
 
@@ -125,7 +125,7 @@ def test_equal_tables_stay_one_object() -> None:
 @example({0, 2, 3, 4})
 @given(st.sets(st.integers(0, 40)))
 def test_runs(slots: set[int]) -> None:
-    found = runs(sorted(slots))
+    found = find_runs(sorted(slots))
     assert [slot for first, count in found for slot in range(first, first + count)] == sorted(slots)
     assert all(a + n < b for (a, n), (b, _) in itertools.pairwise(found))
 
@@ -163,13 +163,13 @@ def test_a_delta_that_does_not_fit_is_refused_and_changes_nothing(wrong: dict[st
 # ---- the feed
 
 
-def namespace(version: int) -> NativeNamespace:
-    return NativeNamespace(Policy.EVENTUAL, Version(0, version), BITS, tables={"T": table(version, version)})
+def namespace(version: int) -> HostNamespace:
+    return HostNamespace(Policy.EVENTUAL, Version(0, version), BITS, tables={"T": table(version, version)})
 
 
 def fed(newest: int, *, steps_kept: int) -> tuple[TableFeed, dict[int, TableView]]:
     """A feed that has followed versions 1 to `newest`, and the tables of each."""
-    views = {version: view_of(namespace(version)) for version in range(1, newest + 1)}
+    views = {version: build_view(namespace(version)) for version in range(1, newest + 1)}
     feed = TableFeed(steps_kept, views[1])
     for version in range(2, newest + 1):
         feed.follow(namespace(version))
@@ -180,10 +180,10 @@ def test_the_way_to_the_newest_table_is_short_if_its_steps_are_kept() -> None:
     feed, views = fed(5, steps_kept=3)
     steps = [diff(views[version], views[version + 1]) for version in (2, 3, 4)]
     snapshot = diff(None, views[5])
-    assert feed.path(5) == []
-    assert feed.path(5, views[5].digest) == []
-    assert feed.path(4) == steps[2:]
-    assert feed.path(2) == feed.path(2, views[2].digest) == steps
-    assert feed.path(1) == [snapshot], "one step is missing"
-    assert feed.path(0) == feed.path(5, b"another digest") == [snapshot]
-    assert feed.path(6) == [snapshot], "a version of another life of the cluster"
+    assert feed.find_deltas(5) == []
+    assert feed.find_deltas(5, views[5].digest) == []
+    assert feed.find_deltas(4) == steps[2:]
+    assert feed.find_deltas(2) == feed.find_deltas(2, views[2].digest) == steps
+    assert feed.find_deltas(1) == [snapshot], "one step is missing"
+    assert feed.find_deltas(0) == feed.find_deltas(5, b"another digest") == [snapshot]
+    assert feed.find_deltas(6) == [snapshot], "a version of another life of the cluster"

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from callboard.core.durations import format_duration_ms, parse_duration_ms
 from callboard.core.state import snapshot
 from callboard.core.state.commands import CommitBatch, CommitNativeBatch, CreateNamespace
-from callboard.core.state.records import Answer, AnswerCode, ReplicatedState, Session
+from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode, Session
 from callboard.core.state.slot_assignment import empty_table
-from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings, NativeNamespace
+from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings, HostNamespace
 from callboard.core.state.snapshot import MAGIC, SnapshotError, decode_state, encode_state
 from callboard.core.state.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version, latest_generation
-from tests.core.log_driver import native, sidecar, two_namespaces
+from tests.core.log_driver import python_host, sidecar, two_namespaces
 
 EXAMPLES = {
     "0s": 0,
@@ -110,15 +110,15 @@ def test_a_snapshot_begins_with_magic_format_and_checksum() -> None:
 
 
 def test_equal_states_have_one_digest_whatever_the_order_in_memory() -> None:
-    answers = {number: Answer(AnswerCode.OK, number) for number in (1, 2)}
+    replies = {number: CommandResult(ResultCode.OK, number) for number in (1, 2)}
     log = two_namespaces()
     log.add(CreateNamespace("another"), CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b"))))
-    log.add(CommitNativeBatch(1, "shop", (native(name="a"), native(name="b"))))
-    state = evolve(log.state, sessions={7: Session(1, 1, answers)})
+    log.add(CommitNativeBatch(1, "shop", (python_host(name="a"), python_host(name="b"))))
+    state = evolve(log.state, sessions={7: Session(1, 1, replies)})
     dapr = state.namespaces["dapr"]
     turned = evolve(dapr, members=dict(reversed(dapr.members.items())))
     namespaces = dict(reversed({**state.namespaces, "dapr": turned}.items()))
-    sessions = {7: Session(1, 1, dict(reversed(answers.items())))}
+    sessions = {7: Session(1, 1, dict(reversed(replies.items())))}
     shop = state.native["shop"]
     turned_state = evolve(state, namespaces=namespaces, sessions=sessions)
     turned_state = evolve(turned_state, native={"shop": evolve(shop, members=dict(reversed(shop.members.items())))})
@@ -126,19 +126,19 @@ def test_equal_states_have_one_digest_whatever_the_order_in_memory() -> None:
 
 
 def test_a_snapshot_with_tables_of_another_size_holds_no_state() -> None:
-    namespace = NativeNamespace(Policy.EVENTUAL, Version(), 3, tables={"T": empty_table(8)})
-    stored = snapshot.stored(namespace)
-    assert snapshot.restored(stored) == namespace
+    namespace = HostNamespace(Policy.EVENTUAL, Version(), 3, tables={"T": empty_table(8)})
+    stored = snapshot.to_stored(namespace)
+    assert snapshot.from_stored(stored) == namespace
     for bits in (2, 4):
         with pytest.raises(ValueError, match=f"a table of 8 slots in a namespace of {1 << bits}"):
-            snapshot.restored(evolve(stored, slot_bits=bits))
+            snapshot.from_stored(evolve(stored, slot_bits=bits))
     (table,) = stored.tables
     for length in (-16, 0):
         forged = evolve(table, owners=[(8 - length, 0), (length, 0)])
         with pytest.raises(ValueError, match=f"a run of {length} slots"):
-            snapshot.restored(evolve(stored, tables=[forged]))
+            snapshot.from_stored(evolve(stored, tables=[forged]))
     with pytest.raises(ValueError, match="slot_bits 64 is above 16"):
-        snapshot.restored(evolve(stored, slot_bits=64))
+        snapshot.from_stored(evolve(stored, slot_bits=64))
 
 
 def test_what_is_no_snapshot() -> None:
@@ -167,32 +167,35 @@ def test_a_snapshot_of_nonsense_with_the_right_checksum(body: bytes) -> None:
 def test_settings_that_cannot_work_say_why() -> None:
     good = HandoffSettings(lease_ms=1001, drain_ms=500, margin_ms=300, tick_ms=100, failure_timeout_ms=1023)
     assert (good.wait_ms(), good.leave_ms) == (1023, 800)
-    assert good.problem() is None
+    assert good.find_problem() is None
     longest = evolve(good, lease_ms=LEASE_MS_MAX, failure_timeout_ms=2 * LEASE_MS_MAX)
-    assert longest.problem() is None
-    assert evolve(longest, lease_ms=LEASE_MS_MAX + 1).problem() == "lease 86400001 ms is above the longest, 86400000 ms"
+    assert longest.find_problem() is None
+    assert (
+        evolve(longest, lease_ms=LEASE_MS_MAX + 1).find_problem()
+        == "lease 86400001 ms is above the longest, 86400000 ms"
+    )
     assert "lease 1000 ms is not above drain 500 + margin 300 + 2 x tick 100 = 1000" in (
-        evolve(good, lease_ms=1000).problem() or ""
+        evolve(good, lease_ms=1000).find_problem() or ""
     )
     assert "failure timeout 1022 ms is below the lease wait of 1023" in (
-        evolve(good, failure_timeout_ms=1022).problem() or ""
+        evolve(good, failure_timeout_ms=1022).find_problem() or ""
     )
     eventual = HandoffSettings(tick_ms=100, failure_timeout_ms=201)
-    assert eventual.problem(Policy.EVENTUAL) is None
+    assert eventual.find_problem(Policy.EVENTUAL) is None
     assert "200 ms is not above two ticks of 100" in (
-        evolve(eventual, failure_timeout_ms=200).problem(Policy.EVENTUAL) or ""
+        evolve(eventual, failure_timeout_ms=200).find_problem(Policy.EVENTUAL) or ""
     )
     isolated = evolve(eventual, drain_ms=30, margin_ms=20, max_isolation_ms=251)
-    assert isolated.problem(Policy.EVENTUAL) is None
+    assert isolated.find_problem(Policy.EVENTUAL) is None
     assert "max isolation 250 ms is not above drain 30 + margin 20 + 2 x tick 100 = 250" in (
-        evolve(isolated, max_isolation_ms=250).problem(Policy.EVENTUAL) or ""
+        evolve(isolated, max_isolation_ms=250).find_problem(Policy.EVENTUAL) or ""
     )
-    assert "max isolation 1 ms" in (evolve(isolated, max_isolation_ms=1).problem(Policy.EVENTUAL) or "")
-    assert evolve(isolated, max_isolation_ms=0).problem(Policy.EVENTUAL) is None
-    assert evolve(good, max_isolation_ms=1).problem(Policy.EXCLUSIVE) is None
-    assert "lease 1000 ms" in (evolve(good, lease_ms=1000).problem(Policy.EXCLUSIVE) or "")
+    assert "max isolation 1 ms" in (evolve(isolated, max_isolation_ms=1).find_problem(Policy.EVENTUAL) or "")
+    assert evolve(isolated, max_isolation_ms=0).find_problem(Policy.EVENTUAL) is None
+    assert evolve(good, max_isolation_ms=1).find_problem(Policy.EXCLUSIVE) is None
+    assert "lease 1000 ms" in (evolve(good, lease_ms=1000).find_problem(Policy.EXCLUSIVE) or "")
 
 
 def test_a_snapshot_may_have_tables_of_the_largest_size() -> None:
-    largest = NativeNamespace(Policy.EVENTUAL, Version(), 16, tables={"T": empty_table(1 << 16)})
-    assert snapshot.restored(snapshot.stored(largest)) == largest
+    largest = HostNamespace(Policy.EVENTUAL, Version(), 16, tables={"T": empty_table(1 << 16)})
+    assert snapshot.from_stored(snapshot.to_stored(largest)) == largest

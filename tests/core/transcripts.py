@@ -20,10 +20,10 @@ class Player(Protocol):
         """Carry out one command."""
 
 
-def transcripts(folder: Path) -> list[Path]:
+def transcripts(directory: Path) -> list[Path]:
     """All transcripts of a folder."""
-    found = sorted(folder.glob("*.txt"))
-    assert found, f"{folder} has no transcripts"
+    found = sorted(directory.glob("*.txt"))
+    assert found, f"{directory} has no transcripts"
     return found
 
 

@@ -18,10 +18,10 @@ import pytest
 import yaml
 
 from callboard.core.state.snapshot import decode_state
-from harness.cluster.certificates import Authority
+from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import REPOSITORY, PortLease, Process, kill_all, wait_until
-from harness.cluster.programs import program
+from harness.cluster.programs import find_program
 
 DEPLOY = REPOSITORY / "impl" / "deploy"
 KUBERNETES = DEPLOY / "kubernetes"
@@ -29,7 +29,7 @@ RULES = DEPLOY / "prometheus-rules.yml"
 
 
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
-    analyze = program("systemd-analyze", "sudo apt-get install systemd")
+    analyze = find_program("systemd-analyze", "sudo apt-get install systemd")
     for unit in (DEPLOY / "systemd").glob("*.service"):
         text = re.sub(r"(?<=ExecStart=)\S+", sys.executable, unit.read_text())
         (tmp_path / unit.name.replace("@", "@shop")).write_text(text)
@@ -73,24 +73,29 @@ def placed(text: str, places: Mapping[str, str]) -> str:
 
 
 def container(
-    name: str, command: Sequence[str], variables: Mapping[str, str], places: Mapping[str, str], folder: Path
+    name: str, command: Sequence[str], variables: Mapping[str, str], places: Mapping[str, str], directory: Path
 ) -> Process:
     """A process with the command and variables of a container, at other places."""
     environment = {key: placed(value, places) for key, value in variables.items()}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.defpath}"
     return Process(
-        name, ["/usr/bin/env", *(placed(each, places) for each in command)], folder / f"{name}.txt", environment
+        name, ["/usr/bin/env", *(placed(each, places) for each in command)], directory / f"{name}.txt", environment
     )
 
 
-def pod(spec: Any, name: str, authority: Authority, folder: Path) -> dict[str, str]:
+def pod(spec: Any, name: str, ca: CertificateAuthority, directory: Path) -> dict[str, str]:
     """Make the volumes of a pod, with the certificate that cert-manager would give it. Returns their places."""
     (asked,) = (each["csi"]["volumeAttributes"] for each in spec["volumes"] if "csi" in each)
     names = asked["csi.cert-manager.io/dns-names"].replace("${POD_NAME}", name).split(",")
-    files = authority.write(folder / name, *names)
+    files = ca.write(directory / name, *names)
     for path, new in ((files.ca, "ca.crt"), (files.certificate, "tls.crt"), (files.key, "tls.key")):
         path.rename(path.with_name(new))
-    return {"/tls/": f"{folder / name}/", "/data/": f"{folder / name}/", "/backups/": f"{folder}/", "$(POD_NAME)": name}
+    return {
+        "/tls/": f"{directory / name}/",
+        "/data/": f"{directory / name}/",
+        "/backups/": f"{directory}/",
+        "$(POD_NAME)": name,
+    }
 
 
 async def probed(port: int, path: str, tls: ssl.SSLContext | None, name: str | None = None) -> int:
@@ -98,16 +103,13 @@ async def probed(port: int, path: str, tls: ssl.SSLContext | None, name: str | N
     scheme = "http" if tls is None else "https"
     try:
         url = f"{scheme}://127.0.0.1:{port}{path}"
-        async with (
-            aiohttp.ClientSession() as session,
-            session.get(url, ssl=tls or True, server_hostname=name) as answer,
-        ):
-            return answer.status
+        async with aiohttp.ClientSession() as session, session.get(url, ssl=tls or True, server_hostname=name) as reply:
+            return reply.status
     except aiohttp.ClientError:
         return 0
 
 
-async def answers(port: int, path: str, tls: ssl.SSLContext | None) -> None:
+async def replies(port: int, path: str, tls: ssl.SSLContext | None) -> None:
     async def succeeds() -> bool:
         return await probed(port, path, tls) == 200
 
@@ -126,7 +128,7 @@ def started() -> Iterator[tuple[list[int], list[Process]]]:
 async def start_replicas(
     containers: Mapping[str, tuple[Sequence[str], Mapping[str, str], Mapping[str, str]]],
     started: tuple[list[int], list[Process]],
-    folder: Path,
+    directory: Path,
     tls: ssl.SSLContext | None = None,
 ) -> None:
     """Check that replicas are healthy alone and ready together. `containers`: arguments, variables and places, by the
@@ -135,16 +137,16 @@ async def start_replicas(
     dialled = {f"{name}:8201": f"127.0.0.1:{ports[at]}" for at, name in enumerate(containers)}
     for at, (name, (arguments, variables, places)) in enumerate(containers.items()):
         here = {"0.0.0.0:8201": dialled[f"{name}:8201"], "0.0.0.0": "127.0.0.1", **dialled, **places}
-        flags = [f"--data-dir={folder}/data{at}", f"--advertise-address=127.0.0.1:{ports[3 + at]}"]
+        flags = [f"--data-dir={directory}/data{at}", f"--advertise-address=127.0.0.1:{ports[3 + at]}"]
         flags += ["--listen-address=127.0.0.1", f"--port={ports[3 + at]}"]
         flags += [f"--healthz-port={ports[6 + at]}", f"--metrics-port={ports[9 + at]}"]
-        processes.append(container(name, ["callboard", *arguments, *flags], variables, here, folder))
+        processes.append(container(name, ["callboard", *arguments, *flags], variables, here, directory))
         processes[-1].start()
-        await answers(ports[6 + at], "/healthz", tls)
+        await replies(ports[6 + at], "/healthz", tls)
         if at == 0:
             assert await probed(ports[6], "/readyz", tls) == 503
     for port in ports[6:9]:
-        await answers(port, "/readyz", tls)
+        await replies(port, "/readyz", tls)
 
 
 @pytest.mark.process
@@ -159,12 +161,12 @@ async def test_the_replicas_of_compose_become_ready(started: tuple[list[int], li
 async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up(
     started: tuple[list[int], list[Process]], tmp_path: Path, database_server: PostgresServer
 ) -> None:
-    found, authority, (ports, processes) = manifests(), Authority(), started
+    found, ca, (ports, processes) = manifests(), CertificateAuthority(), started
     kubelet = ssl.create_default_context()
     kubelet.check_hostname, kubelet.verify_mode = False, ssl.CERT_NONE
     spec = found["StatefulSet", "callboard-a"]["spec"]["template"]["spec"]
     replicas: dict[str, Any] = {
-        f"{name}.callboard-a": (spec["containers"][0]["args"], {}, pod(spec, name, authority, tmp_path))
+        f"{name}.callboard-a": (spec["containers"][0]["args"], {}, pod(spec, name, ca, tmp_path))
         for name in ("callboard-a-0", "callboard-a-1", "callboard-a-2")
     }
     (generated,) = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["configMapGenerator"]
@@ -172,18 +174,18 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     addresses = {f"{name}:50005": f"127.0.0.1:{ports[3 + at]}" for at, name in enumerate(replicas)}
 
     spec, program = found["Deployment", "shop"]["spec"]["template"]["spec"], tmp_path / "host.py"
-    places = pod(spec, "shop-x7", authority, tmp_path) | addresses | {"/app/host.py": str(program)}
+    places = pod(spec, "shop-x7", ca, tmp_path) | addresses | {"/app/host.py": str(program)}
     places |= {":7301": f":{ports[12]}", ":9464": f":{ports[13]}"}
     program.write_text(placed((KUBERNETES / "host.py").read_text(), places))
     own = {"POD_NAME": "shop-x7", "POD_IP": "127.0.0.1", "DATABASE_URL": database_server.new_database()}
     processes.append(container("host", spec["containers"][0]["command"], variables | own, places, tmp_path))
     processes[-1].start()
-    await answers(ports[13], "/healthz", kubelet)
+    await replies(ports[13], "/healthz", kubelet)
     assert await probed(ports[13], "/readyz", kubelet) == 503, "the host has not joined"
     await start_replicas(replicas, started, tmp_path, kubelet)
-    await answers(ports[13], "/readyz", kubelet)
+    await replies(ports[13], "/readyz", kubelet)
 
-    files = authority.write(tmp_path / "prometheus", *found["Certificate", "callboard-prometheus"]["spec"]["dnsNames"])
+    files = ca.write(tmp_path / "prometheus", *found["Certificate", "callboard-prometheus"]["spec"]["dnsNames"])
     prometheus = ssl.create_default_context(cafile=files.ca)
     prometheus.load_cert_chain(files.certificate, files.key)
     for port, (endpoint,) in (
@@ -199,7 +201,7 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     )
     old.touch()
     os.utime(old, (0, 0))
-    places = pod(spec, "backup", authority, tmp_path) | addresses
+    places = pod(spec, "backup", ca, tmp_path) | addresses
     processes.append(job := container("job", spec["containers"][0]["command"], variables, places, tmp_path))
     job.start()
     assert await job.wait_exit() == 0, job.log_tail()

@@ -28,7 +28,7 @@ import callboard.testing
 from callboard.cli.main import main as command_line
 from callboard.host import Host
 from harness.cluster.processes import REPOSITORY, Cluster
-from harness.tools.docs import NAME, blocks, make, navigation
+from harness.tools.docs import NAME, build_navigation, extract_blocks, make
 from harness.tools.public_api import LIST, public_names
 from tests.support.browser import PHONE, hard_to_read, page_of
 
@@ -55,13 +55,13 @@ def server() -> Iterator[str]:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page)], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [page for page in PAGES if extract_blocks(page)], ids=lambda page: page.stem)
 def test_the_python_of_a_page_runs(
     page: Path, server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    async def ctrl_c_at_once(_host: Host) -> None: ...
+    async def ctrl_c_immediately(_host: Host) -> None: ...
 
-    monkeypatch.setattr(Host, "serve_until_signal", ctrl_c_at_once)
+    monkeypatch.setattr(Host, "serve_until_signal", ctrl_c_immediately)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CALLBOARD_ADDRESS", server)
     CliRunner().invoke(command_line, ["namespace", "take-store", "default"])  # each page has a store of its own
@@ -72,7 +72,7 @@ def test_the_python_of_a_page_runs(
     program = ModuleType(f"page_{page.stem.replace('-', '_')}")
     del program.__spec__  # else Python 3.15 warns of its missing loader in each traceback
     monkeypatch.setitem(sys.modules, program.__name__, program)
-    for text in blocks(page):
+    for text in extract_blocks(page):
         code = re.sub(r"127\.0\.0\.1:73\d\d", "127.0.0.1:0", text.replace("127.0.0.1:50005", server))
         named = NAME.match(text)
         if named is not None:
@@ -125,7 +125,7 @@ def test_every_page_is_in_the_navigation_once(tmp_path: Path) -> None:
     (tmp_path / "index.md").write_text("# G\n\n## One\n\n- [B](b.md): text\n")
     (tmp_path / "a.md").write_text("# New page\n")
     (tmp_path / "b.md").write_text("# B\n")
-    assert navigation(tmp_path) == [
+    assert build_navigation(tmp_path) == [
         {"callboard": "index.md"},
         {"One": [{"B": "b.md"}]},
         {"More": [{"New page": "a.md"}]},

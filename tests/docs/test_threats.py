@@ -21,14 +21,15 @@ from google.protobuf.message import Message
 
 from callboard.consensus.interface import LinkFailure
 from callboard.core.hosts.messages import Hello
-from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host import CallError, CallSettings, Host, HostSettings, HostTls, MemoryStore, Router
-from callboard.host.runtime.driver import say_farewell
+from callboard.host.runtime.driver import deregister
 from callboard.protos import convert
 from callboard.protos.generated import actors_pb2, admin_pb2, console_pb2, host_pb2, relays_pb2
 from callboard.server.replica import Replica
 from callboard.transport import Code, ServerCall, ServerLimits, Service, Status, StatusError
+from callboard.transport.grpc_transport import GrpcChannel, GrpcTransport
 from callboard.transport.identity import (
     ANY_REPLICA,
     ClientIdentity,
@@ -39,12 +40,11 @@ from callboard.transport.identity import (
     ServingIdentity,
     SidecarIdentity,
 )
-from callboard.transport.over_grpc import GrpcChannel, GrpcWire
-from callboard.transport.tls import Certificates, ClientTlsFiles, RenewedCertificates
-from harness.cluster.certificates import Authority, Name, replica
-from harness.cluster.processes import REPOSITORY, dialled
-from harness.seeded_bugs import BUGS, put_in
-from harness.tools.documents import markdown_table
+from callboard.transport.tls import CertificateReloader, Certificates, ClientTlsFiles
+from harness.cluster.certificates import CertificateAuthority, Name, replica_identity
+from harness.cluster.processes import REPOSITORY, open_channel
+from harness.seeded_bugs import BUGS, inject_bug
+from harness.tools.documents import format_markdown_table
 from tests.consensus.test_links import Group
 from tests.server.support import group, host_of, memory_settings, report_of, serving, until
 from tests.support.cart import Cart
@@ -54,8 +54,8 @@ BEGIN, END = "<!-- certificates: begin, found by tests/docs/test_threats.py -->"
 SHOP, HERE = "shop", "127.0.0.1"
 A, WEB = HostIdentity(SHOP, "a"), ClientIdentity(SHOP, "web")
 KINDS: dict[str, Identity] = {
-    "that replica": replica("r1"),
-    "another replica": replica("r9"),
+    "that replica": replica_identity("r1"),
+    "another replica": replica_identity("r9"),
     "that host": A,
     "another host of the namespace": HostIdentity(SHOP, "b"),
     "a host of another namespace": HostIdentity("other", "a"),
@@ -82,43 +82,43 @@ class Intruder:
     files: ClientTlsFiles
 
     @cached_property
-    def certificates(self) -> RenewedCertificates:
-        return RenewedCertificates(self.files)
+    def certificates(self) -> CertificateReloader:
+        return CertificateReloader(self.files)
 
 
 @define
 class Certifier:
     """Makes the certificates of intruders."""
 
-    folder: Path
-    authority: Authority = field(factory=Authority)
+    directory: Path
+    ca: CertificateAuthority = field(factory=CertificateAuthority)
     host: Host | None = None
     """The host a, once it runs."""
     numbers: Iterator[int] = field(factory=itertools.count)
 
-    def write(self, *names: Name, authority: Authority | None = None) -> HostTls:
+    def write(self, *names: Name, ca: CertificateAuthority | None = None) -> HostTls:
         """Files of a new certificate, and the authority that everybody trusts. All have the address of one computer."""
-        files = (authority or self.authority).write(self.folder / f"tls-{next(self.numbers)}", *names, HERE)
-        files.ca.write_bytes(self.authority.certificate_pem)
+        files = (ca or self.ca).write(self.directory / f"tls-{next(self.numbers)}", *names, HERE)
+        files.ca.write_bytes(self.ca.certificate_pem)
         return files
 
-    def issuing(self, right: Identity) -> HostTls:
+    def issuing(self, valid: Identity) -> HostTls:
         """A certificate that says CA:TRUE."""
-        files, issuing = self.write(right), Authority(right, HERE, issuer=self.authority)
+        files, issuing = self.write(valid), CertificateAuthority(valid, HERE, issuer=self.ca)
         files.certificate.write_bytes(issuing.own_pem)
         files.key.write_bytes(issuing.key_pem)
         return files
 
-    def intruders(self, right: Identity) -> Iterator[Intruder]:
-        """One of each kind. `right`: whose place they want to take; some have a certificate for that, but a bad one."""
-        own = next(kind for kind, each in KINDS.items() if type(each) is type(right))
-        certificates = {kind: self.write(right if kind == own else each) for kind, each in KINDS.items()}
-        other = OperatorIdentity("eve") if isinstance(right, HostIdentity) else HostIdentity(SHOP, "b")
-        certificates["somebody with a second identity"] = self.write(right, other)
-        host = Authority(HostIdentity(SHOP, "b"), issuer=self.authority, signs=False)
-        certificates["somebody whom a host has certified"] = self.write(right, authority=host)
-        certificates["somebody who may certify others"] = self.issuing(right)
-        certificates["somebody of another authority"] = self.write(right, authority=Authority())
+    def intruders(self, valid: Identity) -> Iterator[Intruder]:
+        """One of each kind. `valid`: whose place they want to take; some have a certificate for that, but a bad one."""
+        own = next(kind for kind, each in KINDS.items() if type(each) is type(valid))
+        certificates = {kind: self.write(valid if kind == own else each) for kind, each in KINDS.items()}
+        other = OperatorIdentity("eve") if isinstance(valid, HostIdentity) else HostIdentity(SHOP, "b")
+        certificates["somebody with a second identity"] = self.write(valid, other)
+        host = CertificateAuthority(HostIdentity(SHOP, "b"), issuer=self.ca, signs=False)
+        certificates["somebody whom a host has certified"] = self.write(valid, ca=host)
+        certificates["somebody who may certify others"] = self.issuing(valid)
+        certificates["somebody of another authority"] = self.write(valid, ca=CertificateAuthority())
         for name, files in certificates.items():
             yield Intruder(name, ClientTlsFiles(files.ca, files.certificate, files.key))
         yield Intruder(NOBODY, ClientTlsFiles(files.ca))
@@ -159,7 +159,9 @@ def calling(address: str, method: str, message: Message, expects: ServingIdentit
     """A call of a gRPC service."""
 
     async def enter(intruder: Intruder) -> bool:
-        channel = GrpcWire().dial(address, message_bytes=1 << 20, certificates=intruder.certificates, expects=expects)
+        channel = GrpcTransport().dial(
+            address, message_bytes=1 << 20, certificates=intruder.certificates, expects=expects
+        )
         call = channel.stream(method)
         try:
             await call.write(message.SerializeToString())
@@ -185,12 +187,12 @@ def asking(port: int, path: str, *, change: bool = False) -> Door:
             try:
                 if change:
                     fields = {"namespace": SHOP, "host": "nobody"}
-                    answer = await http.post(url + path, json=fields, headers={"Origin": url})
+                    reply = await http.post(url + path, json=fields, headers={"Origin": url})
                 else:
-                    answer = await http.get(url + path)
+                    reply = await http.get(url + path)
             except ClientError:
                 return False
-            return answer.status != 403
+            return reply.status != 403
 
     return enter
 
@@ -215,7 +217,7 @@ def linking(links: Group) -> Door:
 class Impostors:
     """Servers with the certificates of intruders, and what clients say of them."""
 
-    refusals: list[str] = field(factory=list)
+    rejections: list[str] = field(factory=list)
     """Addresses at which clients of this process found somebody else."""
 
     def door(self, visit: Callable[[str], Awaitable[object]]) -> Door:
@@ -242,12 +244,14 @@ class Impostors:
                 Service("callboard.actors.v1.Actors", streams={"Exchange": listen}, callers=EVERYBODY),
             ]
             limits = ServerLimits(message_bytes=1 << 20)
-            server = GrpcWire().bind("127.0.0.1", 0, services, limits, flag="port", certificates=intruder.certificates)
+            server = GrpcTransport().bind(
+                "127.0.0.1", 0, services, limits, flag="port", certificates=intruder.certificates
+            )
             await server.start()
             visiting = asyncio.ensure_future(visit(f"127.0.0.1:{server.port}"))
             try:
                 address = f":{server.port}"
-                await until(lambda: heard.is_set() or any(address in each for each in self.refusals), intruder.kind)
+                await until(lambda: heard.is_set() or any(address in each for each in self.rejections), intruder.kind)
             finally:
                 visiting.cancel()
                 await asyncio.gather(visiting, return_exceptions=True)
@@ -269,7 +273,7 @@ def impostors(monkeypatch: pytest.MonkeyPatch) -> Impostors:
             return await dial(channel, certificates)
         except StatusError as error:
             if "its certificate" in error.status.text:  # a busy computer may let a connection run out of time
-                found.refusals.append(channel._address)
+                found.rejections.append(channel._address)
             raise
 
     monkeypatch.setattr(GrpcChannel, "_dial_securely", noted)
@@ -287,7 +291,7 @@ def dialled_by_replicas(certifier: Certifier) -> Door:
             await links.start("a", lambda options: evolve(options, tls=intruder.certificates))
             b = await links.start("b")
             await until(
-                lambda: bool(b.events.up) or "certificate" in b.links.troubles.get("a", LinkFailure()).text,
+                lambda: bool(b.events.up) or "certificate" in b.links.problems.get("a", LinkFailure()).text,
                 "b has dialled",
             )
             return bool(b.events.up)
@@ -298,10 +302,10 @@ def dialled_by_replicas(certifier: Certifier) -> Door:
 
 
 def links_of(certifier: Certifier) -> Group:
-    folder = certifier.folder / f"links-{next(certifier.numbers)}"
-    folder.mkdir()
-    links = Group(folder, tls=True)
-    links.authority = certifier.authority
+    directory = certifier.directory / f"links-{next(certifier.numbers)}"
+    directory.mkdir()
+    links = Group(directory, tls=True)
+    links.ca = certifier.ca
     return links
 
 
@@ -309,7 +313,7 @@ def relaying(host: HostTls) -> Visit:
     """Makes a replica relay a host to the leader."""
 
     async def visit(follower: Replica) -> None:
-        async with dialled(f"127.0.0.1:{follower.grpc_port}", RenewedCertificates(host)) as channel:
+        async with open_channel(f"127.0.0.1:{follower.grpc_port}", CertificateReloader(host)) as channel:
             call = channel.stream("/callboard.host.v1.Placement/Session")
             await call.write(hello().SerializeToString())
             await call.read()
@@ -321,7 +325,7 @@ def asking_the_leader(operator: HostTls) -> Visit:
     """Makes a replica ask the leader for a browser."""
 
     async def visit(follower: Replica) -> None:
-        url, tls = f"https://127.0.0.1:{follower.healthz_port}", RenewedCertificates(operator).current().client
+        url, tls = f"https://127.0.0.1:{follower.healthz_port}", CertificateReloader(operator).current().client
         async with ClientSession(connector=TCPConnector(ssl=tls)) as http:
             await http.post(f"{url}/console/state", json={}, headers={"Origin": url})
 
@@ -349,7 +353,9 @@ def visiting_the_leader(replicas: list[Replica], visit: Visit) -> Callable[[str]
 
 async def at_ports(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator[Wish]:
     """What strangers may want of a replica that leads, and of a host."""
-    settings = evolve(memory_settings(), tls=certifier.write(replica("r1")), metrics_enabled=True, metrics_port=0)
+    settings = evolve(
+        memory_settings(), tls=certifier.write(replica_identity("r1")), metrics_enabled=True, metrics_port=0
+    )
     leader = await stack.enter_async_context(serving(settings))
     address, ada = f"127.0.0.1:{leader.grpc_port}", OperatorIdentity("ada")
     yield "ask whether a replica is ready", ada, asking(leader.healthz_port, "/readyz")
@@ -366,9 +372,17 @@ async def at_ports(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator
     yield CHANGE, ada, asking(leader.healthz_port, "/console/RemoveHost", change=True)
     sidecar = SidecarIdentity("public", "default", "shop")
     yield "join as that sidecar of Dapr", sidecar, calling(address, SIDECARS, report_of("10.0.0.1:50002", "Cart"))
-    yield AS_REPLICA, replica("r2"), calling(address, "/callboard.relays.v1.Relays/Relay", relays_pb2.Parts())
-    yield AS_REPLICA, replica("r2"), calling(address, "/callboard.relays.v1.Upgrade/Report", relays_pb2.KnownLevel())
-    yield AS_REPLICA, replica("r2"), calling(address, "/callboard.console.v1.Console/Ask", console_pb2.Question())
+    yield AS_REPLICA, replica_identity("r2"), calling(address, "/callboard.relays.v1.Relays/Relay", relays_pb2.Parts())
+    yield (
+        AS_REPLICA,
+        replica_identity("r2"),
+        calling(address, "/callboard.relays.v1.Upgrade/Report", relays_pb2.KnownLevel()),
+    )
+    yield (
+        AS_REPLICA,
+        replica_identity("r2"),
+        calling(address, "/callboard.console.v1.Console/Ask", console_pb2.Question()),
+    )
     usual = HostSettings(metrics="127.0.0.1:0", stop_grace_ms=0, linger_ms=0)
     tls = certifier.write(A)
     host = host_of(leader, "a", Cart, store=MemoryStore(), namespace=SHOP, tls=tls, settings=usual)
@@ -404,14 +418,14 @@ async def at_clients(stack: AsyncExitStack, certifier: Certifier, impostors: Imp
             await router.ready(timeout_ms=600_000)
 
     async def join(address: str) -> None:
-        record = convert.hello_record(hello().hello)
-        await say_farewell(record, cluster=(address,), certificates=RenewedCertificates(host), timeout_ms=600_000)
+        record = convert.decode_hello(hello().hello)
+        await deregister(record, cluster=(address,), certificates=CertificateReloader(host), timeout_ms=600_000)
 
     yield BE_HOST, A, impostors.door(call)
-    yield BE_REPLICA, replica("r1"), impostors.door(watch)
-    yield BE_REPLICA, replica("r1"), impostors.door(join)
-    replicas = await stack.enter_async_context(group(certifier.folder / "replicas", certifier.authority))
-    every = replica(*(each.settings.replica_id for each in replicas))
+    yield BE_REPLICA, replica_identity("r1"), impostors.door(watch)
+    yield BE_REPLICA, replica_identity("r1"), impostors.door(join)
+    replicas = await stack.enter_async_context(group(certifier.directory / "replicas", certifier.ca))
+    every = replica_identity(*(each.settings.replica_id for each in replicas))
     for visit in (relaying(host), asking_the_leader(certifier.write(OperatorIdentity("ada")))):
         yield LEAD, every, impostors.door(visiting_the_leader(replicas, visit))
 
@@ -421,32 +435,35 @@ async def at_links(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator
     links = links_of(certifier)
     stack.push_async_callback(links.close)
     await links.start("a")
-    yield CONSENSUS, replica("b"), linking(links)
-    yield CONSENSUS, replica("a"), dialled_by_replicas(certifier)
+    yield CONSENSUS, replica_identity("b"), linking(links)
+    yield CONSENSUS, replica_identity("a"), dialled_by_replicas(certifier)
 
 
 def hello(namespace: str = SHOP) -> host_pb2.HostMessage:
     """The first message of the host a."""
-    record = NativeHostRecord("a", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
-    return host_pb2.HostMessage(hello=convert.hello_message(Hello(namespace, Policy.EXCLUSIVE, record)))
+    record = HostRecord("a", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
+    return host_pb2.HostMessage(hello=convert.encode_hello(Hello(namespace, Policy.EXCLUSIVE, record)))
 
 
 async def test_the_page_says_who_gets_in_where(tmp_path: Path, impostors: Impostors) -> None:
     """Each port of one kind admits the same."""
     certifier, found, page = Certifier(tmp_path), dict[str, str](), PAGE.read_text(encoding="utf-8")
-    intruders_for = cache(lambda right: list(certifier.intruders(right)))  # to read a certificate takes milliseconds
+    intruders_for = cache(lambda valid: list(certifier.intruders(valid)))  # to read a certificate takes milliseconds
     async with AsyncExitStack() as stack:
         for part in (at_ports(stack, certifier), at_clients(stack, certifier, impostors), at_links(stack, certifier)):
-            async for wish, right, enter in part:
-                intruders = intruders_for(right)
+            async for wish, valid, enter in part:
+                intruders = intruders_for(valid)
                 entered = await asyncio.gather(*map(enter, intruders))
                 admitted = summary({each.kind for each, did in zip(intruders, entered, strict=True) if did})
                 assert found.setdefault(wish, admitted) == admitted, wish
                 assert f"| {wish} | {admitted} |" in page, "the page says something else"
-    table = markdown_table(("to", "one needs the certificate of"), found.items())
+    table = format_markdown_table(("to", "one needs the certificate of"), found.items())
     assert f"{BEGIN}\n\n{table}\n\n{END}" in page, f"the page has to say:\n\n{table}"
 
 
 async def test_services_admit_everybody_is_found(tmp_path: Path, impostors: Impostors) -> None:
-    with put_in(BUGS["services_admit_everybody"]), pytest.raises(AssertionError, match="the page says something else"):
+    with (
+        inject_bug(BUGS["services_admit_everybody"]),
+        pytest.raises(AssertionError, match="the page says something else"),
+    ):
         await test_the_page_says_who_gets_in_where(tmp_path, impostors)

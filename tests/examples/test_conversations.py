@@ -20,7 +20,7 @@ from callboard.testing import ActorTestCluster
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, Cluster, PortLease, wait_until
 from tests.examples.loading import example
 
-PATIENT = ("--lease=3m", "--drain=1m", "--margin=10s", "--failure-timeout=10m")
+LONG_TIMEOUTS = ("--lease=3m", "--drain=1m", "--margin=10s", "--failure-timeout=10m")
 """No host is removed, and no turn cancelled, because the computer is slow."""
 ANSWER = "You want to know: why? "
 
@@ -36,13 +36,13 @@ class Service:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def service(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Service]:
     lease, processes = PortLease(2), list[subprocess.Popen[bytes]]()
-    async with Cluster(1, flags=PATIENT) as cluster, aiohttp.ClientSession() as browser:
+    async with Cluster(1, flags=LONG_TIMEOUTS) as cluster, aiohttp.ClientSession() as browser:
         service = Service([f"http://127.0.0.1:{port}/conversations" for port in lease.ports], browser)
         given = {"CALLBOARD_ADDRESS": cluster.addresses[0], "WORD_SECONDS": "0.02"}
         environment = {**os.environ, **given, "PYTHONPATH": str(REPOSITORY / "impl")}
-        state, folder = tmp_path_factory.mktemp("state"), str(REPOSITORY / "impl" / "examples" / "conversations")
+        state, directory = tmp_path_factory.mktemp("state"), str(REPOSITORY / "impl" / "examples" / "conversations")
         for port in lease.ports:
-            command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", folder, f"--port={port}")
+            command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", directory, f"--port={port}")
             processes.append(subprocess.Popen(command, cwd=state, env=environment))  # noqa: ASYNC220
 
         async def answers() -> bool:
@@ -143,9 +143,9 @@ async def test_answers_of_minutes_go_on_through_two_deploys(monkeypatch: pytest.
 
 @pytest.mark.process
 def test_a_web_server_ends_by_a_signal_also_while_its_host_waits_for_a_replica(tmp_path: Path) -> None:
-    folder = str(REPOSITORY / "impl" / "examples" / "conversations")
+    directory = str(REPOSITORY / "impl" / "examples" / "conversations")
     environment = {**os.environ, "CALLBOARD_ADDRESS": "127.0.0.1:1", "PYTHONPATH": str(REPOSITORY / "impl")}
-    command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", folder, "--port=0")
+    command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", directory, "--port=0")
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         assert any("no replica takes this host" in line for line in process.stderr)

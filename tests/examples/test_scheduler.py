@@ -82,7 +82,7 @@ async def test_a_job_goes_on(
 async def test_its_commands_work(tmp_path: Path) -> None:
     ports = PortLease(1)
     async with serving(memory_settings()) as replica:
-        surroundings = {
+        environment = {
             "CALLBOARD_ADDRESS": f"127.0.0.1:{replica.grpc_port}",
             "PYTHONPATH": str(REPOSITORY / "impl"),
             "PYTHONUNBUFFERED": "1",
@@ -91,7 +91,7 @@ async def test_its_commands_work(tmp_path: Path) -> None:
         async def start(*arguments: str) -> asyncio.subprocess.Process:
             command = wrap_command(sys.executable, str(PROGRAM), *arguments)
             pipe = asyncio.subprocess.PIPE
-            return await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=surroundings, stdout=pipe)
+            return await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=environment, stdout=pipe)
 
         async def run(*arguments: str) -> str:
             output, _ = await (await start(*arguments)).communicate()

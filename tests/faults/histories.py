@@ -69,26 +69,26 @@ def _fits(order: Sequence[Operation], model: Model) -> bool:
     return True
 
 
-def drawn_register_history(seed: int, *, count: int, stale_reads: bool = False) -> list[Operation]:
+def generate_register_history(seed: int, *, count: int, stale_reads: bool = False) -> list[Operation]:
     """Draw what five clients of a register see that takes each operation at one instant of its interval. `stale_reads`:
     a seeded bug that answers some reads from the value before the newest."""
-    drawn, free_at, plans = random.Random(seed), dict.fromkeys(range(5), 0), []
+    generated, free_at, plans = random.Random(seed), dict.fromkeys(range(5), 0), []
     for number in range(count):
-        process = drawn.choice(sorted(free_at))
-        called = free_at[process] + drawn.randint(0, 5)
-        instant = called + drawn.randint(0, 8)
-        returned = instant + drawn.randint(0, 8)
+        process = generated.choice(sorted(free_at))
+        called = free_at[process] + generated.randint(0, 5)
+        instant = called + generated.randint(0, 8)
+        returned = instant + generated.randint(0, 8)
         free_at[process] = returned + 1
-        answered = returned if drawn.random() < 0.9 else None
-        plans.append((instant, number, process, called, answered, drawn.random() < 0.4))
+        answered = returned if generated.random() < 0.9 else None
+        plans.append((instant, number, process, called, answered, generated.random() < 0.4))
     found: list[Operation] = []
     values: list[int | None] = [None, None]
     for _, number, process, called, answered, reads in sorted(plans):
         if reads:
-            result = values[-2] if stale_reads and drawn.random() < 0.3 else values[-1]
+            result = values[-2] if stale_reads and generated.random() < 0.3 else values[-1]
             found.append(operation("read", called, answered, result=result if answered else None, process=process))
             continue
-        if answered is not None or drawn.random() < 0.5:
+        if answered is not None or generated.random() < 0.5:
             values.append(number)
         found.append(operation("write", called, answered, number, process=process))
     return sorted(found, key=lambda entry: entry.called_ns)

@@ -10,12 +10,12 @@ from attrs import evolve
 
 from harness.checkers.activations import check_exactly_one, check_one_turn, check_single_activation, check_turn_based
 from harness.checkers.effects import check_acknowledged_once, check_fences, check_saves
+from harness.checkers.grants import check_grants, check_leases
 from harness.checkers.history import Fault, History, Note, Outcome
 from harness.checkers.processes import check_logs, check_processes, check_recovery, check_replicas
-from harness.checkers.rights import check_gate, check_grants
 from harness.checkers.tables import check_tables
 from harness.checkers.verdict import CheckResult, Verdict
-from harness.faults.verdicts import judge
+from harness.faults.verdicts import run_checkers
 from tests.faults.histories import MS, history, note, operation, turn
 
 S = 1000
@@ -30,7 +30,7 @@ def granted(host: str, fence: int, first: int = 0, at_ms: int = 0, without: tupl
 
 
 def admits(fence: int, asked_ms: int) -> Note:
-    return note("admits", 99, host="x", incarnation=1, asked_ns=asked_ms * MS, rights=[[0, fence]])
+    return note("admits", 99, host="x", incarnation=1, asked_ns=asked_ms * MS, grants=[[0, fence]])
 
 
 def passed(fence: int, asked_ms: int) -> Note:
@@ -85,7 +85,7 @@ RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_grants, (granted("x", 1), turn("x", 1, 2), granted("y", 2, first=4), granted("y", 2, at_ms=3))),
     (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k1",)))),
     (check_grants, (granted("y", 2, at_ms=3), admits(1, asked_ms=2), admits(2, asked_ms=4))),
-    (check_gate, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 10), passed(2, 20))),
+    (check_leases, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 10), passed(2, 20))),
     (check_tables, (table("x", 1), table("x", 3), table("y", 3))),
     (check_replicas, (replica("r1", 5, "a", leads=True), replica("r2", 5, "a"), replica("r2", 6, "b", epoch=2))),
     (check_replicas, (vote(3, "nobody"), vote(3, "r2"), vote(1, "nobody", "d2"), vote(4, "r1"), vote(6, "nobody"))),
@@ -107,7 +107,7 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_grants, (granted("x", 5), granted("y", 5, first=3)), "slot 3 under fence 5 is granted to x/1 and to y/1"),
     (check_grants, (granted("y", 2, at_ms=3), admits(1, asked_ms=4)), "slot 0 under fence 2 is granted"),
     (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k2",))), "slot 0 under fence 2 is granted"),
-    (check_gate, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 11)), "the gate of h1/1 was asked"),
+    (check_leases, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 11)), "the gate of h1/1 was asked"),
     (check_tables, (table("x", 2), table("x", 1)), "x/1 installs version 1 after 2"),
     (check_tables, (table("x", 2), table("y", 2, "e")), "version 2 has digest d at x and e at y"),
     (check_replicas, (replica("r1", 5, "a"), replica("r2", 5, "b")), "position 5 has digest a at r1, b at r2"),
@@ -137,7 +137,7 @@ def test_seeded_bugs_are_found(
 
 
 def test_nothing_passes_by_looking_at_nothing() -> None:
-    assert {result.checker for result in judge(History()) if result.verdict is not Verdict.UNKNOWN} == {"logs"}
+    assert {result.checker for result in run_checkers(History()) if result.verdict is not Verdict.UNKNOWN} == {"logs"}
 
 
 def test_the_store_has_times_only_until_a_clock_is_wrong() -> None:
@@ -171,8 +171,8 @@ def test_a_whole_cluster_has_to_write_within_its_bound() -> None:
     whole, written = note("whole", 10 * S, writes_within_ms=14_000), operation("write", 0, 30 * S * MS, 7)
     late = history(whole, settled(31 * S), operations=(written,))
     assert "no mark was written for 20000 ms" in check_recovery(late).explanation[0]
-    stood_still = evolve(late, notes=(*late.notes, note("stall", 20 * S, late_ms=7000)))
-    assert check_recovery(stood_still).verdict is Verdict.VALID
+    was_stalled = evolve(late, notes=(*late.notes, note("stall", 20 * S, late_ms=7000)))
+    assert check_recovery(was_stalled).verdict is Verdict.VALID
 
 
 def taken_over(at_ms: int, slot: int = 0) -> tuple[Note, Note]:
@@ -249,7 +249,7 @@ def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
 def test_a_replica_that_returns_at_once_shows_no_failover(kind: str, count: int) -> None:
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     run = History((), (Fault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
-    assert check_recovery(run).figures["lost_minorities"] == count
+    assert check_recovery(run).stats["lost_minorities"] == count
 
 
 @pytest.mark.parametrize(
@@ -259,9 +259,9 @@ def test_a_replica_that_is_away_for_only_half_of_its_fault_shows_no_failover(kin
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
     faults = (Fault(kind, "a (leader)", 10 * S * MS, 30 * S * MS, effect="gone"),)
-    assert check_recovery(History(served, faults, (group,))).figures["lost_minorities"] == 1
+    assert check_recovery(History(served, faults, (group,))).stats["lost_minorities"] == 1
     half = note("process", 20 * S, name="a", what=what)
-    assert check_recovery(History(served, faults, (group, half))).figures["lost_minorities"] == 0
+    assert check_recovery(History(served, faults, (group, half))).stats["lost_minorities"] == 0
 
 
 def test_a_majority_has_to_serve_without_the_others() -> None:

@@ -9,7 +9,7 @@ from harness.checkers.history import Operation, Outcome
 from harness.checkers.linearizability import Search, check
 from harness.checkers.models import AppendList, Register
 from harness.checkers.verdict import Verdict
-from tests.faults.histories import drawn_register_history, linearizable_by_brute_force, operation
+from tests.faults.histories import generate_register_history, linearizable_by_brute_force, operation
 
 LIMIT_S = 60.0
 
@@ -36,15 +36,15 @@ def test_agrees_with_trying_every_order(history: list[Operation]) -> None:
 
 
 def test_stale_reads_are_found_and_right_registers_pass() -> None:
-    right = {str(seed): drawn_register_history(seed, count=60) for seed in range(40)}
-    assert check(right, Register(), time_limit_s=LIMIT_S).verdict is Verdict.VALID
-    stale = [drawn_register_history(seed, count=60, stale_reads=True) for seed in range(20)]
+    grant = {str(seed): generate_register_history(seed, count=60) for seed in range(40)}
+    assert check(grant, Register(), time_limit_s=LIMIT_S).verdict is Verdict.VALID
+    stale = [generate_register_history(seed, count=60, stale_reads=True) for seed in range(20)]
     found = [check({"k": history}, Register(), time_limit_s=LIMIT_S).verdict for history in stale]
     assert found.count(Verdict.INVALID) >= 10
 
 
 def test_an_illegal_key_is_found_among_many_legal_ones() -> None:
-    keys = {str(seed): drawn_register_history(seed, count=40) for seed in range(30)}
+    keys = {str(seed): generate_register_history(seed, count=40) for seed in range(30)}
     keys["broken"] = [operation("write", 0, 1, 5), operation("read", 2, 3, result=6)]
     result = check(keys, Register(), time_limit_s=LIMIT_S)
     assert result.verdict is Verdict.INVALID

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.processes import HOST
-from harness.faults.links import Link, heal, proxied
+from harness.faults.links import Link, heal, run_proxies
 
 pytestmark = pytest.mark.process
 
@@ -19,14 +19,14 @@ pytestmark = pytest.mark.process
 async def link(tmp_path: Path) -> AsyncIterator[Link]:
     """A link to a server that answers each byte with itself."""
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError), closing(writer):
             while data := await reader.read(100):
                 writer.write(data)
 
-    async with await asyncio.start_server(answer, HOST, 0) as server:
+    async with await asyncio.start_server(reply, HOST, 0) as server:
         address = f"{HOST}:{server.sockets[0].getsockname()[1]}"
-        async with proxied(tmp_path, {("a", "b"): address}) as links:
+        async with run_proxies(tmp_path, {("a", "b"): address}) as links:
             yield links["a", "b"]
 
 
@@ -36,20 +36,20 @@ async def test_a_silent_link_lets_nothing_through_until_it_is_healed(link: Link)
     assert await reader.read(1) == b"1"
     link.silence()
     writer.write(b"2")
-    assert not await link.answers()
+    assert not await link.is_responsive()
     await heal()
     assert await reader.read() == b"", "no connection goes on with a hole in its data"
     writer.close()
-    assert await link.answers()
+    assert await link.is_responsive()
 
 
 async def test_connections_are_refused_until_the_link_is_healed(link: Link) -> None:
-    assert await link.answers()
+    assert await link.is_responsive()
     link.refuse()
     with pytest.raises(ConnectionRefusedError):
         await link.call()
     await heal()
-    assert await link.answers()
+    assert await link.is_responsive()
 
 
 async def test_connections_end_with_a_reset(link: Link) -> None:
@@ -61,4 +61,4 @@ async def test_connections_end_with_a_reset(link: Link) -> None:
     with pytest.raises(ConnectionResetError):
         await reader.read(1)
     writer.close()
-    assert await link.answers(), "new connections are welcome"
+    assert await link.is_responsive(), "new connections are welcome"

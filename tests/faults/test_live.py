@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.faults.campaign import explained, find, schedules_of, summary_of, time_of
+from harness.faults.campaign import explain_failure, find, parse_time_budget, select_schedules, summarize
 from harness.faults.runner import run
 from harness.faults.scenarios import CONTROLS, without_bug
 from harness.faults.schedules import Schedule
@@ -16,7 +16,7 @@ from harness.faults.schedules import Schedule
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "schedule" in metafunc.fixturenames:
         try:
-            schedules = schedules_of(metafunc.config.option)
+            schedules = select_schedules(metafunc.config.option)
         except ValueError as error:
             raise pytest.Collector.CollectError(str(error)) from None
         metafunc.parametrize("schedule", schedules, ids=lambda schedule: schedule.name)
@@ -27,21 +27,21 @@ def campaign(pytestconfig: pytest.Config) -> Path:
     return Path(pytestconfig.option.fault_dir)
 
 
-def unused(folder: Path) -> Path:
+def unused(directory: Path) -> Path:
     """Return the folder of a run. Fail if it exists: the run would start on the data and logs of an earlier one."""
-    if folder.exists():
-        pytest.fail(f"{folder} has an earlier run: remove it, or choose another --fault-dir", pytrace=False)
-    return folder
+    if directory.exists():
+        pytest.fail(f"{directory} has an earlier run: remove it, or choose another --fault-dir", pytrace=False)
+    return directory
 
 
 @pytest.mark.live
 @pytest.mark.timeout(0)  # a run has a deadline of its own, which grows with its schedule
 async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest.Config) -> None:
-    if summary_of(campaign).get("live_s", 0) >= time_of(pytestconfig.option):
+    if summarize(campaign).get("live_s", 0) >= parse_time_budget(pytestconfig.option):
         pytest.skip("the campaign's time is over")
     report = await run(unused(campaign / schedule.name), schedule, print)
     if not report.passed:
-        pytest.fail(explained(report.directory, report.write()), pytrace=False)
+        pytest.fail(explain_failure(report.directory, report.write()), pytrace=False)
 
 
 @pytest.mark.control
@@ -58,4 +58,4 @@ async def test_control_passes_without_its_bug(control: Schedule, campaign: Path)
     schedule = without_bug(control)
     report = await run(unused(campaign / schedule.name), schedule, print)
     if not report.passed:
-        pytest.fail(explained(report.directory, report.write()), pytrace=False)
+        pytest.fail(explain_failure(report.directory, report.write()), pytrace=False)

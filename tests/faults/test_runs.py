@@ -26,21 +26,38 @@ from harness.cluster.processes import REPOSITORY
 from harness.faults import pytest_plugin
 from harness.faults.__main__ import main
 from harness.faults.callers import Callers
-from harness.faults.campaign import caught, explained, in_words, schedules_of, seeds_of, summary_of
+from harness.faults.campaign import (
+    describe_detections,
+    explain_failure,
+    format_stat,
+    parse_seeds,
+    select_schedules,
+    summarize,
+)
 from harness.faults.cluster import ETCD, RAFT, FaultCluster
-from harness.faults.nemesis.network import links_of
-from harness.faults.report.owners import EXCERPT_ROWS_MAX, excerpt
-from harness.faults.report.run import PAGE, waited_s
-from harness.faults.report.terminal import picture, told
-from harness.faults.report.timeline import states
+from harness.faults.nemesis.network import find_links
+from harness.faults.report.owners import EXCERPT_ROWS_MAX, render_excerpt
+from harness.faults.report.run import PAGE, longest_wait_s
+from harness.faults.report.terminal import describe_run, draw_timeline
+from harness.faults.report.timeline import collect_states
 from harness.faults.report.view import View
-from harness.faults.runner import GRANTED_MS, HISTORY, SCHEDULE, RunReport, UnsettledError, _Run, gaps_of, gates_of, run
+from harness.faults.runner import (
+    GRANTED_MS,
+    HISTORY,
+    SCHEDULE,
+    RunReport,
+    UnsettledError,
+    _Run,
+    find_gaps,
+    list_unexercised,
+    run,
+)
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import DURATION_S, SHORT, FaultSpec, Schedule, check, draw, load
 from harness.faults.schedules import save as save_schedule
-from harness.faults.verdicts import judge
+from harness.faults.verdicts import run_checkers
 from harness.faults.world import KINDS, Course, World
-from harness.seeded_bugs import BUGS, Needs
+from harness.seeded_bugs import BUGS, Scope
 from tests.faults.histories import MS, history, note, operation, turn
 
 PAUSE = Fault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
@@ -49,18 +66,18 @@ PAUSE = Fault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
 def test_the_timeline_shows_a_leader_only_between_polls_that_saw_it_lead() -> None:
     epochs = {0: 0, 500: 0, 1000: 2, 1500: 2, 2000: 0}
     polls = (note("replica", ms, replica="r1", alive=True, leads=bool(each), epoch=each) for ms, each in epochs.items())
-    assert states(View(history(*polls))) == {"r1": [(0, 1, 0), (1, 1.5, 2), (1.5, 2, 0)]}
+    assert collect_states(View(history(*polls))) == {"r1": [(0, 1, 0), (1, 1.5, 2), (1.5, 2, 0)]}
 
 
 def test_the_timeline_shows_a_killed_replica_as_down_until_it_answers() -> None:
     polls = (note("replica", ms, replica="r1", alive=ms != 500, leads=False, epoch=0) for ms in (0, 500, 2000))
-    assert states(View(history(*polls))) == {"r1": [(0, 0, 0), (0, 0.5, -1), (2, 2, 0)]}
+    assert collect_states(View(history(*polls))) == {"r1": [(0, 0, 0), (0, 0.5, -1), (2, 2, 0)]}
 
 
 def test_the_terminal_shows_a_leadership_that_is_shorter_than_one_character() -> None:
     epochs = {0: 0, 30_100: 2, 30_200: 2, 30_300: 0, 59_000: 0}
     polls = (note("replica", ms, replica="r1", alive=True, leads=bool(each), epoch=each) for ms, each in epochs.items())
-    (row,) = (line for line in picture(View(history(*polls))) if line.split()[0] == "r1")
+    (row,) = (line for line in draw_timeline(View(history(*polls))) if line.split()[0] == "r1")
     assert row.count("█") == 1
 
 
@@ -68,7 +85,7 @@ def test_the_close_look_shows_the_operations_that_a_finding_names() -> None:
     """More operations lie between the two named ones than the picture has rows."""
     appends = (operation("append", ms * MS, (ms + 1) * MS, f"v{ms}", key="list/k1") for ms in range(0, 200, 2))
     finding = {"checker": "lists", "explanation": ["list/k1: [0.000, 1.000] ms, and then [198.000, 199.000] ms"]}
-    shown = re.findall(r"append\((v\d+)\)", excerpt(View(history(operations=tuple(appends))), finding))
+    shown = re.findall(r"append\((v\d+)\)", render_excerpt(View(history(operations=tuple(appends))), finding))
     assert {"v0", "v198"} <= set(shown)
     assert len(set(shown)) == EXCERPT_ROWS_MAX
 
@@ -80,7 +97,7 @@ async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, m
     async def go(_: _Run) -> None:
         used.append(Client._attempt)
 
-    monkeypatch.setattr(_Run, "go", go)
+    monkeypatch.setattr(_Run, "execute", go)
     await run(tmp_path, Schedule("again", 1, 0, (), bug="unknown_outcomes_retried"), lambda _: None)
     assert (used[0] is correct, Client._attempt is correct) == (False, True)
 
@@ -98,14 +115,14 @@ async def test_the_longest_wait_spans_all_unanswered_calls_of_one_caller(last: O
         return outcomes.pop(0)
 
     await callers._work("list", 0, "c1", call)
-    assert waited_s(recorder.history()) == 6
+    assert longest_wait_s(recorder.history()) == 6
 
 
 def test_each_worker_of_a_web_server_gets_actors() -> None:
     workers = {"h1-10": "a", "h1-11": "b", "h1-12": "c"}
     callers = Callers(Mock(hosts={"h1": Mock(members=workers.keys)}), Recorder(), Random(1))
-    with patch.object(Callers, "_by_owner", return_value=workers):
-        assert [callers._key("list", place).name for place in range(3)] == ["list/a", "list/b", "list/c"]
+    with patch.object(Callers, "_pick_actor_per_host", return_value=workers):
+        assert [callers._pick_key("list", place).name for place in range(3)] == ["list/a", "list/b", "list/c"]
 
 
 @pytest.mark.virtual_time
@@ -117,10 +134,10 @@ async def test_no_deadline_of_the_suite_ends_a_long_fault(tmp_path: Path, monkey
         yield "an effect"
 
     async def go(self: _Run) -> None:
-        await self._lane(self.schedule.faults, Mock(), time.monotonic())
+        await self._run_lane(self.schedule.faults, Mock(), time.monotonic())
 
     monkeypatch.setitem(KINDS, "long", long)
-    monkeypatch.setattr(_Run, "go", go)
+    monkeypatch.setattr(_Run, "execute", go)
     fault = FaultSpec("long", 0, 10_000, "hosts", "h1")
     recorded = (await run(tmp_path, Schedule("long", 1, 1, (fault, fault)), lambda _: None)).history
     assert [(each.effect, each.problem) for each in recorded.faults] == [("an effect", "")] * 2
@@ -146,7 +163,7 @@ async def test_a_slow_injection_does_not_shorten_a_fault(
     monkeypatch.setitem(KINDS, kind, slow)
     monkeypatch.setattr("harness.faults.runner.time", SimpleNamespace(monotonic=clock, monotonic_ns=time.monotonic_ns))
     fault = FaultSpec(kind, 0, 3, "hosts", "h1")
-    await _Run(tmp_path, Schedule("s", 1, 0, ()), Recorder(), print)._fault(fault, Mock())
+    await _Run(tmp_path, Schedule("s", 1, 0, ()), Recorder(), print)._run_fault(fault, Mock())
     assert lasted_s == [pytest.approx(3)]
 
 
@@ -167,7 +184,7 @@ async def test_a_crash_after_sigterm_counts_as_an_end_by_itself(
     recorder, host = Recorder(), Mock(stop=AsyncMock(return_value=code))
     cluster = Mock(processes=list, hosts=["h1", "h2"] if other_stays else ["h1"])
     await World(cluster, recorder, Random(1), begun={("restart", "hosts"), (other_kind, "hosts")}).stop(host)
-    assert [each.fields["expected"] for each in recorder.history().notes_of("process")] == [False] * is_crash
+    assert [each.fields["expected"] for each in recorder.history().iter_notes("process")] == [False] * is_crash
 
 
 @pytest.mark.virtual_time
@@ -198,7 +215,7 @@ async def test_a_kill_lasts_until_its_process_is_ready_or_the_run_ends(
 ) -> None:
     world = world_of_h1(ready := AsyncMock(return_value=is_ready))
     run = _Run(Path(), world.cluster.schedule, world.recorder, print)
-    lane = asyncio.ensure_future(run._fault(FaultSpec("kill", 0, duration_s, "hosts", "h1"), world))
+    lane = asyncio.ensure_future(run._run_fault(FaultSpec("kill", 0, duration_s, "hosts", "h1"), world))
     await asyncio.wait([lane], timeout=2)
     assert lane.done() == (not world.busy) == (is_ready and is_asked)
     lane.cancel()
@@ -211,22 +228,22 @@ async def test_a_fault_has_to_hit_each_process_that_it_names(*, target: str, fai
     world = world_of_h1(AsyncMock(return_value=True))
     world.cluster.hosts["h2"] = Mock(alive=False)
     run = _Run(Path(), world.cluster.schedule, world.recorder, print)
-    await run._fault(FaultSpec("kill", 0, 0, "hosts", target), world)
-    assert ("target 'h2' was down" in "".join(gates_of(world.recorder.history()))) == fails
+    await run._run_fault(FaultSpec("kill", 0, 0, "hosts", target), world)
+    assert ("target 'h2' was down" in "".join(list_unexercised(world.recorder.history()))) == fails
 
 
 @pytest.mark.parametrize("kind", ["kill", "host_removed"])
-@pytest.mark.parametrize("is_drawn", [True, False])
-async def test_only_a_drawn_fault_may_hit_nobody(*, kind: str, is_drawn: bool) -> None:
+@pytest.mark.parametrize("is_generated", [True, False])
+async def test_only_a_drawn_fault_may_hit_nobody(*, kind: str, is_generated: bool) -> None:
     world, spec = world_of_h1(AsyncMock(return_value=True)), FaultSpec(kind, 0, 0, "hosts")
     world.cluster.hosts["h1"] = Mock(alive=False)
-    schedule = draw(1) if is_drawn else evolve(draw(1), faults=(spec,))
-    await _Run(Path(), schedule, world.recorder, print)._fault(spec, world)
-    assert ("target 'one' was down" in "".join(gates_of(world.recorder.history()))) != is_drawn
+    schedule = draw(1) if is_generated else evolve(draw(1), faults=(spec,))
+    await _Run(Path(), schedule, world.recorder, print)._run_fault(spec, world)
+    assert ("target 'one' was down" in "".join(list_unexercised(world.recorder.history()))) != is_generated
 
 
 def test_seeds_are_given_as_ranges() -> None:
-    found = {text: seeds_of(text, 2.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
+    found = {text: parse_seeds(text, 2.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
     assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 10)}
 
 
@@ -242,7 +259,7 @@ def test_seeds_are_given_as_ranges() -> None:
 )
 def test_bad_options_are_named(changes: dict[str, Any], complaint: str, pytestconfig: pytest.Config) -> None:
     with pytest.raises(ValueError, match=complaint):
-        schedules_of(argparse.Namespace(**{**vars(pytestconfig.option), **changes}))
+        select_schedules(argparse.Namespace(**{**vars(pytestconfig.option), **changes}))
 
 
 def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path: Path) -> None:
@@ -284,7 +301,7 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"kind": "host_removed", "target": "h1,h2"}, "target 'h1,h2' is none of: h1, h2, h3, one$"),
         ({"kind": "hung"}, "this fault needs a web_server"),
         ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
-        ({"bug": "gaet"}, "bug 'gaet' is none of .* gate_ignores_the_lease, "),
+        ({"bug": "gaet"}, "bug 'gaet' is none of .* lease_check_ignores_expiry, "),
         (
             {
                 "replicas": 1,
@@ -310,13 +327,13 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
     example = json.loads((REPOSITORY / "harness" / "README.md").read_text().split("```json")[1].split("```")[0])
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
-    assert len(schedules_of(options)) == 1
+    assert len(select_schedules(options)) == 1
     (example if changes.keys() & (fields_dict(Schedule).keys() - {"duration_s"}) else example["faults"][0]).update(
         changes
     )
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     with pytest.raises(ValueError, match=complaint):
-        schedules_of(options)
+        select_schedules(options)
 
 
 @pytest.mark.parametrize("kind", ["pause", "host_removed", "clock_rate"])
@@ -332,7 +349,7 @@ def test_two_schedules_of_one_name_are_refused(tmp_path: Path) -> None:
     for path in paths:
         save_schedule(draw(1), path)
     with pytest.raises(ValueError, match="two schedules have the name 'seed-1-pysyncobj'"):
-        schedules_of(argparse.Namespace(fault_schedule=paths))
+        select_schedules(argparse.Namespace(fault_schedule=paths))
 
 
 def test_faults_of_links_need_one_lane_and_faults_of_disks_the_embedded_engine() -> None:
@@ -350,12 +367,12 @@ def test_replicas_hosts_and_callers_can_be_cut_off_from_the_replicas_alone() -> 
     links = {pair: SimpleNamespace(source=pair[0], target=pair[1]) for pair in pairs}
     world: Any = SimpleNamespace(cluster=SimpleNamespace(replicas=("r1", "r2"), links=links))
     for hit, cut in {"r1": of_replica, "h1": [("h1", "r1")], "c1": [("c1", "r1")]}.items():
-        assert [(link.source, link.target) for link in links_of([hit], world, from_replicas=True)] == cut
+        assert [(link.source, link.target) for link in find_links([hit], world, from_replicas=True)] == cut
 
 
 def test_bugs_that_only_processes_show_have_a_control_and_each_checker_has_one() -> None:
-    assert {bug.name for bug in BUGS.values() if bug.needs is Needs.PROCESSES} <= {control.bug for control in CONTROLS}
-    checkers = {result.checker for result in judge(History())} - {"exactly_one"}
+    assert {bug.name for bug in BUGS.values() if bug.needs is Scope.PROCESSES} <= {control.bug for control in CONTROLS}
+    checkers = {result.checker for result in run_checkers(History())} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 
 
@@ -377,7 +394,7 @@ def test_the_freeze_after_a_crash_of_the_leader_begins_late_enough_to_be_judged(
 
 def test_the_readme_names_every_kind_of_fault_and_every_verdict() -> None:
     named = set(re.findall(r"`([a-z_]+)`", (REPOSITORY / "harness" / "README.md").read_text()))
-    assert {*KINDS, *(result.checker for result in judge(History()))} <= named
+    assert {*KINDS, *(result.checker for result in run_checkers(History()))} <= named
 
 
 # -- verdicts --------------------------------------------------------------------------------------------
@@ -386,15 +403,15 @@ def test_the_readme_names_every_kind_of_fault_and_every_verdict() -> None:
 def test_gates_name_what_a_run_did_not_exercise() -> None:
     moved = history(turn("h1", 0, 5), turn("h2", 6, 8, fence=2))
     kill = Fault("kill", "h1", 1, 2, effect="killed, and gone")
-    assert gates_of(evolve(moved, faults=(PAUSE, kill, Fault("kill", "nobody", 1, 2)))) == []
-    assert gates_of(evolve(history(turn("h1", 0, 5)), faults=(kill,))) == ["no actor moved, in spite of kill"]
+    assert list_unexercised(evolve(moved, faults=(PAUSE, kill, Fault("kill", "nobody", 1, 2)))) == []
+    assert list_unexercised(evolve(history(turn("h1", 0, 5)), faults=(kill,))) == ["no actor moved, in spite of kill"]
     unproved = evolve(moved, faults=(Fault("pause", "h1", 1, 2, problem="it ran on"),))
-    assert gates_of(unproved) == ["no proof that pause on h1 had an effect: it ran on"]
-    assert gates_of(history(note("missing", operations=["read of a list"]))) == ["no read of a list succeeded"]
-    assert gates_of(evolve(moved, faults=(Fault("kill", "nobody", 1, 2),))) == ["no fault found a target"]
+    assert list_unexercised(unproved) == ["no proof that pause on h1 had an effect: it ran on"]
+    assert list_unexercised(history(note("missing", operations=["read of a list"]))) == ["no read of a list succeeded"]
+    assert list_unexercised(evolve(moved, faults=(Fault("kill", "nobody", 1, 2),))) == ["no fault found a target"]
     seen, unseen, unanswered = (operation("read", 0, returned, key="list/k1") for returned in (5, 5, None))
     traced = note("turn", **turn("h1", 0, 5).fields, token=str(seen.number))
-    (gate,) = gates_of(history(traced, operations=(seen, unseen, unanswered)))
+    (gate,) = list_unexercised(history(traced, operations=(seen, unseen, unanswered)))
     assert f"for 1 of the answered calls, first operation {unseen.number}," in gate
 
 
@@ -410,7 +427,7 @@ async def test_a_fault_of_the_leader_says_if_no_replica_led(tmp_path: Path, monk
     async with AsyncExitStack() as stack:
         stack.push_async_callback(cluster.group.close)
         fault = FaultSpec("aimed", 0, 0, "replicas", "leader")
-        await _Run(tmp_path, schedule, recorder, print)._fault(fault, World(cluster, recorder, Random(1)))
+        await _Run(tmp_path, schedule, recorder, print)._run_fault(fault, World(cluster, recorder, Random(1)))
     assert [each.target for each in recorder.faults] == ["replica-1 (no replica led)"]
 
 
@@ -426,7 +443,7 @@ async def test_a_run_that_ends_early_records_the_fault_that_lasts(
     monkeypatch.setitem(KINDS, "clock_rate", endless)
     injected, recorder = asyncio.Event(), Recorder()
     run = _Run(tmp_path, Schedule("s", 1, 0, ()), recorder, print)
-    lane = asyncio.ensure_future(run._fault(FaultSpec("clock_rate", 0, 600, "hosts", "h1"), Mock()))
+    lane = asyncio.ensure_future(run._run_fault(FaultSpec("clock_rate", 0, 600, "hosts", "h1"), Mock()))
     await injected.wait()
     lane.cancel()
     await asyncio.gather(lane, return_exceptions=True)
@@ -454,7 +471,7 @@ def test_a_control_counts_only_by_the_expected_finding() -> None:
     def passes(line: str, *notes: Note) -> bool:
         run = history(*notes, note("log", process="h1", line=f"Traceback (most recent call last): {line}"))
         control = next(each for each in CONTROLS if each.name == "a_task_is_lost")
-        return RunReport(Path("run"), control, run, judge(run), []).passed
+        return RunReport(Path("run"), control, run, run_checkers(run), []).passed
 
     started = note("phase", phase="before")
     assert passes("RuntimeError: seeded: nobody takes this", started)
@@ -492,8 +509,8 @@ def leave_run(directory: Path, *, stale: bool) -> None:
     """Leave what a run has recorded in which an actor moved from h1 to h2; with `stale`, h1 acts once more."""
     recorder = Recorder()
     for outcome in Outcome:
-        recorder.complete(recorder.invoke(recorder.process(), "append", "list/k1", 1), outcome, [1])
-    recorder.complete(recorder.invoke(recorder.process(), "write", "mark/k2", 1), Outcome.FAIL)
+        recorder.complete(recorder.invoke(recorder.new_process(), "append", "list/k1", 1), outcome, [1])
+    recorder.complete(recorder.invoke(recorder.new_process(), "write", "mark/k2", 1), Outcome.FAIL)
     recorder.note("phase", phase="during")
     recorder.faults.append(PAUSE)
     now_ns = recorder.now_ns()
@@ -522,8 +539,8 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert said.count("a turn under an older fence after one under a newer") == 1
     assert f"again: .venv/bin/python -m pytest tests/faults/test_live.py -m live --fault-schedule {tmp_path}" in said
     assert max(map(float, re.findall(r"\d+\.\d{3}\b", said))) < 1000, "milliseconds since the run began"
-    summary = summary_of(tmp_path)
-    assert in_words(summary["faults"]) == "pause (2)"
+    summary = summarize(tmp_path)
+    assert format_stat(summary["faults"]) == "pause (2)"
     assert (summary["failovers of hosts judged"], summary["stalls of the computer"]) == (0, 2)
     assert (summary["runs"], summary["operations"]) == (2, {"ok": 2, "fail": 4, "info": 2})
     page = Structure((tmp_path / "good" / PAGE).read_text())
@@ -559,9 +576,9 @@ def test_only_the_last_run_of_a_control_has_to_find_its_bug(tmp_path: Path) -> N
         assert main([str(tmp_path)]) == exit_code
 
 
-def session_in(folder: Path, **options: str) -> Any:
+def session_in(directory: Path, **options: str) -> Any:
     usual: dict[str, Any] = {"fault_dir": ".", "fault_seeds": "", "fault_time": None, "fault_schedule": []}
-    return SimpleNamespace(rootpath=folder, option=SimpleNamespace(**usual | options))
+    return SimpleNamespace(rootpath=directory, option=SimpleNamespace(**usual | options))
 
 
 @pytest.mark.parametrize("name", ["seeds", "time", "schedule"])
@@ -577,8 +594,8 @@ def test_a_history_without_its_faults_or_last_reads_does_not_count() -> None:
     schedule = Schedule("s", 1, 9, (FaultSpec("pause", 1, 1, "hosts", "h1"),) * 2)
     appended = (operation("append", 0, 5, key="list/k1"),)
     whole = evolve(history(note("final", key="list/k1", value=[]), operations=appended), faults=(PAUSE, PAUSE))
-    assert not list(gaps_of(whole, schedule))
-    assert list(gaps_of(evolve(whole, faults=(PAUSE,), notes=()), schedule)) == [
+    assert not list(find_gaps(whole, schedule))
+    assert list(find_gaps(evolve(whole, faults=(PAUSE,), notes=()), schedule)) == [
         "the history lacks faults of the schedule: pause",
         "the history lacks the last read of 1 of the lists, first list/k1",
     ]
@@ -596,10 +613,10 @@ def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path, earlier: str) 
 def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     leave_run(tmp_path, stale=True)
     unproved = Fault("kill", "replica-2", 1, 2, problem="it ran on")
-    recorded = RunReport.of(tmp_path).history
+    recorded = RunReport.from_directory(tmp_path).history
     save(evolve(recorded, faults=(*recorded.faults, unproved)), tmp_path / HISTORY)
-    RunReport.of(tmp_path).write()
-    lines = list(told(tmp_path))
+    RunReport.from_directory(tmp_path).write()
+    lines = list(describe_run(tmp_path))
     assert any(line.endswith("kill replica-2: NO PROOF: it ran on") for line in lines)
     assert "no proof that kill on replica-2" in " ".join(" ".join(lines).split()).partition("The run FAILED: ")[2]
     assert max(map(len, lines[:-1])) <= 80
@@ -614,7 +631,7 @@ def test_a_run_names_its_bug_and_unusual_times(tmp_path: Path) -> None:
     for changed, shown in ((True, ["bug saves_are_dropped", "lease_ms 2600"]), (False, [])):
         times = evolve(SHORT, lease_ms=2600) if changed else SHORT
         save_schedule(Schedule("s", 1, 9, (), bug="saves_are_dropped" * changed, times=times), tmp_path / SCHEDULE)
-        RunReport.of(tmp_path).write()
+        RunReport.from_directory(tmp_path).write()
         assert re.findall(r", ((?:bug|\w+_ms) \w+)", (tmp_path / PAGE).read_text()) == shown
 
 
@@ -622,8 +639,8 @@ def test_a_control_says_what_found_its_bug_and_what_else_was_found(tmp_path: Pat
     run = tmp_path / "controls" / "stale" / "run-1"
     leave_run(run, stale=True)
     save_schedule(Schedule("stale", 1, 9.0, (), expect=("logs", "single_activation")), run / SCHEDULE)
-    RunReport.of(run).write()
-    name, found, others, page = caught(tmp_path)
+    RunReport.from_directory(run).write()
+    name, found, others, page = describe_detections(tmp_path)
     assert (name, page) == ("stale, run 1 of at most 3:", f"  see {run / PAGE}")
     assert found.startswith("  `single_activation` found it:\n")
     assert "h2/1" in found, "with the turns that show it"
@@ -631,7 +648,7 @@ def test_a_control_says_what_found_its_bug_and_what_else_was_found(tmp_path: Pat
 
 
 def test_the_reason_comes_first_when_a_run_did_not_start(tmp_path: Path) -> None:
-    first, where, again = explained(tmp_path, {"problems": ["r1 does not run"], "results": []}).splitlines()
+    first, where, again = explain_failure(tmp_path, {"problems": ["r1 does not run"], "results": []}).splitlines()
     assert first == "r1 does not run"
     assert str(tmp_path) in where
     assert again.endswith(SCHEDULE)
@@ -643,14 +660,14 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr("harness.faults.runner.FaultCluster", lambda *_: cluster)
     monkeypatch.setattr("harness.faults.runner.Callers", lambda *_: AsyncMock())
     monkeypatch.setattr("harness.faults.runner.observe", AsyncMock(side_effect=KeyError("voted_for")))
-    monkeypatch.setattr(_Run, "_phases", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(_Run, "_run_phases", lambda *_: asyncio.sleep(0))
     with pytest.raises(KeyError, match="voted_for"):
-        await _Run(tmp_path, draw(1), Recorder(), print).go()
+        await _Run(tmp_path, draw(1), Recorder(), print).execute()
 
 
 async def test_the_bound_of_a_whole_cluster_includes_the_election_after_the_heal(tmp_path: Path) -> None:
     cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
     cluster.group.wait_ready.side_effect = TimeoutError
     with patch.multiple(_Run, _run_for=AsyncMock(), _faults=AsyncMock()), pytest.raises(UnsettledError):
-        await _Run(tmp_path, draw(1), recorder, print)._phases(cluster, Mock(), AsyncMock())
+        await _Run(tmp_path, draw(1), recorder, print)._run_phases(cluster, Mock(), AsyncMock())
     assert [call.args for call in recorder.note.call_args_list].count(("whole",)) == 2

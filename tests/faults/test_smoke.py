@@ -24,4 +24,4 @@ async def test_a_run_with_three_faults(tmp_path: Path) -> None:
     assert report.problems == []
     assert {result.verdict for result in report.results} == {Verdict.VALID}
     assert len([fault for fault in report.history.faults if fault.effect]) == len(FAULTS)
-    assert RunReport.of(tmp_path) == report, "what a run has left can be checked again"
+    assert RunReport.from_directory(tmp_path) == report, "what a run has left can be checked again"

@@ -26,11 +26,11 @@ from harness.checkers.verdict import Verdict
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import DEADLINE_S, wait_until
 from harness.faults import witness
-from harness.faults.callers import Caller, Callers, DidNotHappenError, Key, called, surely_not_done
+from harness.faults.callers import Caller, Callers, Key, NotExecutedError, call_actor, was_not_executed
 from harness.faults.cluster import FaultCluster
 from harness.faults.nemesis.disk import lose_tail
-from harness.faults.nemesis.process import MEASURED_FROM_NS, measured_ppm
-from harness.faults.observers import bad_lines, callers_logged
+from harness.faults.nemesis.process import MEASURED_FROM_NS, measure_ppm
+from harness.faults.observers import capture_caller_logs, find_bad_lines
 from harness.faults.schedules import Schedule
 from harness.faults.workload_host import Journal, State, Trace, TracedHost, real_ns
 
@@ -76,17 +76,17 @@ async def test_an_operation_has_failed_only_if_it_surely_did_not_happen() -> Non
         async def call(_token: str) -> Any:
             raise error
 
-        return lambda token: called(call(token))
+        return lambda token: call_actor(call(token))
 
     for error, outcome in (
         (BusyError("full"), Outcome.FAIL),
         (ActorFailedError("StaleFenceError", "older"), Outcome.FAIL),
-        (DidNotHappenError("no"), Outcome.FAIL),
+        (NotExecutedError("no"), Outcome.FAIL),
         (ActorFailedError("ZeroDivisionError", "oops"), Outcome.INFO),
         (OutcomeUnknownError("gone"), Outcome.INFO),
         (TimeoutError(), Outcome.INFO),
     ):
-        assert await caller.do("append", "list/k", 1, raising(error)) is outcome
+        assert await caller.record_operation("append", "list/k", 1, raising(error)) is outcome
     processes = [operation.process for operation in recorder.history().operations]
     assert processes == [1, 1, 1, 1, 2, 3], "whose operation has no answer goes on as another process"
 
@@ -109,7 +109,9 @@ async def test_a_failed_call_may_have_a_turn_unless_its_error_is_definite(
         recorder.note("turn", token=token, host="h1")
         raise error
 
-    outcome = await Caller(recorder).do(function, "k", 1, lambda token: called(call(token), reads=function == "read"))
+    outcome = await Caller(recorder).record_operation(
+        function, "k", 1, lambda token: call_actor(call(token), reads=function == "read")
+    )
     assert (outcome, check_one_turn(recorder.history()).verdict) == (Outcome.FAIL, verdict)
 
 
@@ -127,20 +129,20 @@ async def test_a_run_settles_only_when_each_caller_has_got_answers(monkeypatch: 
 def test_of_a_traceback_in_a_log_the_exception_is_kept(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text('x\nTraceback (most recent call last):\n  File "a.py", line 1, in f\n    f()\nKeyError: 1\ny\n')
-    assert bad_lines(log) == ["Traceback (most recent call last): KeyError: 1"]
+    assert find_bad_lines(log) == ["Traceback (most recent call last): KeyError: 1"]
     log.write_text('x\n  Traceback (most recent call last):\n    File "a.py", line 1, in f\n  KeyError: 1\ny\n')
-    assert bad_lines(log) == ["Traceback (most recent call last):   KeyError: 1"]
+    assert find_bad_lines(log) == ["Traceback (most recent call last):   KeyError: 1"]
     log.write_text("2026-01-01T00:00:00.000Z WARNING slow\n2026-01-01T00:00:00.000Z ERROR of a host\n")
-    assert bad_lines(log) == ["2026-01-01T00:00:00.000Z ERROR of a host"]
+    assert find_bad_lines(log) == ["2026-01-01T00:00:00.000Z ERROR of a host"]
 
 
 def test_the_errors_that_callers_log_during_a_run_are_noted(tmp_path: Path) -> None:
     recorder, logger = Recorder(), logging.getLogger("asyncio")
-    with callers_logged(tmp_path / "log", recorder):
+    with capture_caller_logs(tmp_path / "log", recorder):
         logger.warning("slow")
         logger.error("Task exception was never retrieved")
     logger.error("after the run")
-    (note,) = recorder.history().notes_of("log")
+    (note,) = recorder.history().iter_notes("log")
     assert note.fields["line"].endswith("[ERROR] asyncio: Task exception was never retrieved")
 
 
@@ -155,22 +157,22 @@ def test_the_errors_that_callers_log_during_a_run_are_noted(tmp_path: Path) -> N
     ],
 )
 def test_answers_of_replicas_that_surely_did_nothing(error: StatusError, *, not_done: bool) -> None:
-    assert surely_not_done(error) is not_done
+    assert was_not_executed(error) is not_done
 
 
 @pytest.mark.parametrize("ended", ["", "right", "lease", "incarnation"])
 async def test_a_cancelled_turn_counts_if_its_right_was_in_force(
     ended: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    right = SimpleNamespace(slot=7)
-    protocol = SimpleNamespace(incarnation=3, gate_open=lambda _right, _now_ms: ended != "right")
+    grant = SimpleNamespace(slot=7)
+    protocol = SimpleNamespace(incarnation=3, passes_lease_check=lambda _grant, _now_ms: ended != "right")
     trace = Trace(os.open(tmp_path / "trace", os.O_WRONLY | os.O_CREAT))
     host = SimpleNamespace(name="h1", runner=SimpleNamespace(protocol=protocol), trace=trace)
     monkeypatch.setattr(Journal, "host", host, raising=False)
     actor = Journal()
     left_ms = lambda: 0 if ended == "lease" else 400  # noqa: E731
     context = SimpleNamespace(actor_type="Journal", actor_id="k", fence=1, lease_remaining_ms=left_ms)
-    context._activation = SimpleNamespace(right=right)
+    context._activation = SimpleNamespace(grant=grant)
     actor.context, actor.state = cast("Any", context), State()
     turn = asyncio.ensure_future(actor.append(1, "7", hold_ms=60_000))
     await asyncio.sleep(0)
@@ -189,22 +191,22 @@ async def test_a_cancelled_turn_counts_if_its_right_was_in_force(
 
 def test_a_slot_that_is_released_but_for_some_actors_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[tuple[str, dict[str, Any]]] = []
-    monkeypatch.setattr(Host, "carry_out", lambda *_: None)
+    monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     monkeypatch.setattr(TracedHost, "_write", lambda _, kind, **fields: written.append((kind, fields)))
-    object.__new__(TracedHost).carry_out(Retained(cast("Any", SimpleNamespace(slot=7))))
+    object.__new__(TracedHost).apply_effect(Retained(cast("Any", SimpleNamespace(slot=7))))
     assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "else the page shows two owners"
 
 
 def test_a_right_ends_under_the_incarnation_that_had_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Host, "carry_out", lambda *_: None)
+    monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     host: Any = object.__new__(TracedHost)
     monkeypatch.setattr(Host, "runner", SimpleNamespace(protocol=SimpleNamespace(incarnation=3)))
     monkeypatch.setattr(Host, "name", "h1")
     host.trace = Mock()
     spans: Any = (SimpleNamespace(first=7, count=1, fence=1, without=()),)
-    host.carry_out(Granted(spans))
+    host.apply_effect(Granted(spans))
     host.runner.protocol.incarnation = 0
-    host.carry_out(Ended(spans, EndReason.RELEASED))
+    host.apply_effect(Ended(spans, EndReason.RELEASED))
     assert [each.kwargs["incarnation"] for each in host.trace.write.call_args_list] == [3, 3]
 
 
@@ -242,14 +244,14 @@ def test_the_clock_of_a_host_is_measured_over_some_time_of_its_present_process(t
 
     write(1, 1 + 2 * MEASURED_FROM_NS, 0.991)
     host.started_ns = 3 * MEASURED_FROM_NS
-    assert measured_ppm(host) is None, "an earlier process wrote that"
+    assert measure_ppm(host) is None, "an earlier process wrote that"
     write(4 * MEASURED_FROM_NS, 5 * MEASURED_FROM_NS, 1.009)
-    assert measured_ppm(host) == 9_000
+    assert measure_ppm(host) == 9_000
 
 
 def test_a_warning_of_python_in_the_callers_process_is_noted(tmp_path: Path) -> None:
     recorder = Recorder()
-    with callers_logged(tmp_path / "log", recorder):
+    with capture_caller_logs(tmp_path / "log", recorder):
         asyncio.sleep(0)  # type: ignore[unused-coroutine]
-    (note,) = recorder.history().notes_of("log")
+    (note,) = recorder.history().iter_notes("log")
     assert "was never awaited" in note.fields["line"]

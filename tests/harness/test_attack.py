@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.benchmarks import hostile_clients as attack
+from harness.benchmarks import hostile_clients
 
 pytestmark = pytest.mark.process
 
@@ -13,8 +13,8 @@ pytestmark = pytest.mark.process
 async def test_an_attack_is_made_and_newcomers_are_served(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(attack, "ATTACKS", {"large messages": attack.large})
-    monkeypatch.setattr(attack, "ATTACK_S", 0.1)
-    assert await attack.main() == 0
+    monkeypatch.setattr(hostile_clients, "ATTACKS", {"large messages": hostile_clients.send_large_messages})
+    monkeypatch.setattr(hostile_clients, "ATTACK_S", 0.1)
+    assert await hostile_clients.main() == 0
     rows = [line.split()[:2] for line in capsys.readouterr().out.splitlines()]
     assert ["large", "messages"] in rows

@@ -8,32 +8,29 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
-from harness.benchmarks import calls as bench_calls
-from harness.benchmarks import engines as bench_engines
-from harness.benchmarks import hosts as bench_hosts
-from harness.benchmarks import slots as bench_slots
+from harness.benchmarks import calls, engines, hosts, slots
 from harness.cluster.processes import Cluster
 
 
 @pytest.mark.slow
 async def test_calls(tmp_path: Path) -> None:
-    assert [table.row_count for table in await bench_calls.measure(tmp_path, 0.1)] == [2, 2]
+    assert [table.row_count for table in await calls.measure(tmp_path, 0.1)] == [2, 2]
 
 
 @pytest.mark.slow
 async def test_what_hosts_cost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench_hosts, "SETTLE_S", 0)
-    monkeypatch.setattr(bench_hosts, "REST_S", 0.1)
-    monkeypatch.setattr(bench_hosts, "Cluster", partial(Cluster, 1, "memory"))
-    table = await bench_hosts.measure(hosts=4, seconds=2, churn=2)
+    monkeypatch.setattr(hosts, "SETTLE_S", 0)
+    monkeypatch.setattr(hosts, "REST_S", 0.1)
+    monkeypatch.setattr(hosts, "Cluster", partial(Cluster, 1, "memory"))
+    table = await hosts.measure(hosts=4, seconds=2, churn=2)
     assert table.row_count == 1
     assert "hosts replaced: " in str(table.caption)
 
 
 def test_deltas_beside_full_tables() -> None:
-    found = bench_slots.measure((20,), (1, 3), bench_slots.Clock(1), Progress(disable=True))
+    found = slots.measure((20,), (1, 3), slots.Clock(1), Progress(disable=True))
     changes = {(each.what, each.types, each.tables): each for each in found}
-    assert len(changes) == bench_slots.table_of(found).row_count == 2 * (2 + 3)
+    assert len(changes) == slots.render_table(found).row_count == 2 * (2 + 3)
     for types, tables in ((1, "shared"), (3, "shared"), (3, "separate")):
         join, leave = changes["join", types, tables], changes["leave", types, tables]
         assert join.moved == 1024 // 21
@@ -45,6 +42,6 @@ def test_deltas_beside_full_tables() -> None:
 
 @pytest.mark.process
 async def test_engines(tmp_path: Path) -> None:
-    result = await bench_engines.measure(tmp_path, "memory", failovers=1, seconds=0.2)
+    result = await engines.measure(tmp_path, "memory", failovers=1, seconds=0.2)
     assert all(rate > 0 for rate, _, _ in result.loads.values())
-    assert bench_engines.table_of({"memory": result}).row_count == 1
+    assert engines.render_table({"memory": result}).row_count == 1

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from harness.demo.tour import Call, Event, judge, pauses_ms
+from harness.demo.tour import Call, Event, check_tour, pauses_ms
 from tests.faults import histories
 
 CALLS = (
@@ -24,14 +24,14 @@ def turn(host: str, fence: int, begun_ms: int, ended_ms: int) -> dict[str, Any]:
     return {"kind": "turn", **histories.turn(host, begun_ms, ended_ms, fence=fence).fields}
 
 
-REFUSED = {"kind": "refused", "actor": "a", "fence": 1}
-TRACES = (turn("h1", 1, 0, 9), turn("h2", 2, 40, 49), REFUSED)
+REJECTED = {"kind": "refused", "actor": "a", "fence": 1}
+TRACES = (turn("h1", 1, 0, 9), turn("h2", 2, 40, 49), REJECTED)
 
 
 def test_a_sound_run_is_accepted() -> None:
-    figures, failures = judge(CALLS, TOKENS, TRACES)
+    stats, failures = check_tour(CALLS, TOKENS, TRACES)
     assert failures == []
-    assert figures == {
+    assert stats == {
         "made": 4,
         "failed, surely not run": 1,
         "failed, outcome unknown": 1,
@@ -49,15 +49,15 @@ def test_a_sound_run_is_accepted() -> None:
         ({**TOKENS, "b": []}, TRACES, "acknowledged calls are lost"),
         ({**TOKENS, "a": ["t1", "t2", "t3"]}, TRACES, "although they surely failed"),
         ({**TOKENS, "a": ["t1", "t1", "t3"]}, TRACES, "had their effect twice"),
-        (TOKENS, (turn("h1", 1, 0, 41), turn("h2", 2, 40, 49), REFUSED), "run one actor at once"),
-        (TOKENS, (turn("h1", 3, 0, 9), turn("h2", 2, 40, 49), REFUSED), "fence"),
+        (TOKENS, (turn("h1", 1, 0, 41), turn("h2", 2, 40, 49), REJECTED), "run one actor at once"),
+        (TOKENS, (turn("h1", 3, 0, 9), turn("h2", 2, 40, 49), REJECTED), "fence"),
         (TOKENS, TRACES[:2], "no write was refused"),
     ],
 )
 def test_each_fault_is_noticed(
     tokens: Mapping[str, Sequence[str]], traces: Sequence[Mapping[str, Any]], words: str
 ) -> None:
-    _, failures = judge(CALLS, tokens, traces)
+    _, failures = check_tour(CALLS, tokens, traces)
     assert any(words in failure for failure in failures)
 
 

@@ -10,9 +10,9 @@ import pytest
 
 from harness.cluster.processes import REPOSITORY
 from harness.seeded_bugs import BUGS
-from harness.tools.documents import markdown_table, write_section
+from harness.tools.documents import format_markdown_table, write_section
 
-FOLDERS = ("impl", "spec", "harness", "tests", "tla")
+DIRECTORIES = ("impl", "spec", "harness", "tests", "tla")
 DOCUMENTS = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "spec/*.md", "harness/**/*.md", "tla/**/*.md")
 SOURCES = {".py", ".tla", ".cfg", ".toml", ".proto", ".txt", ".sh", ""}
 EXAMPLES = {"MODULE_Variant"}
@@ -25,7 +25,9 @@ NAME = re.compile(r"(?<![\w*])(?:[a-z]+_\w*[a-z0-9]|[A-Z]\w*[a-z]\w*)(?![\w*])")
 def test_a_section_is_replaced_and_the_rest_kept(tmp_path: Path) -> None:
     document = tmp_path / "README.md"
     document.write_text("a\n<!-- one -->\nold\n<!-- end -->\nb\n<!-- two -->\nkept\n<!-- end -->\n")
-    write_section(document, "<!-- one -->", "<!-- end -->", markdown_table(("what", "count"), [("x", 1)], words=1))
+    write_section(
+        document, "<!-- one -->", "<!-- end -->", format_markdown_table(("what", "count"), [("x", 1)], words=1)
+    )
     assert document.read_text() == (
         "a\n<!-- one -->\n\n| what | count |\n| --- | --: |\n| x | 1 |\n\n<!-- end -->\n"
         "b\n<!-- two -->\nkept\n<!-- end -->\n"
@@ -37,18 +39,20 @@ def test_a_section_is_replaced_and_the_rest_kept(tmp_path: Path) -> None:
 @cache
 def names_of_the_code() -> frozenset[str]:
     """All words in source files, and the names of these files."""
-    files = [path for folder in FOLDERS for path in (REPOSITORY / folder).rglob("*") if path.suffix in SOURCES]
+    files = [
+        path for directory in DIRECTORIES for path in (REPOSITORY / directory).rglob("*") if path.suffix in SOURCES
+    ]
     texts = (path.read_text(encoding="utf-8") for path in files if path.is_file())
     return frozenset(word for text in texts for word in re.findall(r"\w+", text)) | {path.stem for path in files}
 
 
-def unknown(text: str, folder: Path) -> list[str]:
+def unknown(text: str, directory: Path) -> list[str]:
     """What a document names although it does not exist: files, modules, targets of make, names in the code."""
     targets = re.findall(r"^([a-z-]+):", (REPOSITORY / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
     code = CODE.findall(text)
     modules = [REPOSITORY / name.replace(".", "/") for name in re.findall(r"python -m ((?:harness|spec)[\w.]*)", text)]
     return [
-        *(link for link in LINK.findall(text) if "://" not in link and not (folder / link).exists()),
+        *(link for link in LINK.findall(text) if "://" not in link and not (directory / link).exists()),
         *(str(path) for path in modules if not path.is_dir() and not path.with_suffix(".py").exists()),
         *(name for each in code for name in re.findall(r"^make ([a-z-]+)", each) if name not in targets),
         *(name for each in code for name in NAME.findall(each) if name not in names_of_the_code() | EXAMPLES),
@@ -87,11 +91,11 @@ def test_each_bound_names_the_tests_that_reach_it() -> None:
 
 
 def test_each_law_names_its_check_and_its_seeded_bug() -> None:
-    laws = rows("spec/README.md", "law | check | seeded bug")
-    assert len(laws) == 8
-    for law, check, bugs in laws:
-        assert names_tests(check), law
-        assert set() < set(CODE.findall(bugs)) <= BUGS.keys(), law
+    invariants = rows("spec/README.md", "law | check | seeded bug")
+    assert len(invariants) == 8
+    for invariant, check, bugs in invariants:
+        assert names_tests(check), invariant
+        assert set() < set(CODE.findall(bugs)) <= BUGS.keys(), invariant
 
 
 @pytest.mark.parametrize("cell", ["", "`host/host.py`", "`tests/gone.py::test_a`", "`tests/support/cart.py::test_a`"])

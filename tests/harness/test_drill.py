@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from harness.runbooks.drill.__main__ import main, mistakes_of
+from harness.runbooks.drill.__main__ import find_mistakes, main
 from harness.runbooks.drill.faults import FAULTS
 
 SLOW = "1. The disk of replica replica-2\n   is slow.\n   -> Move it.\n"
@@ -22,7 +22,7 @@ CLOCK = "2. The clock of host h1 is 3,600 s ahead.\n   -> Set it.\n"
     ],
 )
 def test_findings_are_compared_with_the_faults(doctor: str, victim: str, mistakes: int) -> None:
-    assert len(mistakes_of(doctor, [(FAULTS["disk-slow"], victim)], {})) == mistakes
+    assert len(find_mistakes(doctor, [(FAULTS["disk-slow"], victim)], {})) == mistakes
 
 
 def test_a_drill_refuses_to_fill_a_disk_without_root(monkeypatch: pytest.MonkeyPatch) -> None:

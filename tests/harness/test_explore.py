@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.modelcheck.explore.__main__ import GRAPHS, TOURS, pages, write
+from harness.modelcheck.explore.__main__ import GRAPHS, TOURS, build_pages, write
 from tests.support.browser import page_of
 
 DUPLICATE = "MCUpstreamBarrier_BadDoubleActivation"
@@ -16,7 +16,7 @@ MOVE = "MCExclusiveHandoff_Small"
 @pytest.mark.slow
 async def test_a_tour_leads_to_its_end_and_a_model_goes_both_ways(tmp_path: Path) -> None:
     target = tmp_path / "explore.html"
-    content = pages({DUPLICATE: TOURS[DUPLICATE]}, {MOVE: GRAPHS[MOVE]})
+    content = build_pages({DUPLICATE: TOURS[DUPLICATE]}, {MOVE: GRAPHS[MOVE]})
     write(target, content)
     async with page_of(target.as_uri()) as page:
         for _ in content[0]["steps"]:

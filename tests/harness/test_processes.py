@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.processes import Cluster, Ended, PortLease, Process, ProcessError, kill_all, wait_until
+from harness.cluster.processes import Cluster, PortLease, Process, ProcessError, UnexpectedExit, kill_all, wait_until
 
 
 def process(tmp_path: Path, code: str = "import time; time.sleep(600)") -> Process:
@@ -31,12 +31,12 @@ async def test_an_end_that_nobody_asked_for_is_told_once(hidden_by: str, tmp_pat
         await ended(ends)
     elif hidden_by == "kill":
         ends.kill()
-    assert ends.take_unasked() == [Ended(7, expected=False)] * (2 if hidden_by == "start" else 1)
+    assert ends.take_unasked() == [UnexpectedExit(7, expected=False)] * (2 if hidden_by == "start" else 1)
     assert ends.take_unasked() == []
     ends.may_end = True
     ends.start()
     await ended(ends)
-    assert ends.take_unasked() == [Ended(7, expected=True)]
+    assert ends.take_unasked() == [UnexpectedExit(7, expected=True)]
 
 
 async def test_ends_that_were_asked_for_are_not_told(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ async def test_ends_that_were_asked_for_are_not_told(tmp_path: Path) -> None:
     runs.start()
     os.kill(runs.pid, signal.SIGKILL)
     await ended(runs)
-    assert runs.take_unasked() == [Ended(-signal.SIGKILL, expected=False)]
+    assert runs.take_unasked() == [UnexpectedExit(-signal.SIGKILL, expected=False)]
 
 
 async def test_a_process_that_does_not_die_does_not_keep_the_others_alive(

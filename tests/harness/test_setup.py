@@ -50,10 +50,10 @@ class Checkout:
 
     def program(self, name: str, text: str) -> None:
         """Put a program into PATH."""
-        folder = self.path / "programs"
-        folder.mkdir(exist_ok=True)
-        (folder / name).write_text(text)
-        (folder / name).chmod(0o755)
+        directory = self.path / "programs"
+        directory.mkdir(exist_ok=True)
+        (directory / name).write_text(text)
+        (directory / name).chmod(0o755)
 
     def start(self, *needs: str) -> subprocess.Popen[str]:
         """Run the script."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from harness.dapr.checks import WireChecks
+from harness.dapr.checks import OrderChecker
 from harness.dapr.events import SidecarSpec
 from harness.dapr.tables import Order, read_order
 from tests.harness.orders import order_bytes
@@ -25,10 +25,10 @@ def told(spec: SidecarSpec, attempt: int, *orders: str) -> list[Told]:
 
 def violations(story: Iterable[Told]) -> list[str]:
     """Return what the checks find in a story in which a:1 is the only host of all tables."""
-    checks = WireChecks()
+    checks = OrderChecker()
     for spec, attempt, operation, version in story:
         order: Order = read_order(order_bytes(operation, version, {"a:1": ["cat"]} if operation == "update" else None))
-        checks.saw(spec, attempt, order)
+        checks.on_order(spec, attempt, order)
     return checks.violations
 
 
@@ -64,20 +64,20 @@ def test_table_monotonic_also_over_streams() -> None:
 
 
 def test_a_new_process_may_be_told_anything() -> None:
-    checks = WireChecks()
+    checks = OrderChecker()
     for version in (5, 4):
         checks.forget(A)
         for operation in ("lock", "update", "unlock"):
-            checks.saw(A, 1, read_order(order_bytes(operation, version, {} if operation == "update" else None)))
+            checks.on_order(A, 1, read_order(order_bytes(operation, version, {} if operation == "update" else None)))
     assert checks.violations == []
     assert checks.orders == 6
 
 
 def test_table_agreement_over_sidecars_and_time() -> None:
-    checks = WireChecks()
+    checks = OrderChecker()
     for spec, host in ((A, "a:1"), (B, "b:1"), (ELSEWHERE, "b:1")):
-        checks.saw(spec, 1, read_order(order_bytes("lock", 5)))
-        checks.saw(spec, 1, read_order(order_bytes("update", 5, {host: ["cat"]})))
+        checks.on_order(spec, 1, read_order(order_bytes("lock", 5)))
+        checks.on_order(spec, 1, read_order(order_bytes("update", 5, {host: ["cat"]})))
     assert len(checks.violations) == 1
     assert checks.violations[0].startswith("TableAgreement: default/b:1: version 5 is table ")
 

@@ -23,7 +23,7 @@ from harness.dapr.events import (
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
 from harness.dapr.protocol import SidecarProtocol
-from harness.dapr.tables import read_order, tables_of
+from harness.dapr.tables import build_tables, read_order
 from tests.harness.orders import order_bytes
 
 
@@ -58,7 +58,7 @@ def test_a_sidecar_with_heartbeats_stays_locked_after_two_locks_or_a_late_unlock
 
 def test_a_digest_names_the_content_of_tables_and_not_their_version_or_order() -> None:
     def digest(version: int, hosts: dict[str, list[str]]) -> str:
-        return (read_order(order_bytes("update", version, hosts)).tables or tables_of([])).digest
+        return (read_order(order_bytes("update", version, hosts)).tables or build_tables([])).digest
 
     one = digest(7, {"a:1": ["cat", "dog"], "b:1": ["cat"]})
     assert one == digest(8, {"b:1": ["cat"], "a:1": ["dog", "cat"]})
@@ -74,6 +74,6 @@ def test_simulated_sidecars_share_nothing_with_the_server() -> None:
         known = {
             "callboard.server.dapr.generated.placement_pb2",
             "callboard.transport",
-            "callboard.transport.over_grpc",
+            "callboard.transport.grpc_transport",
         }
         assert imported <= known, module.name

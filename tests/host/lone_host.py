@@ -9,17 +9,17 @@ from typing import Any, TypeVar
 
 from callboard.core.hosts.connection import ConnectionEffect, Dial
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     Connected,
     HostEvent,
     MessageToLeader,
+    ReplyReceived,
     SendRenewal,
     TableReceived,
     WelcomeReceived,
 )
-from callboard.core.hosts.messages import Held, Renewal, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.messages import HeldSpan, Renewal, RenewalReply, Tick, Welcome
 from callboard.core.hosts.tables import diff
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, SlotTable
+from callboard.core.state.slot_records import HandoffSettings, HostRecord, SlotTable
 from callboard.core.state.table_view import HostEntry, make_view
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, CallSettings, Host, HostSettings, MemoryStore, StateStore
@@ -27,8 +27,8 @@ from callboard.host.common.limits import RuntimeLimits
 from callboard.host.runtime.driver import HostRunner
 from callboard.system import System
 from callboard.testing.network import Network
-from callboard.testing.virtual_time import settle, virtual_time_of_running_loop
-from tests.core.native_parts import PlainHost
+from callboard.testing.virtual_time import get_virtual_loop, settle
+from tests.core.protocol_parts import PlainHost
 from tests.support.leaks import at_end
 
 NAMESPACE = "default"
@@ -45,27 +45,27 @@ class LoneRunner(HostRunner):
 
     host: LoneHost
 
-    def _carry_out(self, effect: ConnectionEffect) -> None:
+    def _apply_effect(self, effect: ConnectionEffect) -> None:
         if not isinstance(effect, Dial):
-            super()._carry_out(effect)
+            super()._apply_effect(effect)
 
     def _send(self, effect: MessageToLeader) -> None:
         if isinstance(effect, SendRenewal):
             self.host.renewals.append(effect.renewal)
             self.host._renewed_ms = self.host.clock.now_ms()
-            if self.host.answers:
+            if self.host.replies:
                 self.host.renew()
 
 
 class LoneHost(Host):
-    """See the module's description. `answers`: whether renewals are answered, at once. The tables name another host,
+    """See the module's description. `replies`: whether renewals are answered, at once. The tables name another host,
     which does not exist."""
 
     def __init__(
         self, *actors: type[Actor], store: StateStore | None = None, limits: RuntimeLimits | None = None, fence: int = 0
     ) -> None:
-        self.clock = virtual_time_of_running_loop("a lone host")
-        system = System(Network(Random(1)).wire("me"), self.clock, Random(1))
+        self.clock = get_virtual_loop("a lone host")
+        system = System(Network(Random(1)).transport("me"), self.clock, Random(1))
         super().__init__(
             listen="me:1",
             cluster="leader:1",
@@ -76,7 +76,7 @@ class LoneHost(Host):
             system=system,
         )
         at_end(self.kill)
-        self.answers = True
+        self.replies = True
         self.version, self.fence = 0, fence
         self.renewals: list[Renewal] = []
         self._renewed_ms = 0
@@ -84,13 +84,13 @@ class LoneHost(Host):
         self.leased_ms = 0
         """The time from which the lease counts."""
         self.calls: list[asyncio.Task[Any]] = []
-        record = NativeHostRecord("me", "me:1", tuple(sorted(self._kinds)), "p")
+        record = HostRecord("me", "me:1", tuple(sorted(self._kinds)), "p")
         self.membership._runner = runner = LoneRunner(
             cluster=self._cluster,
             namespace=NAMESPACE,
             policy=Policy.EXCLUSIVE,
             record=record,
-            carry_out=self.carry_out,
+            apply_effect=self.apply_effect,
             system=system,
         )
         runner.connection.host = PlainHost(NAMESPACE, Policy.EXCLUSIVE, record)
@@ -118,14 +118,14 @@ class LoneHost(Host):
     def grant(self) -> None:
         """The earlier owners let go."""
         self.fence += 1
-        grants = tuple(Held(kind, 0, 1 << SLOT_BITS, self.version, self.fence) for kind in self._kinds)
+        grants = tuple(HeldSpan(kind, 0, 1 << SLOT_BITS, self.version, self.fence) for kind in self._kinds)
         self.renew(grants)
 
-    def renew(self, grants: tuple[Held, ...] = ()) -> None:
+    def renew(self, grants: tuple[HeldSpan, ...] = ()) -> None:
         """Answer the newest renewal."""
         self.leased_ms = self._renewed_ms
-        answer = RenewalAnswer(self.renewals[-1].number, ME, 1, self.version, True, grants, leaves=False)
-        self.tell(AnswerReceived(1, answer))
+        reply = RenewalReply(self.renewals[-1].number, ME, 1, self.version, True, grants, leaves=False)
+        self.tell(ReplyReceived(1, reply))
 
     def _install(self, owner: int) -> None:
         self.version += 1
@@ -136,7 +136,7 @@ class LoneHost(Host):
 
     def holds(self) -> bool:
         """True if some slot still has a right here."""
-        return self.runner.protocol._rights.any_live()
+        return self.runner.protocol._held_grants.any_live()
 
     # -- calls
 

@@ -115,8 +115,10 @@ class Unhosted(Mail):
 
 async def test_a_call_that_nobody_can_serve_says_so_once_before_its_deadline(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
-        router = Router(cluster="nowhere:1", system=cluster._system("router"))
-        host = Host(listen="a:1", cluster="nowhere:1", actors=[Mail], store=MemoryStore(), system=cluster._system("a"))
+        router = Router(cluster="nowhere:1", system=cluster._make_system("router"))
+        host = Host(
+            listen="a:1", cluster="nowhere:1", actors=[Mail], store=MemoryStore(), system=cluster._make_system("a")
+        )
         for client, cause in (
             (cluster.client, "no host serves actor type Unhosted in namespace test: its hosts serve Mail"),
             (router.client, "has not started its host or router: use `async with`"),

@@ -18,11 +18,10 @@ from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, find_
 from callboard.host.health import RECENT_MS, SAMPLE_MS
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.timers import Timers
-from callboard.host.serialization import type_checks as registration
+from callboard.host.serialization import type_checks
 from callboard.host.serialization.round_trip import describe_encoding_error
 from callboard.host.serialization.unknown_fields import find_unknown_fields
-from callboard.host.stores import ownership as store_floors
-from callboard.host.stores import postgres
+from callboard.host.stores import ownership, postgres
 from callboard.testing.virtual_time import advance, settle
 from tests.host.lone_host import NAMESPACE, LoneHost
 from tests.support.cart import Cart
@@ -41,7 +40,7 @@ def test_an_address_for_metrics_is_checked_at_once() -> None:
 
 
 def test_a_floor_has_no_fence_below_zero() -> None:
-    assert [store_floors._find_fence_problem(fence, 10**12) is None for fence in (-1, 0)] == [False, True]
+    assert [ownership._find_fence_problem(fence, 10**12) is None for fence in (-1, 0)] == [False, True]
 
 
 def test_a_duration_is_shortened_by_the_errors_of_two_clocks() -> None:
@@ -137,9 +136,9 @@ async def test_a_transaction_within_another_one_is_part_of_it() -> None:
 
 
 def test_an_alias_that_has_itself_as_a_part_is_refused_as_that(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registration, "Codec", Mock(side_effect=RecursionError("too deep")))
+    monkeypatch.setattr(type_checks, "Codec", Mock(side_effect=RecursionError("too deep")))
     with pytest.raises(TypeError, match="an alias that has itself as a part"):
-        registration._build_codec(int, stored=True)
+        type_checks._build_codec(int, stored=True)
 
 
 async def test_a_report_of_health_counts_the_turns_of_about_a_minute() -> None:

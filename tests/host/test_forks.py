@@ -88,14 +88,14 @@ async def test_a_forked_process_that_uses_what_it_has_inherited_gets_one_clear_e
 
     for what, use in uses.items():
 
-        def refused(use: Callable[[], Awaitable[object]] = use) -> None:
+        def rejected(use: Callable[[], Awaitable[object]] = use) -> None:
             async def main() -> None:
                 await use()
 
             with pytest.raises(RuntimeError, match="was forked from one that runs a host or router"):
                 asyncio.run(main())
 
-        assert await exit_code(refused) == 0, what
+        assert await exit_code(rejected) == 0, what
 
 
 async def test_a_signal_for_a_forked_process_ends_that_one_and_not_the_host() -> None:
@@ -119,9 +119,9 @@ async def test_a_signal_for_a_forked_process_ends_that_one_and_not_the_host() ->
 def test_a_program_that_imports_grpc_before_callboard_is_warned_when_it_forks(imports: str, warned: bool) -> None:
     program = f"""
 import {imports}, asyncio, os
-from callboard.transport.over_grpc import GrpcWire
+from callboard.transport.grpc_transport import GrpcTransport
 async def main():
-    GrpcWire().dial("127.0.0.1:1", message_bytes=1)
+    GrpcTransport().dial("127.0.0.1:1", message_bytes=1)
     for _ in range(2):
         if os.fork() == 0:
             os._exit(0)
@@ -139,11 +139,11 @@ def test_a_forked_process_leaves_the_parents_garbage_alone() -> None:
     """To destroy the last channel of gRPC, it would wait for a thread that only its parent has."""
     program = """
 import asyncio, gc, os, signal
-from callboard.transport.over_grpc import GrpcWire
+from callboard.transport.grpc_transport import GrpcTransport
 from grpc import aio
 async def main():
     gc.disable()
-    GrpcWire().dial("127.0.0.1:1", message_bytes=1)
+    GrpcTransport().dial("127.0.0.1:1", message_bytes=1)
     server = aio.server()
     channel = aio.insecure_channel(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
     await server.start()

@@ -86,29 +86,29 @@ ended: list[asyncio.Task[None]] = []
 
 class Asks(Actor):
     async def on_activate(self) -> None:
-        await self.context.actor(Answers, "b").answer(self.context.actor_id)
+        await self.context.actor(Replies, "b").reply(self.context.actor_id)
 
     @method(interleave=True)
     async def name(self) -> str:
         return "a"
 
 
-class Answers(Actor):
+class Replies(Actor):
     @method
-    async def answer(self, whom: str) -> str:
+    async def reply(self, whom: str) -> str:
         return await self.context.actor(Asks, whom).name()
 
 
-class Farewell(Actor):
+class Deregistration(Actor):
     """Calls itself in its last turn."""
 
     errors: ClassVar[list[str]] = []
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
         try:
-            await self.context.actor(Farewell, self.context.actor_id).end()
+            await self.context.actor(Deregistration, self.context.actor_id).end()
         except ReentrancyError as error:
-            Farewell.errors.append(str(error))
+            Deregistration.errors.append(str(error))
 
     @method
     async def begin(self) -> None: ...
@@ -151,18 +151,18 @@ async def test_tasks_of_an_ended_activation_write_nothing() -> None:
 
 
 async def test_an_activation_that_waits_for_itself_ends_at_once() -> None:
-    async with ActorTestCluster(actors=[Asks, Answers]) as cluster:
+    async with ActorTestCluster(actors=[Asks, Replies]) as cluster:
         with pytest.raises(ActivationFailedError, match="by a chain of calls that its on_activate waits for"):
             await cluster.client.actor(Asks, "a").name()
 
 
 async def test_a_last_turn_that_waits_for_itself_ends_at_once() -> None:
-    async with ActorTestCluster(actors=[Farewell], hosts=2) as cluster:
-        await cluster.client.actor(Farewell, "a").end()
-        await cluster.client.actor(Farewell, "b").begin()
-        await cluster.move(Farewell, "b")
+    async with ActorTestCluster(actors=[Deregistration], hosts=2) as cluster:
+        await cluster.client.actor(Deregistration, "a").end()
+        await cluster.client.actor(Deregistration, "b").begin()
+        await cluster.move(Deregistration, "b")
         await cluster.advance(1000)
-    assert len(Farewell.errors) == 2
+    assert len(Deregistration.errors) == 2
 
 
 async def test_all_hosts_of_a_program_hear_a_signal_once_though_a_launcher_passes_it_on(
@@ -184,10 +184,10 @@ class Offer:
     """A state whose validator refuses later what it has accepted, as one that reads the clock does."""
 
     price: int = 0
-    refused: ClassVar[int | None] = None
+    rejected: ClassVar[int | None] = None
 
     def __post_init__(self) -> None:
-        if self.price == self.refused:
+        if self.price == self.rejected:
             raise ValueError("the offer has expired")
 
 
@@ -206,10 +206,10 @@ async def test_changes_that_cannot_be_undone_end_with_the_activation(monkeypatch
     async with ActorTestCluster([Seller], hosts=1) as cluster:
         seller = cluster.client.actor(Seller, "a")
         await seller.add(5)
-        monkeypatch.setattr(Offer, "refused", 5)
+        monkeypatch.setattr(Offer, "rejected", 5)
         with pytest.raises(ActorFailedError, match="the offer has expired"):
             await seller.add(1, fails=True)
-        monkeypatch.setattr(Offer, "refused", None)
+        monkeypatch.setattr(Offer, "rejected", None)
         assert await seller.add(0) == 5
 
 

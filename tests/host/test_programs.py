@@ -17,7 +17,7 @@ import pytest
 
 from callboard.cli.dev_server import DEBUGGED
 from callboard.host import Actor, ActorContext, MemoryStore, OutcomeUnknownError, method, persistent
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 from harness.cluster.processes import DEADLINE_S
@@ -113,7 +113,7 @@ for _ in range(2):
     "uWSGI forks without Python's knowledge": (
         """
 import callboard.util.forks
-callboard.util.forks.grpc_begins()  # without its threads, whose locks such a fork may leave held
+callboard.util.forks.mark_grpc_used()  # without its threads, whose locks such a fork may leave held
 if ctypes.PyDLL(None).fork() == 0:
     sys.exit(print(add(SyncRouter())))
 os.wait()
@@ -265,7 +265,9 @@ class Debugged(Actor):
 async def test_under_callboard_dev_the_time_at_a_breakpoint_ends_no_call(
     place: str, stopped_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("callboard.testing.cluster.NativeSettings", partial(NativeSettings, for_development=True))
+    monkeypatch.setattr(
+        "callboard.testing.cluster.HostServiceSettings", partial(HostServiceSettings, for_development=True)
+    )
     async with ActorTestCluster([Debugged], handoff=DEBUGGED) as cluster:
         actor = cluster.hosts["host-1"].client.actor(Debugged, f"{place} {stopped_ms}")
         assert await cluster.run(cluster.processes["host-1"].start(actor.outer())) == 1

@@ -14,7 +14,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS
-from harness.seeded_bugs.registry import put_in
+from harness.seeded_bugs.registry import inject_bug
 from tests.support.cart import Cart
 
 OUT = "host-1"
@@ -26,7 +26,7 @@ async def is_removed(cluster: ActorTestCluster) -> None:
     await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host=OUT))
 
 
-async def stands_still(cluster: ActorTestCluster) -> None:
+async def stalls(cluster: ActorTestCluster) -> None:
     """The process has no processor time until the cluster has removed the host."""
     cluster.processes[OUT].freeze()
     await cluster.advance(10_000)
@@ -41,7 +41,7 @@ async def is_cut_off(cluster: ActorTestCluster) -> None:
         cluster.network.heal(OUT, replica)
 
 
-WAYS: list[Callable[[ActorTestCluster], Awaitable[None]]] = [is_removed, stands_still, is_cut_off]
+WAYS: list[Callable[[ActorTestCluster], Awaitable[None]]] = [is_removed, stalls, is_cut_off]
 
 
 async def serves_all(cluster: ActorTestCluster, host: Host) -> None:
@@ -72,7 +72,7 @@ async def test_a_host_whose_name_another_process_took_joins_again_when_the_name_
             name=OUT,
             namespace=NAMESPACE,
             store=host.store,
-            system=cluster._system("twin"),
+            system=cluster._make_system("twin"),
         )
         await cluster.run(twin.start(other.start()))
         await cluster.until(lambda: host.runner.connection.over is not None, "the other process has the name")
@@ -97,7 +97,7 @@ async def test_a_host_whose_name_is_taken_a_second_time_waits_again() -> None:
                 name=OUT,
                 namespace=NAMESPACE,
                 store=host.store,
-                system=cluster._system(name),
+                system=cluster._make_system(name),
             )
             await cluster.run(process.start(other.start()))
             await cluster.advance(10_000)
@@ -127,7 +127,7 @@ async def test_a_host_that_every_replica_refuses_ends_its_process_or_tells_the_p
 
 
 async def test_a_program_that_asks_its_own_dead_host_is_noticed() -> None:
-    with put_in(BUGS["hosts_that_are_out_keep_their_table"]), pytest.raises(CallError, match="its host stops"):
+    with inject_bug(BUGS["hosts_that_are_out_keep_their_table"]), pytest.raises(CallError, match="its host stops"):
         await test_a_host_whose_name_another_process_took_joins_again_when_the_name_is_free()
 
 

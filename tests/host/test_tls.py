@@ -10,13 +10,13 @@ from callboard.host import Host, HostTls, MemoryStore, Router, run
 from callboard.host.common.validation import SettingError
 from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.transport.tls import TlsFileError
-from harness.cluster.certificates import Authority, Name
+from harness.cluster.certificates import CertificateAuthority, Name
 from tests.support.cart import Cart
 
 
 @pytest.fixture(scope="module")
-def authority() -> Authority:
-    return Authority()
+def ca() -> CertificateAuthority:
+    return CertificateAuthority()
 
 
 def test_a_program_without_its_certificate_ends_with_one_line() -> None:
@@ -42,9 +42,9 @@ def test_a_program_without_its_certificate_ends_with_one_line() -> None:
     ],
 )
 async def test_a_host_starts_only_with_its_own_certificate(
-    authority: Authority, tmp_path: Path, name: Name, reason: str
+    ca: CertificateAuthority, tmp_path: Path, name: Name, reason: str
 ) -> None:
-    tls = authority.write(tmp_path, name)
+    tls = ca.write(tmp_path, name)
     with pytest.raises(TlsFileError, match=f"certificate.pem {reason}"):
         await Host(
             listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], name="h1", store=MemoryStore(), tls=tls
@@ -52,15 +52,15 @@ async def test_a_host_starts_only_with_its_own_certificate(
 
 
 async def test_a_name_that_no_certificate_can_have_is_an_error_at_the_start(
-    authority: Authority, tmp_path: Path
+    ca: CertificateAuthority, tmp_path: Path
 ) -> None:
-    tls, name = authority.write(tmp_path, HostIdentity("default", "h1")), "é" * 100
+    tls, name = ca.write(tmp_path, HostIdentity("default", "h1")), "é" * 100
     with pytest.raises(SettingError, match="would have 623 bytes, and 255 is the limit"):
         await Host(
             listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], name=name, store=MemoryStore(), tls=tls
         ).start()
 
 
-def test_a_router_needs_a_certificate_of_its_namespace(authority: Authority, tmp_path: Path) -> None:
+def test_a_router_needs_a_certificate_of_its_namespace(ca: CertificateAuthority, tmp_path: Path) -> None:
     with pytest.raises(TlsFileError, match="speaks for client elsewhere/x, not for client default/NAME"):
-        Router(cluster="127.0.0.1:1", tls=authority.write(tmp_path, ClientIdentity("elsewhere", "x")))
+        Router(cluster="127.0.0.1:1", tls=ca.write(tmp_path, ClientIdentity("elsewhere", "x")))

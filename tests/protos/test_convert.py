@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from callboard.core.hosts.host_events import GoneReceived
 from callboard.core.hosts.leader_events import SendGone, SendWelcome
-from callboard.core.hosts.messages import Gone, Grants, Held, Hello, Renewal, RenewalAnswer, SlotRun, Welcome
+from callboard.core.hosts.messages import Gone, Grants, HeldSpan, Hello, Renewal, RenewalReply, SlotRun, Welcome
 from callboard.core.hosts.tables import SlotRange, TableDelta, TypeChanges
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.protos import convert
@@ -36,23 +36,25 @@ def spans(draw: st.DrawFn) -> tuple[SlotRun, ...]:
     return tuple(found)
 
 
-def held() -> st.SearchStrategy[tuple[Held, ...]]:
+def held() -> st.SearchStrategy[tuple[HeldSpan, ...]]:
     """Spans with `since` and fence."""
     return st.tuples(spans(), NUMBERS, NUMBERS).map(
-        lambda drawn: tuple(Held(run.actor_type, run.first, run.count, drawn[1], drawn[2]) for run in drawn[0])
+        lambda generated: tuple(
+            HeldSpan(run.actor_type, run.first, run.count, generated[1], generated[2]) for run in generated[0]
+        )
     )
 
 
 @given(held(), spans(), NUMBERS, st.booleans())
 def test_renewals_answers_and_grants(
-    held: tuple[Held, ...], runs: tuple[SlotRun, ...], number: int, flag: bool
+    held: tuple[HeldSpan, ...], runs: tuple[SlotRun, ...], number: int, flag: bool
 ) -> None:
     renewal = Renewal(number, 2, 3, 4, 5, 6, held, runs, held[:1], flag)
-    assert convert.renewal_record(_over(convert.renewal_message(renewal))) == renewal
-    answer = RenewalAnswer(number, 2, 3, 4, flag, held, leaves=not flag)
-    assert convert.answer_record(_over(convert.answer_message(answer))) == answer
+    assert convert.decode_renewal(_over(convert.encode_renewal(renewal))) == renewal
+    reply = RenewalReply(number, 2, 3, 4, flag, held, leaves=not flag)
+    assert convert.decode_reply(_over(convert.encode_reply(reply))) == reply
     grants = Grants(1, number, held)
-    assert convert.grants_record(_over(convert.grants_message(grants))) == grants
+    assert convert.decode_grants(_over(convert.encode_grants(grants))) == grants
 
 
 def _over(message: Any) -> Any:
@@ -64,13 +66,17 @@ def test_hello_and_welcome(
     name: str, types: set[str], labels: tuple[tuple[str, str], ...], policy: Policy, number: int
 ) -> None:
     carried = host_pb2.HostDescription(callboard_version="1.0").SerializeToString()
-    host = NativeHostRecord(name, "host:1", tuple(sorted(types)), "token", labels, 7, "store", carried=carried)
+    host = HostRecord(name, "host:1", tuple(sorted(types)), "token", labels, 7, "store", carried=carried)
     hello = Hello("carts", policy, host, number, 3, number, b"digest")
-    assert convert.hello_record(_over(convert.hello_message(hello))) == hello
+    assert convert.decode_hello(_over(convert.encode_hello(hello))) == hello
     welcome = Welcome(number, 2, policy, 12, HandoffSettings(lease_ms=9000))
-    assert convert.welcome_record(_over(convert.server_message(SendWelcome(1, welcome), "r1").welcome)) == welcome
+    assert (
+        convert.decode_welcome(_over(convert.encode_server_message(SendWelcome(1, welcome), "r1").welcome)) == welcome
+    )
     gone = Gone(number, name, replaced=True)
-    assert convert.host_event(1, _over(convert.server_message(SendGone(1, gone), "r1"))) == GoneReceived(1, gone)
+    assert convert.decode_host_event(1, _over(convert.encode_server_message(SendGone(1, gone), "r1"))) == GoneReceived(
+        1, gone
+    )
 
 
 @st.composite
@@ -93,7 +99,7 @@ def deltas(draw: st.DrawFn) -> TableDelta:
 
 @given(deltas())
 def test_table_deltas(delta: TableDelta) -> None:
-    assert convert.delta_record(_over(convert.delta_message(delta))) == delta
+    assert convert.decode_delta(_over(convert.encode_delta(delta))) == delta
 
 
 def test_a_join_costs_few_bytes_even_if_no_two_types_share_a_table() -> None:
@@ -105,7 +111,7 @@ def test_a_join_costs_few_bytes_even_if_no_two_types_share_a_table() -> None:
         for kind in range(10)
     )
     delta = TableDelta(4999, 5000, 15, (HostEntry(1001, "host-1001", "10.0.3.233:7301"),), (), groups)
-    assert len(convert.delta_message(delta).SerializeToString()) < 1200
+    assert len(convert.encode_delta(delta).SerializeToString()) < 1200
 
 
 def hello(**fields: Any) -> host_pb2.Hello:
@@ -122,10 +128,10 @@ def delta(*kinds: str, times: int = 1, **columns: Any) -> host_pb2.TableDelta:
 
 
 READ: dict[type, Callable[[Any], object]] = {
-    host_pb2.Hello: convert.hello_record,
-    host_pb2.Welcome: convert.welcome_record,
-    host_pb2.Grants: convert.grants_record,
-    host_pb2.TableDelta: convert.delta_record,
+    host_pb2.Hello: convert.decode_hello,
+    host_pb2.Welcome: convert.decode_welcome,
+    host_pb2.Grants: convert.decode_grants,
+    host_pb2.TableDelta: convert.decode_delta,
 }
 
 
@@ -174,4 +180,4 @@ def test_a_renewal_names_no_slot_twice(field: str, types: list[int], first: list
     renewal = host_pb2.Renewal()
     getattr(renewal, field).CopyFrom(spans)
     with pytest.raises(ValueError, match=f"{field}: slots .* overlap or are not in order"):
-        convert.renewal_record(renewal)
+        convert.decode_renewal(renewal)

@@ -1,6 +1,6 @@
 """Put seeded bugs into callboard, one at a time, and let finders look for each.
 
-python -m tests.seeded_bugs --finder simulator --seeds 50 grant_ignores_pending
+python -m tests.seeded_bugs --detector simulator --seeds 50 grant_ignores_pending
 """
 
 from __future__ import annotations
@@ -15,25 +15,27 @@ import click
 
 from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS
-from tests.seeded_bugs.finders import FINDERS, Limits, missed, run_finders
+from tests.seeded_bugs.detectors import DETECTORS, Limits, missed, run_detectors
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("names", nargs=-1, type=click.Choice(list(BUGS)), metavar="[BUG]...")
-@click.option("--finder", "finders", multiple=True, type=click.Choice(list(FINDERS)), help="Only this one; repeatable.")
+@click.option(
+    "--detector", "detectors", multiple=True, type=click.Choice(list(DETECTORS)), help="Only this one; repeatable."
+)
 @click.option("--examples", type=click.IntRange(1), default=2000, show_default=True, help="Of a machine, for each bug.")
 @click.option("--seeds", type=click.IntRange(1), default=20, show_default=True, help="Simulated runs, for each bug.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Processes.")
 @click.option("--quick", is_flag=True, help="Skip searches that cannot change the exit code.")
-def main(*, names: Sequence[str], finders: Sequence[str], examples: int, seeds: int, jobs: int, quick: bool) -> None:
+def main(*, names: Sequence[str], detectors: Sequence[str], examples: int, seeds: int, jobs: int, quick: bool) -> None:
     """Exit code 1 if a finder does not find a bug that it has to find, or all look and some bug is found by nobody."""
-    search = partial(run_finders, finders=finders or list(FINDERS), limits=Limits(examples, seeds), quick=quick)
+    search = partial(run_detectors, detectors=detectors or list(DETECTORS), limits=Limits(examples, seeds), quick=quick)
     wrong: list[str] = []
     with multiprocessing.get_context("spawn").Pool(jobs, exit_with_parent, (os.getpid(),)) as pool:
         for name, row in pool.imap_unordered(search, names or BUGS):
-            for finder, result in row.items():
+            for detector, result in row.items():
                 if result != "-":
-                    click.echo(f"{name}: {finder}: {result}")
+                    click.echo(f"{name}: {detector}: {result}")
             wrong += missed(name, row)
     for line in wrong:
         click.echo(line, err=True)

@@ -17,19 +17,18 @@ from callboard.consensus.interface import EngineStatus, Peer, StateMachine
 from callboard.consensus.memory import MemoryEngine, MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.state.commands import CommitNativeBatch
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.host import Actor, CallSettings, Host, HostSettings
 from callboard.server.dapr.generated import placement_pb2
 from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings, ServerSettings
+from callboard.server.settings import HostServiceSettings, ServerSettings
 from callboard.transport import OK, Channel, Status, StatusError, StreamCall
-from callboard.transport.tls import RenewedCertificates
-from harness.cluster.certificates import Authority
-from harness.cluster.certificates import replica as replica_identity
-from harness.cluster.processes import DEADLINE_S, Condition, PortLease, dialled, wait_until
+from callboard.transport.tls import CertificateReloader
+from harness.cluster.certificates import CertificateAuthority, replica_identity
+from harness.cluster.processes import DEADLINE_S, Condition, PortLease, open_channel, wait_until
 
-PATIENT = HandoffSettings(
+LONG_TIMEOUTS = HandoffSettings(
     lease_ms=600_000, drain_ms=60_000, margin_ms=60_000, tick_ms=100, failure_timeout_ms=1_200_000
 )
 """Times of namespaces whose tests are not about time: no host loses its lease or is removed because it was slow."""
@@ -51,15 +50,15 @@ def memory_settings(**sidecar_settings: Any) -> ServerSettings:
         metadata_enabled=True,
         keepalive_timeout_ms=60_000,
         sidecars=SidecarSettings(**patient | sidecar_settings),
-        native=NativeSettings(hello_timeout_ms=60_000),
+        host_service=HostServiceSettings(hello_timeout_ms=60_000),
         engine=MemorySettings(),
         stop_grace_ms=1000,
     )
 
 
-def on_disk(folder: Path) -> ServerSettings:
+def on_disk(directory: Path) -> ServerSettings:
     """A single durable replica."""
-    engine = PysyncobjSettings(data_dir=folder, listen_port=0)
+    engine = PysyncobjSettings(data_dir=directory, listen_port=0)
     return evolve(memory_settings(), engine=engine)
 
 
@@ -101,7 +100,7 @@ async def serving(settings: ServerSettings | None = None) -> AsyncIterator[Repli
 
 @asynccontextmanager
 async def group(
-    folder: Path, authority: Authority, etcd: EtcdSettings | None = None, **more: Any
+    directory: Path, ca: CertificateAuthority, etcd: EtcdSettings | None = None, **more: Any
 ) -> AsyncIterator[list[Replica]]:
     """Three replicas with TLS in this process, one of which leads. No setting names where the others serve. `etcd`: the
     engine in place of the embedded one. `more`: further settings of each."""
@@ -109,8 +108,8 @@ async def group(
     peers = tuple(Peer(f"r{number}", "127.0.0.1", port) for number, port in enumerate(lease.ports, 1))
     replicas = []
     for peer in peers:
-        tls = authority.write(folder / peer.replica_id, replica_identity(peer.replica_id), "127.0.0.1")
-        data_dir = folder / peer.replica_id / "data"
+        tls = ca.write(directory / peer.replica_id, replica_identity(peer.replica_id), "127.0.0.1")
+        data_dir = directory / peer.replica_id / "data"
         engine = PysyncobjSettings(peers=peers, data_dir=data_dir, listen_port=peer.port, tls=tls)
         settings = evolve(memory_settings(), replica_id=peer.replica_id, tls=tls, engine=engine)
         if etcd is not None:
@@ -141,14 +140,14 @@ async def join(replica: Replica, *names: str, namespace: str = "carts", zone: st
     """Make hosts members of a native namespace that exists, as their hellos would. No process stands for them."""
     leader_epoch = await replica.wait_for_leader_epoch()
     hosts = tuple(
-        NativeHostRecord(name, f"{name}:7301", ("Cart", "Lamp"), process="p", labels=(("disk", "ssd"), ("zone", zone)))
+        HostRecord(name, f"{name}:7301", ("Cart", "Lamp"), process="p", labels=(("disk", "ssd"), ("zone", zone)))
         for name in names
     )
     for first in range(0, len(hosts), 200):  # a command of the log has a limit
-        answer = await leader_epoch.proposer.propose(
+        result = await leader_epoch.proposer.propose(
             CommitNativeBatch(leader_epoch.number, namespace, hosts[first : first + 200])
         )
-        assert answer.succeeded, answer
+        assert result.succeeded, result
 
 
 async def callboard(replica: Replica, *arguments: str, stdin: bytes = b"") -> Result:
@@ -219,10 +218,10 @@ class HandSidecar:
 
 @asynccontextmanager
 async def sidecar(
-    port: int, report: placement_pb2.Host | None = None, certificates: RenewedCertificates | None = None
+    port: int, report: placement_pb2.Host | None = None, certificates: CertificateReloader | None = None
 ) -> AsyncIterator[HandSidecar]:
     """An open stream, with its first report sent if one is given."""
-    async with dialled(f"127.0.0.1:{port}", certificates) as channel:
+    async with open_channel(f"127.0.0.1:{port}", certificates) as channel:
         hand = HandSidecar(channel.stream(METHOD))
         if report is not None:
             with suppress(StatusError):  # `ending` tells it

@@ -11,17 +11,17 @@ import pytest
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.consensus.interface import Applied, NotApplied, OutcomeUnknown, ProposalError
+from callboard.consensus.interface import ApplyResult, NotApplied, OutcomeUnknown, ProposalError
 from callboard.core.state.slot_records import HandoffSettings, HostMark
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import NOTHING_CHANGED, run_logged
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.shared_log import LogTimes
 from callboard.transport import Code, StatusError
-from tests.server.support import PATIENT, callboard, join, memory_settings, report_of, serving, sidecar, until
+from tests.server.support import LONG_TIMEOUTS, callboard, join, memory_settings, report_of, serving, sidecar, until
 from tests.support.cart import Cart
 
 
@@ -35,9 +35,9 @@ async def done(replica: Replica, *arguments: str) -> str:
 @pytest.fixture
 async def replica() -> AsyncIterator[Replica]:
     """Members that no host stands for stay: it takes long until they are removed for their silence."""
-    silent = HandoffSettings(lease_ms=PATIENT.lease_ms, failure_timeout_ms=PATIENT.failure_timeout_ms)
+    silent = HandoffSettings(lease_ms=LONG_TIMEOUTS.lease_ms, failure_timeout_ms=LONG_TIMEOUTS.failure_timeout_ms)
     with capture_logs():  # the runner of commands takes the standard output of this whole process
-        async with serving(evolve(memory_settings(), native=NativeSettings(handoff=silent))) as replica:
+        async with serving(evolve(memory_settings(), host_service=HostServiceSettings(handoff=silent))) as replica:
             yield replica
 
 
@@ -81,15 +81,15 @@ async def test_marks_that_are_made_at_the_same_time_are_all_kept() -> None:
 async def test_operators_hear_that_nothing_was_changed_only_if_that_is_sure(
     replica: Replica, error: ProposalError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def propose(_: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(_: bytes, *, timeout_ms: int) -> ApplyResult:
         raise error
 
     await done(replica, "namespace", "create", "carts")
     with monkeypatch.context() as failing:
         failing.setattr(replica.engine, "propose", propose)
-        refused = await callboard(replica, "cordon", "h1", "--before-start", "--namespace=carts")
-    assert refused.exit_code != 0
-    assert (NOTHING_CHANGED in refused.output) == isinstance(error, NotApplied), refused.output
+        rejected = await callboard(replica, "cordon", "h1", "--before-start", "--namespace=carts")
+    assert rejected.exit_code != 0
+    assert (NOTHING_CHANGED in rejected.output) == isinstance(error, NotApplied), rejected.output
 
 
 async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
@@ -159,16 +159,16 @@ async def test_a_namespace_of_sidecars_is_not_one_of_native_hosts(replica: Repli
     report = report_of("10.0.0.1:50002", "Cart")
     async with sidecar(replica.grpc_port, report) as hand:
         await hand.complete_round(report)
-        refused = await callboard(replica, "namespace", "create", "default")
-        assert "namespace default exists with policy barrier" in refused.output
+        rejected = await callboard(replica, "namespace", "create", "default")
+        assert "namespace default exists with policy barrier" in rejected.output
         assert "namespace default is for sidecars" in (await callboard(replica, "cordon", "h1")).output
         assert "Dapr sidecars have no slots" in (await callboard(replica, "handoff")).output
 
 
 async def test_a_replica_that_does_not_lead_names_the_leader(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica.epochs, "current", None)
-    refused = await callboard(replica, "namespace", "create", "n")
-    assert "only the leader can change this; it is r1" in refused.output
+    rejected = await callboard(replica, "namespace", "create", "n")
+    assert "only the leader can change this; it is r1" in rejected.output
 
 
 @pytest.mark.parametrize(

@@ -10,13 +10,23 @@ import pytest
 from attrs import evolve
 
 from callboard.core.state.commands import CommitNativeBatch, CreateNativeNamespace, Removal
-from callboard.core.state.slot_records import Cause, NativeHostRecord
+from callboard.core.state.slot_records import Cause, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore
 from callboard.server.replica import Replica
 from callboard.transport.identity import ClientIdentity, OperatorIdentity
-from harness.cluster.certificates import Authority
-from tests.server.support import PATIENT, group, host_of, join, memory_settings, report_of, serving, sidecar, until
+from harness.cluster.certificates import CertificateAuthority
+from tests.server.support import (
+    LONG_TIMEOUTS,
+    group,
+    host_of,
+    join,
+    memory_settings,
+    report_of,
+    serving,
+    sidecar,
+    until,
+)
 from tests.support.browser import PHONE, hard_to_read, page_of
 from tests.support.cart import Cart
 
@@ -62,7 +72,7 @@ async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> N
         await leader_epoch.proposer.propose(
             CommitNativeBatch(leader_epoch.number, "default", (), (removal,), at_s=now_s)
         )
-        replica.refused.record("10.0.0.9", "its certificate is refused: certificate has expired")
+        replica.rejected.record("10.0.0.9", "its certificate is refused: certificate has expired")
         await page.locator("#lost").get_by_text(f"{owner} is back").wait_for()
         await page.locator("#lost").get_by_text("r1 refused 10.0.0.9").wait_for()
 
@@ -82,8 +92,8 @@ async def test_actors_of_sidecars_are_found_too() -> None:
 async def test_hundreds_of_hosts_on_a_desk_and_on_a_phone() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EVENTUAL, 10, PATIENT))
-        former = NativeHostRecord("shop-1", "shop-1:7301", ("Former",), process="earlier")
+        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EVENTUAL, 10, LONG_TIMEOUTS))
+        former = HostRecord("shop-1", "shop-1:7301", ("Former",), process="earlier")
         await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "default", (former,)))
         await join(replica, *(f"shop-{number}" for number in range(1, 301)), namespace="default")
         for options in (DESKTOP, {**PHONE, "color_scheme": "dark"}):
@@ -104,8 +114,8 @@ async def asked(
     async with aiohttp.ClientSession(connector=connector) as session:
         usual = {"Origin": address.rstrip("/")}
         url = f"{address}console/{method}"
-        async with session.post(url, json=request, headers=usual if headers is None else headers) as answer:
-            return answer.status, await answer.text()
+        async with session.post(url, json=request, headers=usual if headers is None else headers) as reply:
+            return reply.status, await reply.text()
 
 
 @pytest.mark.parametrize(
@@ -137,24 +147,24 @@ async def test_the_console_answers_under_an_advertised_name_with_capitals() -> N
 
 
 async def test_every_replica_asks_the_leader_in_the_name_of_the_browsers_certificate(tmp_path: Path) -> None:
-    authority = Authority()
+    ca = CertificateAuthority()
 
-    async with group(tmp_path, authority) as replicas:
+    async with group(tmp_path, ca) as replicas:
         leader = next(replica for replica in replicas if replica.leads())
         follower = next(replica for replica in replicas if not replica.leads())
         address = f"https://127.0.0.1:{follower.healthz_port}/"
         await until(lambda: follower.group.leader_id() == leader.settings.replica_id, "the follower knows the leader")
         host = {"namespace": "default", "host": "h1"}
         for identity, may in ((OperatorIdentity("ops"), True), (ClientIdentity("shop", "guest"), False)):
-            tls = authority.context(tmp_path / identity.name, identity)
+            tls = ca.context(tmp_path / identity.name, identity)
             status, text = await asked(address, "state", {}, tls=tls)
             assert status == 200
             assert f'"operator":{str(may).lower()}' in text
             assert f'"seen_by":"{leader.settings.replica_id}"' in text
             status, text = await asked(address, "RemoveHost", host, tls=tls)
             assert (status, "for operators" in text) == ((404, False) if may else (403, True))
-        assert (await asked(address, "state", {}, tls=authority.context(tmp_path)))[0] == 403
-        async with aiohttp.request("GET", f"{address}healthz", ssl=authority.context(tmp_path)) as probe:
+        assert (await asked(address, "state", {}, tls=ca.context(tmp_path)))[0] == 403
+        async with aiohttp.request("GET", f"{address}healthz", ssl=ca.context(tmp_path)) as probe:
             assert probe.status == 200, "the probes of an orchestrator have no certificate"
 
 
@@ -162,5 +172,5 @@ async def test_the_console_refuses_json_that_is_nested_too_deeply() -> None:
     async with serving() as replica:
         address, body = console_of(replica), b'{"a":' + b"[" * 5000
         headers = {"Origin": address.rstrip("/"), "Content-Type": "application/json"}
-        async with aiohttp.request("POST", f"{address}console/state", data=body, headers=headers) as answer:
-            assert "the request is no JSON object" in await answer.text()
+        async with aiohttp.request("POST", f"{address}console/state", data=body, headers=headers) as reply:
+            assert "the request is no JSON object" in await reply.text()

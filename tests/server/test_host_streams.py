@@ -20,16 +20,26 @@ from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, MemoryStore, Router
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.server.hosts import driver as native_runner
+from callboard.server.hosts import driver
 from callboard.server.hosts.stream import HostSender, HostStream, LeaderContact, LeaderRoute
-from callboard.server.leader.epoch import NamespaceRefusedError
+from callboard.server.leader.epoch import NamespaceRejectedError
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.transport import Code, ServerCall, Status, StatusError, StreamCall
-from harness.cluster.processes import dialled
-from tests.server.support import PATIENT, ending, host_of, memory_settings, report_of, serving, sidecar, streamed, until
+from harness.cluster.processes import open_channel
+from tests.server.support import (
+    LONG_TIMEOUTS,
+    ending,
+    host_of,
+    memory_settings,
+    report_of,
+    serving,
+    sidecar,
+    streamed,
+    until,
+)
 from tests.support.cart import Cart
 
 PLACEMENT = "/callboard.host.v1.Placement"
@@ -37,7 +47,9 @@ PLACEMENT = "/callboard.host.v1.Placement"
 
 @pytest.fixture
 async def replica() -> AsyncIterator[Replica]:
-    async with serving(evolve(memory_settings(), native=NativeSettings(slot_bits=4, handoff=PATIENT))) as replica:
+    async with serving(
+        evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
+    ) as replica:
         yield replica
 
 
@@ -62,48 +74,48 @@ async def test_a_removed_host_comes_back_as_another_incarnation() -> None:
 
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
 async def test_the_first_hello_creates_a_namespace_with_what_is_configured(policy: Policy) -> None:
-    native = NativeSettings(policy=policy, slot_bits=5, handoff=PATIENT)
-    async with serving(evolve(memory_settings(), native=native)) as replica:
+    service_settings = HostServiceSettings(policy=policy, slot_bits=5, handoff=LONG_TIMEOUTS)
+    async with serving(evolve(memory_settings(), host_service=service_settings)) as replica:
         other = Policy.EVENTUAL if policy is Policy.EXCLUSIVE else Policy.EXCLUSIVE
         with pytest.raises(HostRefusedError, match=f"has policy {other}, but namespace carts {policy}: set"):
             await host(replica, "h1", policy=other).start()
         created = replica.state.native["carts"]
-        assert (created.policy, created.slot_bits, created.settings) == (policy, 5, PATIENT)
+        assert (created.policy, created.slot_bits, created.settings) == (policy, 5, LONG_TIMEOUTS)
         async with host(replica, "h1", policy=policy) as joined:
             assert await joined.client.actor(Cart, "a").add() == 1
 
 
 async def test_hosts_with_two_stores_that_come_at_once_do_not_both_become_members(replica: Replica) -> None:
     hosts = [host(replica, f"h{number}", f"file-{number % 2}") for number in range(4)]
-    answers = await asyncio.gather(*(each.start() for each in hosts), return_exceptions=True)
-    refused = [answer for answer in answers if isinstance(answer, HostRefusedError)]
-    assert len(refused) == 2
-    assert all("hosts of one namespace need the same store" in str(answer) for answer in refused)
+    replies = await asyncio.gather(*(each.start() for each in hosts), return_exceptions=True)
+    rejected = [reply for reply in replies if isinstance(reply, HostRefusedError)]
+    assert len(rejected) == 2
+    assert all("hosts of one namespace need the same store" in str(reply) for reply in rejected)
     assert len({member.host.store_id for member in replica.state.native["carts"].members.values()}) == 1
     await asyncio.gather(*(each.kill() for each in hosts))
 
 
 async def test_tables_are_encoded_once_however_many_take_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    encode, encoded = convert.delta_message, Counter[tuple[int, int]]()
+    encode, encoded = convert.encode_delta, Counter[tuple[int, int]]()
 
     def counted(delta: TableDelta) -> host_pb2.TableDelta:
         encoded[delta.from_version, delta.to_version] += 1
         return encode(delta)
 
     async with ActorTestCluster([Cart], hosts=5) as cluster, AsyncExitStack() as stack:
-        system, address = cluster._system("more routers"), cluster._cluster
+        system, address = cluster._make_system("more routers"), cluster._cluster
         routers = [Router(cluster=address, namespace=NAMESPACE, system=system) for _ in range(5)]
         for router in routers:
             await stack.enter_async_context(router)
         await cluster.until(lambda: all(router.view is not None for router in routers), "all have a table")
-        monkeypatch.setattr(convert, "delta_message", counted)
+        monkeypatch.setattr(convert, "encode_delta", counted)
         await cluster.add_host()
         await cluster.until(lambda: all(len(router.view.hosts if router.view else ()) == 6 for router in routers))
     assert sorted(encoded.values()) == [1, 2], "once for the newcomer; once for all hosts, once for all watchers"
 
 
 async def test_tables_that_are_too_large_are_not_sent(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(native_runner, "TABLE_BYTES_MAX", 10)
+    monkeypatch.setattr(driver, "TABLE_BYTES_MAX", 10)
     async with host(replica, "h1") as joined:
         await until(lambda: joined.runner.connection.streams_ended > 0, "its stream ends")
         assert joined.view is None
@@ -120,8 +132,10 @@ async def test_native_hosts_and_sidecars_do_not_meet(replica: Replica) -> None:
         with pytest.raises(HostRefusedError, match="namespace default is for Dapr sidecars: give this host another"):
             await host_of(replica, "h1", Cart, store=MemoryStore()).start()
     assert replica.leader_epoch is not None
-    await replica.leader_epoch.native_runner("shop")
-    with pytest.raises(NamespaceRefusedError, match="namespace shop is for hosts in Python: give this sidecar another"):
+    await replica.leader_epoch.leader_runner("shop")
+    with pytest.raises(
+        NamespaceRejectedError, match="namespace shop is for hosts in Python: give this sidecar another"
+    ):
         await replica.leader_epoch.runner("shop")
 
 
@@ -139,7 +153,7 @@ async def next_table(watch: StreamCall) -> TableDelta:
     while True:
         update = host_pb2.WatchUpdate.FromString(await watch.read() or b"")
         if update.HasField("table"):
-            return convert.delta_record(update.table)
+            return convert.decode_delta(update.table)
 
 
 async def test_a_replica_without_a_leader_denies_no_namespace(
@@ -147,7 +161,7 @@ async def test_a_replica_without_a_leader_denies_no_namespace(
 ) -> None:
     """Its log may be empty, as after the loss of its disk."""
     request = host_pb2.WatchRequest(namespace="unknown", protocol_version=convert.PROTOCOL_VERSION)
-    async with dialled(f"127.0.0.1:{replica.grpc_port}") as channel:
+    async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         with monkeypatch.context() as patch:
             patch.setattr(replica.engine, "leadership", lambda: SimpleNamespace(leader=None))
             watch = await streamed(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
@@ -157,7 +171,7 @@ async def test_a_replica_without_a_leader_denies_no_namespace(
 
 
 async def test_watches(replica: Replica) -> None:
-    async with host(replica, "h1"), dialled(f"127.0.0.1:{replica.grpc_port}") as channel:
+    async with host(replica, "h1"), open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         unknown = host_pb2.WatchRequest(namespace="carts", protocol_version=9)
         watch = await streamed(channel, f"{PLACEMENT}/Watch", unknown.SerializeToString())
         with pytest.raises(StatusError, match="protocol_version 9 is not known; this replica knows 1"):
@@ -167,7 +181,7 @@ async def test_watches(replica: Replica) -> None:
         update = host_pb2.WatchUpdate.FromString(await watch.read() or b"")
         assert (update.leader_known, update.policy) == (True, "exclusive")
         assert 0 < update.applied_index <= replica.state.applied_index
-        snapshot = convert.delta_record(update.table) if update.HasField("table") else await next_table(watch)
+        snapshot = convert.decode_delta(update.table) if update.HasField("table") else await next_table(watch)
         assert snapshot.is_snapshot
         async with host(replica, "h2"):
             delta = await next_table(watch)
@@ -186,11 +200,11 @@ async def test_replicas_carry_what_they_do_not_know_of_a_host(replica: Replica) 
     unknown = b"\xfa\x7f\x03new"  # field 2047, three bytes
     newer = hello().hello
     newer.host.MergeFromString(unknown)
-    async with dialled(f"127.0.0.1:{replica.grpc_port}") as channel:
+    async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         stream = await streamed(channel, f"{PLACEMENT}/Session", host_pb2.HostMessage(hello=newer).SerializeToString())
         await stream.read()
     record = replica.state.native["n"].members["h"].host
-    assert convert.description_of(record) == newer.host
+    assert convert.build_description(record) == newer.host
     assert record.carried == unknown
 
 
@@ -198,7 +212,7 @@ async def test_replicas_carry_what_they_do_not_know_of_a_host(replica: Replica) 
     ("messages", "text"),
     [
         ([b"\xff\xff"], "malformed message: 2 bytes are no HostMessage"),
-        ([host_pb2.HostMessage(farewell=host_pb2.Farewell(incarnation=1))], "no hello but farewell"),
+        ([host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=1))], "no hello but farewell"),
         ([hello(protocol_version=7)], "protocol_version 7"),
         ([hello(address="")], "'' is not host:port"),
         ([hello(address="unix:/run/socket")], "'unix:/run/socket' is not host:port"),
@@ -210,7 +224,7 @@ async def test_a_stream_without_a_good_hello_or_that_speaks_for_another_host_is_
     replica: Replica, messages: list[bytes | host_pb2.HostMessage], text: str
 ) -> None:
     encoded = [message if isinstance(message, bytes) else message.SerializeToString() for message in messages]
-    async with dialled(f"127.0.0.1:{replica.grpc_port}") as channel:
+    async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         status = await ending(await streamed(channel, f"{PLACEMENT}/Session", *encoded))
     assert status.code == Code.INVALID_ARGUMENT
     assert text in status.text

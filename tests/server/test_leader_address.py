@@ -13,12 +13,12 @@ from callboard.core.state.records import LeaderService, ReplicatedState
 from callboard.host import MemoryStore
 from callboard.server.hosts.relay import RELAY
 from callboard.server.leader_address import UnknownLeaderAddressError, resolve_leader_address
-from callboard.server.settings import NativeSettings, ServerSettings
+from callboard.server.settings import HostServiceSettings, ServerSettings
 from callboard.transport import Code
 from callboard.transport.identity import HostIdentity
-from callboard.transport.tls import RenewedCertificates
-from harness.cluster.certificates import Authority
-from harness.cluster.processes import dialled
+from callboard.transport.tls import CertificateReloader
+from harness.cluster.certificates import CertificateAuthority
+from harness.cluster.processes import open_channel
 from tests.server.support import ending, group, host_of
 from tests.support.cart import Cart
 
@@ -30,7 +30,7 @@ ANNOUNCED = ReplicatedState(leader_service=LeaderService("r1", "r1.example:7000"
 def test_the_leader_is_dialled_where_it_announced() -> None:
     assert resolve_leader_address("r1", ANNOUNCED, OURS, 50005) == "r1.example:7000"
     assert resolve_leader_address("r3", ANNOUNCED, OURS, 50005) is None, "the address is that of an earlier leader"
-    proxied = evolve(OURS, native=NativeSettings(replicas=(("r1", "proxy:1"),)))
+    proxied = evolve(OURS, host_service=HostServiceSettings(replicas=(("r1", "proxy:1"),)))
     assert resolve_leader_address("r1", ANNOUNCED, proxied, 50005) == "proxy:1"
 
 
@@ -41,14 +41,14 @@ def test_no_replica_relays_to_itself() -> None:
 
 async def test_followers_relay_to_the_leader_without_being_told_where_it_is(tmp_path: Path) -> None:
     """With TLS: the leader takes relayed hosts from replicas of its group alone."""
-    authority = Authority()
-    async with group(tmp_path, authority) as replicas:
+    ca = CertificateAuthority()
+    async with group(tmp_path, ca) as replicas:
         leader = next(replica for replica in replicas if replica.leads())
-        stranger = RenewedCertificates(authority.write(tmp_path / "h9", HostIdentity("carts", "h9")))
-        async with dialled(f"127.0.0.1:{leader.grpc_port}", stranger) as channel:
+        untrusted = CertificateReloader(ca.write(tmp_path / "h9", HostIdentity("carts", "h9")))
+        async with open_channel(f"127.0.0.1:{leader.grpc_port}", untrusted) as channel:
             assert (await ending(channel.stream(RELAY))).code == Code.PERMISSION_DENIED
         for number, follower in enumerate(replica for replica in replicas if not replica.leads()):
             name = f"h{number}"
-            tls = authority.write(tmp_path / name, HostIdentity("carts", name))
+            tls = ca.write(tmp_path / name, HostIdentity("carts", name))
             async with host_of(follower, name, Cart, store=MemoryStore(), namespace="carts", tls=tls):
                 assert name in leader.state.native["carts"].members

@@ -15,16 +15,15 @@ from click.testing import CliRunner
 from callboard.cli import resize
 from callboard.cli.backup import restore_from
 from callboard.cli.main import main
-from callboard.cli.query import RefusedError
+from callboard.cli.query import RejectedError
 from callboard.core.state.commands import CreateNamespace, CreateNativeNamespace, DeleteNamespace
 from callboard.core.state.versions import Policy
-from callboard.host import Actor, MemoryStore, Router, method
-from callboard.host import supervisor as parent
+from callboard.host import Actor, MemoryStore, Router, method, supervisor
 from callboard.server.admin.changes import AdminChanges
 from callboard.server.replica import Replica
 from callboard.transport import Code, StatusError
 from harness.cluster.processes import Cluster
-from tests.server.support import PATIENT, callboard, host_of, memory_settings, serving, until
+from tests.server.support import LONG_TIMEOUTS, callboard, host_of, memory_settings, serving, until
 
 
 class Counter(Actor):
@@ -60,10 +59,12 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[tuple[str, ...]] = []
-    monkeypatch.setattr(parent, "report_host", lambda _namespace, _name, _hello, cluster, _tls: told.append(cluster))
+    monkeypatch.setattr(
+        supervisor, "report_host", lambda _namespace, _name, _hello, cluster, _tls: told.append(cluster)
+    )
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         router = Router(cluster=f"127.0.0.1:{former.grpc_port}")
         async with host_of(former, "h1", Counter, store=MemoryStore()) as host, router:
             assert await router.client.actor(Counter, "a").add() == 1
@@ -82,8 +83,8 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             await until(lambda: told[-1][0] == address, "callboard run would say farewell to the new group")
             moved = f"the cluster moved into another group of replicas: {address}"
             assert former.explain_not_ready() == moved
-            refused = await callboard(former, "namespace", "create", "other")
-            assert (refused.exit_code, moved in refused.output) == (3, True)
+            rejected = await callboard(former, "namespace", "create", "other")
+            assert (rejected.exit_code, moved in rejected.output) == (3, True)
             examined = await callboard(former, "doctor")
             assert "This group of replicas has ended" in examined.output
             stale = await callboard(former, "backup", str(tmp_path / "hourly"))
@@ -99,7 +100,7 @@ async def test_a_move_begins_no_generation_and_so_needs_no_right_clock(
 ) -> None:
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         await new.wait_for_leader_epoch()
         monkeypatch.setattr("time.time_ns", lambda: 2**31 * 10**9)
         code, text = await resized(former, new, tmp_path / "state")
@@ -111,7 +112,7 @@ async def test_a_full_disk_ends_no_group_or_else_resize_says_so(
 ) -> None:
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         with monkeypatch.context() as patched:
             patched.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
             code, text = await resized(former, new, tmp_path / "state")
@@ -126,16 +127,16 @@ async def test_a_state_that_another_group_took_is_restored_in_a_new_generation(t
     awaiting = evolve(memory_settings(), await_restore=True)
     async with serving() as former, serving(awaiting) as new, serving(awaiting) as third:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         failed = await resized(former, new, tmp_path / "nowhere" / "state")
         assert failed[0] == 1
         assert "cannot write" in failed[1]
         assert former.state.successor is None, "it has ended, and nobody has its last state"
         assert (await resized(former, new, tmp_path / "state"))[0] == 0
         assert "group ended, moved to" in CliRunner().invoke(main, ["inspect", str(tmp_path / "state")]).output
-        refused = await resized(former, third, tmp_path / "other")
-        assert refused[0] != 0
-        assert "the cluster moved into another group of replicas" in refused[1]
+        rejected = await resized(former, third, tmp_path / "other")
+        assert rejected[0] != 0
+        assert "the cluster moved into another group of replicas" in rejected[1]
         assert (await callboard(third, "restore", str(tmp_path / "state"))).exit_code == 0
         assert third.state.generation > new.state.generation
 
@@ -146,13 +147,13 @@ async def test_an_interrupted_move_goes_on_without_the_former_group_and_in_no_ot
     """The answer to the end is lost, then the former replicas are. The cluster has had namespaces, and has none now."""
     end, asked, file = AdminChanges.end_group, [], tmp_path / "state"
 
-    async def loses_an_answer(self: AdminChanges, successor: str, addresses: tuple[str, ...]) -> None:
+    async def loses_a_reply(self: AdminChanges, successor: str, addresses: tuple[str, ...]) -> None:
         await end(self, successor, addresses)
         asked.append(successor)
         if len(asked) == 1:
             raise StatusError(Code.UNAVAILABLE, "the leader was lost")
 
-    monkeypatch.setattr(AdminChanges, "end_group", loses_an_answer)
+    monkeypatch.setattr(AdminChanges, "end_group", loses_a_reply)
     awaiting = evolve(memory_settings(), await_restore=True)
     async with serving(awaiting) as new, serving(awaiting) as third:
         async with serving() as former:
@@ -163,7 +164,7 @@ async def test_an_interrupted_move_goes_on_without_the_former_group_and_in_no_ot
                 interrupted.setattr(resize, "restore_from", lambda *_, **__: sys.exit(130))
                 assert (await resized(former, new, file))[0] == 130
             assert asked == [new.state.awaiting] * 2
-        with pytest.raises(RefusedError, match="not the group for which the former one ended"):
+        with pytest.raises(RejectedError, match="not the group for which the former one ended"):
             await asyncio.to_thread(restored, file, third, new.state.awaiting)
         assert third.state.is_new
         assert (await resized(former, new, file))[0] == 0

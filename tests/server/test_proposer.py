@@ -8,15 +8,15 @@ from typing import Any, cast
 import pytest
 from structlog.testing import capture_logs
 
-from callboard.consensus.interface import Applied, Engine, EngineLimits, NotApplied, OutcomeUnknown
+from callboard.consensus.interface import ApplyResult, Engine, EngineLimits, NotApplied, OutcomeUnknown
 from callboard.consensus.memory import MemoryEngine
 from callboard.core.state.commands import CreateNamespace, OpenSession, RemoveTombstones, StartEpoch
-from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.records import CommandResult, ResultCode
 from callboard.server.failing_work import FailingWork
 from callboard.server.leader.proposer import ProposalLimits, Proposer
 from callboard.server.state_machine import ReplicatedStateMachine
 
-DONE = Answer(AnswerCode.OK, number=7)
+DONE = CommandResult(ResultCode.OK, number=7)
 
 
 class ScriptedEngine:
@@ -24,30 +24,30 @@ class ScriptedEngine:
 
     limits = EngineLimits()
 
-    def __init__(self, *answers: Applied | Exception) -> None:
-        self.answers = list(answers)
+    def __init__(self, *replies: ApplyResult | Exception) -> None:
+        self.replies = list(replies)
 
-    async def propose(self, _entry: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, _entry: bytes, *, timeout_ms: int) -> ApplyResult:
         assert timeout_ms > 0
-        answer = self.answers.pop(0)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        reply = self.replies.pop(0)
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
 
 @pytest.mark.parametrize(
-    ("answers", "position"),
+    ("replies", "position"),
     [
-        ([Applied(5, DONE)], 5),
-        ([NotApplied("the queue is full"), Applied(6, DONE)], 6),
-        ([OutcomeUnknown("no answer"), Applied(9, DONE)], 0),
-        ([NotApplied("full"), OutcomeUnknown("no answer"), NotApplied("full"), Applied(9, DONE)], 0),
+        ([ApplyResult(5, DONE)], 5),
+        ([NotApplied("the queue is full"), ApplyResult(6, DONE)], 6),
+        ([OutcomeUnknown("no answer"), ApplyResult(9, DONE)], 0),
+        ([NotApplied("full"), OutcomeUnknown("no answer"), NotApplied("full"), ApplyResult(9, DONE)], 0),
     ],
 )
 async def test_a_position_is_named_unless_an_earlier_attempt_may_have_taken_effect(
-    answers: list[Any], position: int
+    replies: list[Any], position: int
 ) -> None:
-    engine = cast("Engine", ScriptedEngine(*answers))
+    engine = cast("Engine", ScriptedEngine(*replies))
     proposer = Proposer(engine, observe_latency_s=lambda _: None, limits=ProposalLimits(pause_ms=0))
     assert await proposer.propose_at(OpenSession()) == (DONE, position)
 
@@ -68,7 +68,7 @@ class SlowEngine(MemoryEngine):
         super().__init__(state_machine)
         self.swallowed: list[bytes] = []
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         if self.swallowing:
             self.swallowed.append(command)
             raise OutcomeUnknown("no answer")
@@ -89,8 +89,8 @@ async def test_a_command_that_was_given_up_has_no_effect_after_a_later_one() -> 
     engine.swallowing = False
     await proposer.propose(CreateNamespace("next"))
     late = await engine.propose(engine.swallowed[0], timeout_ms=1000)
-    assert isinstance(late.result, Answer)
-    assert late.result.code is AnswerCode.STALE_REQUEST
+    assert isinstance(late.result, CommandResult)
+    assert late.result.code is ResultCode.STALE_REQUEST
     assert set(state_machine.state.namespaces) == {"next"}
     await proposer.propose(CreateNamespace("third"))
     (session,) = state_machine.state.sessions.values()
@@ -107,7 +107,7 @@ class SmallEngine(ScriptedEngine):
 @pytest.mark.virtual_time
 async def test_a_command_that_no_entry_takes_is_an_error_the_second_time() -> None:
     failing = FailingWork()
-    engine = cast("Engine", SmallEngine(Applied(5, DONE)))
+    engine = cast("Engine", SmallEngine(ApplyResult(5, DONE)))
     proposer = Proposer(engine, observe_latency_s=lambda _: None, failing=failing)
     with capture_logs() as logs:
         for size in range(2000, 2200):

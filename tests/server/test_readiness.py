@@ -12,12 +12,11 @@ from attrs import evolve
 
 from callboard.cli.doctor.command import _fetch_health, doctor
 from callboard.cli.doctor.host_rules import check_hosts
-from callboard.cli.doctor.reports import Examination, HostReport
+from callboard.cli.doctor.reports import DiagnosticReport, HostReport
 from callboard.host import HostSettings, MemoryStore, Policy
 from callboard.protos.generated import admin_pb2
 from callboard.transport.identity import HostIdentity, OperatorIdentity
-from harness.cluster.certificates import Authority
-from harness.cluster.certificates import replica as replica_identity
+from harness.cluster.certificates import CertificateAuthority, replica_identity
 from tests.server.support import callboard, host_of, memory_settings, serving, until
 from tests.support.cart import Cart
 
@@ -27,16 +26,16 @@ def sockets_in(directory: str) -> list[Path]:
 
 
 async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    authority = Authority()
-    settings = evolve(memory_settings(), tls=authority.write(tmp_path / "r1", replica_identity("r1")))
-    own = authority.write(tmp_path / "h1", HostIdentity("default", "h1"))
-    tls = authority.context(tmp_path / "ada", OperatorIdentity("ada"))
+    ca = CertificateAuthority()
+    settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
+    own = ca.write(tmp_path / "h1", HostIdentity("default", "h1"))
+    tls = ca.context(tmp_path / "ada", OperatorIdentity("ada"))
     tls.check_hostname = False
-    operator = authority.write(tmp_path / "bob", OperatorIdentity("bob"))
+    operator = ca.write(tmp_path / "bob", OperatorIdentity("bob"))
 
     async def probe(port: int, path: str) -> tuple[int, str]:
-        async with aiohttp.request("GET", f"https://127.0.0.1:{port}{path}", ssl=tls) as answer:
-            return answer.status, await answer.text()
+        async with aiohttp.request("GET", f"https://127.0.0.1:{port}{path}", ssl=tls) as reply:
+            return reply.status, await reply.text()
 
     with tempfile.TemporaryDirectory() as short:  # `tmp_path` is too long for the name of a socket
         monkeypatch.setattr(tempfile, "tempdir", short)
@@ -59,7 +58,7 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
             flags = [f"--tls-ca-file={operator.ca}", f"--tls-cert-file={operator.certificate}"]
             flags.append(f"--tls-key-file={operator.key}")
             report = await _fetch_health(asked, doctor.make_context("doctor", flags).params)
-            (finding,) = check_hosts(Examination([], hosts=[report], handoff=admin_pb2.HandoffReply()))
+            (finding,) = check_hosts(DiagnosticReport([], hosts=[report], handoff=admin_pb2.HandoffReply()))
             assert "/healthz" in finding.remedy
 
 
@@ -70,8 +69,8 @@ async def test_a_host_is_ready_as_long_as_it_may_serve(policy: Policy, alone: in
     async def readiness() -> int:
         assert host._metrics_port is not None
         assert host._metrics_port._listener is not None
-        async with aiohttp.request("GET", f"http://127.0.0.1:{host._metrics_port._listener.port}/readyz") as answer:
-            return answer.status
+        async with aiohttp.request("GET", f"http://127.0.0.1:{host._metrics_port._listener.port}/readyz") as reply:
+            return reply.status
 
     settings = HostSettings(metrics="127.0.0.1:0", linger_ms=0, leave_timeout_ms=100)
     async with AsyncExitStack() as hosts:

@@ -9,23 +9,23 @@ import pytest
 from attrs import evolve
 
 from callboard.core.hosts.messages import Hello, Renewal
-from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2, relays_pb2
-from callboard.server.hosts import service as native_service
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts import service as host_service
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.relay import RELAY, Relay
 from callboard.server.hosts.stream import HostSender, RelayedRoute
-from callboard.server.settings import NativeSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.transport import Code, Status, StreamCall
-from callboard.transport.over_grpc import STREAMS_OF_A_CONNECTION_MAX, GrpcWire
-from harness.cluster.processes import dialled
-from tests.server.support import PATIENT, memory_settings, serving, streamed, until
+from callboard.transport.grpc_transport import STREAMS_PER_CONNECTION_MAX, GrpcTransport
+from harness.cluster.processes import open_channel
+from tests.server.support import LONG_TIMEOUTS, memory_settings, serving, streamed, until
 from tests.support.cart import Cart
 
-RECORD = NativeHostRecord("h1", "h1:7301", ("Cart",), process="token")
+RECORD = HostRecord("h1", "h1:7301", ("Cart",), process="token")
 
 
 class Heard:
@@ -36,7 +36,7 @@ class Heard:
 
     def send(self, payload: bytes) -> None: ...
 
-    def repeat_answer(self, number: int) -> None: ...
+    def repeat_reply(self, number: int) -> None: ...
 
     def end(self, status: Status) -> None:
         self.ended = status
@@ -44,19 +44,19 @@ class Heard:
 
 def hello(name: str = "h1") -> relays_pb2.RelayedMessage:
     said = Hello("carts", Policy.EXCLUSIVE, evolve(RECORD, name=name))
-    return relays_pb2.RelayedMessage(message=host_pb2.HostMessage(hello=convert.hello_message(said)))
+    return relays_pb2.RelayedMessage(message=host_pb2.HostMessage(hello=convert.encode_hello(said)))
 
 
 async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(NativeRunner, "receive", lambda *_, **__: None)  # streams, without members and their tables
-    count = STREAMS_OF_A_CONNECTION_MAX + 100
+    monkeypatch.setattr(LeaderRunner, "receive", lambda *_, **__: None)  # streams, without members and their tables
+    count = STREAMS_PER_CONNECTION_MAX + 100
     async with serving() as replica:
 
         def streams() -> int:
-            runner = replica.epochs.native_runners().get("carts")
+            runner = replica.epochs.leader_runners().get("carts")
             return 0 if runner is None else runner.stream_count()
 
-        relay = Relay(GrpcWire().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20))
+        relay = Relay(GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20))
         for _ in range(2):  # the second time in a new call
             links = [Heard() for _ in range(count)]
             numbers = [relay.open(link) for link in links]
@@ -76,8 +76,8 @@ async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypat
 
 
 async def test_what_repeats_itself_is_sent_as_a_number() -> None:
-    settings = evolve(memory_settings(), native=NativeSettings(slot_bits=4, handoff=PATIENT))
-    async with serving(settings) as replica, dialled(f"127.0.0.1:{replica.grpc_port}") as channel:
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
+    async with serving(settings) as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         stream = await streamed(channel, RELAY)
 
         async def say(**part: Any) -> None:
@@ -85,18 +85,18 @@ async def test_what_repeats_itself_is_sent_as_a_number() -> None:
             await stream.write(relays_pb2.Parts(parts=parts).SerializeToString())
 
         async def renew(renewal: Renewal) -> None:
-            message = host_pb2.HostMessage(renewal=convert.renewal_message(renewal))
+            message = host_pb2.HostMessage(renewal=convert.encode_renewal(renewal))
             await say(message=relays_pb2.RelayedMessage(message=message).SerializeToString())
 
         await say(message=hello().SerializeToString())
-        welcome = (await answers(stream, "welcome")).welcome
+        welcome = (await replies(stream, "welcome")).welcome
         first = Renewal(number=1, incarnation=welcome.incarnation, connection=1, epoch=welcome.epoch, version=0)
         await renew(first)
-        await answers(stream, "answer")
+        await replies(stream, "reply")
         for number in (2, 3):
             await say(repeated=number, load=host_pb2.Load(actors=number))
             assert await next_part(stream) == relays_pb2.Part(stream=1, repeated=number)
-            assert replica.epochs.native_runners()["carts"].load(welcome.incarnation) == host_pb2.Load(actors=number)
+            assert replica.epochs.leader_runners()["carts"].load(welcome.incarnation) == host_pb2.Load(actors=number)
         stream.close()
 
 
@@ -106,7 +106,7 @@ async def next_part(stream: StreamCall) -> relays_pb2.Part:
     return part
 
 
-async def answers(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
+async def replies(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
     """The next message of this kind."""
     while True:
         for part in relays_pb2.Parts.FromString(await stream.read() or b"").parts:
@@ -116,9 +116,9 @@ async def answers(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
 
 
 async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 1)
+    monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
     async with ActorTestCluster(actors=[Cart], hosts=9, replicas=3) as cluster:
-        service = cluster.replicas[cluster.log.leader or ""]._native
+        service = cluster.replicas[cluster.log.leader or ""]._host_service
         assert service is not None
         await asyncio.sleep(5)
         assert service._sent_on
@@ -126,7 +126,7 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
         cart = cluster.client.actor(Cart, "ada")
         assert await cart.add(1) == 1
         assert all(host.membership.get_contact()[0] for host in cluster.hosts.values()), "all are connected"
-        monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 0)
+        monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
         service._settings = evolve(service._settings, streams_max=len(service._sent_on))
         cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
         assert len(service._sent_on) == service._settings.streams_max, "the oldest host is forgotten"
@@ -134,7 +134,7 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
 
 async def test_hosts_are_sent_on_only_once_if_no_replica_can_relay_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
-    monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 1)
+    monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
     async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
         for _ in range(6):
             await cluster.add_host()
@@ -148,7 +148,7 @@ async def test_hosts_are_sent_on_only_once_if_no_replica_can_relay_them(monkeypa
 async def test_a_relay_dials_again_when_its_connection_to_the_leader_has_fallen_silent() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
         leader = cluster.log.leader or ""
-        service = next(each._native for name, each in cluster.replicas.items() if name != leader)
+        service = next(each._host_service for name, each in cluster.replicas.items() if name != leader)
         assert service is not None
 
         async def is_answered() -> bool:

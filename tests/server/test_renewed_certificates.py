@@ -15,10 +15,9 @@ from callboard.host import Host, HostTls, MemoryStore
 from callboard.server.replica import Replica
 from callboard.transport import StatusError
 from callboard.transport.identity import HostIdentity, Identity, OperatorIdentity, SidecarIdentity
-from callboard.transport.tls import RenewedCertificates
-from harness.cluster.certificates import Authority
-from harness.cluster.certificates import replica as replica_identity
-from harness.cluster.processes import dialled
+from callboard.transport.tls import CertificateReloader
+from harness.cluster.certificates import CertificateAuthority, replica_identity
+from harness.cluster.processes import open_channel
 from tests.server.support import host_of, memory_settings, report_of, serving, sidecar, until
 from tests.support.cart import Cart
 
@@ -27,7 +26,7 @@ REPLICA = replica_identity("r1"), "localhost", "127.0.0.1"
 OPS = OperatorIdentity("ops")
 
 
-async def answers(port: int, context: ssl.SSLContext) -> bool:
+async def replies(port: int, context: ssl.SSLContext) -> bool:
     """Return whether the server's certificate and ours suit each other; the answer is that of an HTTP port."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
@@ -39,33 +38,33 @@ async def answers(port: int, context: ssl.SSLContext) -> bool:
     return b" 200 " in line
 
 
-async def serves(replica: Replica, certificates: RenewedCertificates) -> bool:
+async def serves(replica: Replica, certificates: CertificateReloader) -> bool:
     """Return whether a new client with these certificates gets an answer on the gRPC port."""
-    async with dialled(f"127.0.0.1:{replica.grpc_port}", certificates) as channel:
+    async with open_channel(f"127.0.0.1:{replica.grpc_port}", certificates) as channel:
         with suppress(StatusError):
             return bool(await channel.unary("/callboard.admin.v1.Admin/Status", b"", timeout_ms=60_000))
     return False
 
 
 async def test_every_port_of_a_replica_uses_renewed_files(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    former, newer = Authority(), Authority()
+    former, newer = CertificateAuthority(), CertificateAuthority()
     files = former.write(tmp_path, *REPLICA)
     settings = evolve(memory_settings(), tls=files, metrics_enabled=True, metrics_port=0)
-    old = RenewedCertificates(former.write(tmp_path / "sidecar", SHOP))
+    old = CertificateReloader(former.write(tmp_path / "sidecar", SHOP))
     old_operator, new_operator = (
-        RenewedCertificates(each.write(tmp_path / str(id(each)), OPS)) for each in (former, newer)
+        CertificateReloader(each.write(tmp_path / str(id(each)), OPS)) for each in (former, newer)
     )
     report = report_of("10.0.0.1:50002", "Cart")
     async with serving(settings) as replica, sidecar(replica.grpc_port, report, old) as old_stream:
         await old_stream.complete_round(report)
         ports = (replica.healthz_port, replica.metrics_port)
         old_context, new_context = former.context(tmp_path / "old", OPS), newer.context(tmp_path / "new", OPS)
-        assert [await answers(port, old_context) for port in ports] == [True, True]
+        assert [await replies(port, old_context) for port in ports] == [True, True]
 
         files.certificate.write_bytes(files.certificate.read_bytes()[:300])  # as a writer leaves it that is not done
         await until(lambda: _looked(replica, "are not used" in caplog.text), "the half-written file is reported")
         assert await serves(replica, old_operator)
-        assert [await answers(port, old_context) for port in ports] == [True, True]
+        assert [await replies(port, old_context) for port in ports] == [True, True]
         reports = [record.message for record in caplog.records if "are not used" in record.message]
         assert len(reports) == 1
         assert str(files.certificate) in reports[0]
@@ -78,14 +77,14 @@ async def test_every_port_of_a_replica_uses_renewed_files(tmp_path: Path, caplog
         files.key.write_bytes(key)
         await until(lambda: _looked(replica, "unable to get local issuer" in caplog.text), "the stranger is reported")
         assert await serves(replica, old_operator)
-        assert [await answers(port, old_context) for port in ports] == [True, True]
+        assert [await replies(port, old_context) for port in ports] == [True, True]
 
         newer.write(tmp_path, *REPLICA)
         await until(lambda: serves(replica, new_operator), "the gRPC port uses the new files")
         assert not await serves(replica, old_operator), "the former authority is not trusted any more"
         for port in ports:
-            assert await answers(port, new_context)
-            assert not await answers(port, old_context)
+            assert await replies(port, new_context)
+            assert not await replies(port, old_context)
 
         later = report_of("10.0.0.1:50002", "Cart", "Lamp")
         await old_stream.send(later)
@@ -100,18 +99,16 @@ def _looked(replica: Replica, reported: bool) -> bool:
 
 
 async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None:
-    former, newer = Authority(), Authority()
+    former, newer = CertificateAuthority(), CertificateAuthority()
     store = MemoryStore()
 
-    def write(authority: Authority, name: str) -> HostTls:
-        return authority.write(
-            tmp_path / name, replica_identity(name) if name == "r1" else HostIdentity("default", name)
-        )
+    def write(ca: CertificateAuthority, name: str) -> HostTls:
+        return ca.write(tmp_path / name, replica_identity(name) if name == "r1" else HostIdentity("default", name))
 
     def start(name: str, files: HostTls) -> Host:
         return host_of(replica, name, Cart, store=store, tls=files)
 
-    async def all_answer(hosts: list[Host]) -> bool:
+    async def all_reply(hosts: list[Host]) -> bool:
         for host in hosts:
             for number in range(20):
                 assert await host.client.actor(Cart, f"a{number}").add() > 0
@@ -121,7 +118,7 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
         one, two = start("h1", write(former, "h1")), start("h2", write(former, "h2"))
         async with one, two:
             await until(lambda: one.view is not None and len(one.view.hosts) == 2, "both are in the table")
-            await all_answer([one, two])
+            await all_reply([one, two])
             streams = [host.runner.connection.streams_ended for host in (one, two)]
             for name in ("r1", "h1", "h2"):
                 write(newer, name)
@@ -131,7 +128,7 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
                     lambda: all(host.view is not None and len(host.view.hosts) == 3 for host in everybody),
                     "a host of the new authority is in every table",
                 )
-                await all_answer(everybody)
+                await all_reply(everybody)
                 after = [host.runner.connection.streams_ended for host in (one, two)]
                 assert after == streams, "a stream from before ended"
 
@@ -152,15 +149,15 @@ def test_a_process_keeps_its_certificate_if_the_renewed_one_names_somebody_else(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
-    authority = Authority()
-    certificates = RenewedCertificates(authority.write(tmp_path, own), own)
+    monkeypatch.setattr("callboard.transport.tls.POLL_INTERVAL_S", 0)
+    ca = CertificateAuthority()
+    certificates = CertificateReloader(ca.write(tmp_path, own), own)
     former = certificates.current()
-    authority.write(tmp_path, other)
+    ca.write(tmp_path, other)
     assert certificates.current() is certificates.current() is former
     (record,) = caplog.records
     assert str(other) in record.getMessage()
-    files = authority.write(tmp_path, own)
+    files = ca.write(tmp_path, own)
     assert certificates.current().certificate == files.certificate.read_bytes()
 
 
@@ -168,11 +165,11 @@ def test_renewed_files_are_used_once_they_can_be_read(tmp_path: Path, monkeypatc
     def out_of_files(_path: Path) -> bytes:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
-    authority = Authority()
-    certificates = RenewedCertificates(authority.write(tmp_path, SHOP))
+    monkeypatch.setattr("callboard.transport.tls.POLL_INTERVAL_S", 0)
+    ca = CertificateAuthority()
+    certificates = CertificateReloader(ca.write(tmp_path, SHOP))
     former = certificates.current()
-    files = authority.write(tmp_path, *REPLICA)
+    files = ca.write(tmp_path, *REPLICA)
     with monkeypatch.context() as meanwhile:
         meanwhile.setattr(Path, "read_bytes", out_of_files)
         assert certificates.current() is former

@@ -11,10 +11,10 @@ import pytest
 from callboard.core.state.records import ReplicatedState
 from callboard.host import Actor
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin import service as admin_service
+from callboard.server.admin import service
 from callboard.testing import ActorTestCluster
 from callboard.transport import FIRST_MESSAGE_MS, Code, Service, StatusError, StreamMethod
-from harness.cluster.processes import dialled
+from harness.cluster.processes import open_channel
 from tests.server.support import serving
 
 ADMIN = "/callboard.admin.v1.Admin/"
@@ -58,7 +58,7 @@ LONG = "x" * 1_000_000
 async def test_bad_requests_are_refused_in_one_line(
     method: str, request_bytes: bytes, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with serving() as replica, dialled(f"127.0.0.1:{replica.grpc_port}") as channel:
+    async with serving() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         # On the wire a stream of one message is no different from a single one.
         with caplog.at_level(logging.DEBUG), pytest.raises(StatusError, match=text) as error:
             await channel.unary(method, request_bytes, timeout_ms=20_000)
@@ -110,8 +110,8 @@ async def test_status_digests_a_state_once(monkeypatch: pytest.MonkeyPatch) -> N
         digested.append(state.applied_index)
         return "digest"
 
-    monkeypatch.setattr(admin_service, "digest", counted)
-    async with serving() as replica, dialled(f"127.0.0.1:{replica.grpc_port}") as channel:
+    monkeypatch.setattr(service, "digest", counted)
+    async with serving() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         for _ in range(5):
             reply = admin_pb2.StatusReply.FromString(await channel.unary(f"{ADMIN}Status", b"", timeout_ms=20_000))
             assert reply.state_digest == "digest"

@@ -25,18 +25,18 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import HostMark, NativeHostRecord, StoreFloor
+from callboard.core.state.slot_records import HostMark, HostRecord, StoreOwnership
 from callboard.core.state.snapshot import digest, encode_state
-from callboard.core.state.store_owners import changed_store_problem
+from callboard.core.state.store_owners import find_changed_store_problem
 from callboard.core.state.versions import Policy
 from callboard.host import Host, MemoryStore
-from callboard.server.admin import service as admin_service
-from callboard.server.admin.restore import RestoreRefusedError
+from callboard.server.admin import service
+from callboard.server.admin.restore import RestoreRejectedError
 from callboard.server.leader.epoch import RESTORE_COMMAND
 from callboard.server.replica import Replica
 from harness.cluster.processes import DEADLINE_S, wait_until
 from tests.server.support import (
-    PATIENT,
+    LONG_TIMEOUTS,
     callboard,
     host_of,
     memory_settings,
@@ -64,12 +64,12 @@ async def fill(replica: Replica) -> None:
 
 
 async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_service, "LIST_BYTES", 10_000)
+    monkeypatch.setattr(service, "LIST_BYTES", 10_000)
     async with serving() as replica:
         await fill(replica)
         leader_epoch = await replica.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
-        hosts = tuple(NativeHostRecord(f"h{number:03}", "h:1", ("Cart",), f"p{number}") for number in range(300))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        hosts = tuple(HostRecord(f"h{number:03}", "h:1", ("Cart",), f"p{number}") for number in range(300))
         marks = (HostMark("x", cordoned=True),)
         await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", hosts, marks=marks))
         listed = json.loads((await callboard(replica, "members", "--output=json")).stdout)
@@ -82,7 +82,7 @@ async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pyte
 async def test_inspect_says_how_hosts_are_marked() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         marks = (HostMark("x", cordoned=True, weight=200), HostMark("y", draining=True))
         await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", marks=marks))
     backup = encode_state(replica.state)
@@ -108,8 +108,8 @@ async def test_no_backup_is_made_of_one_of_two_clusters(tmp_path: Path) -> None:
             ["cancel", "Cart", "a"],
             ["resize", str(tmp_path / "last"), "--to=127.0.0.1:1"],
         ):
-            refused = await asyncio.to_thread(CliRunner().invoke, main, [*command, both])
-            assert "nothing was changed: the replicas belong to different clusters" in refused.stderr
+            rejected = await asyncio.to_thread(CliRunner().invoke, main, [*command, both])
+            assert "nothing was changed: the replicas belong to different clusters" in rejected.stderr
 
 
 async def test_a_backup_moves_from_engine_to_engine_into_a_new_generation(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ async def test_the_same_restore_can_be_repeated_and_another_is_refused(tmp_path:
         assert (again.generation, first.restored_before, again.restored_before) == (first.generation, False, True)
         other = encode_state(evolve(source.state, next_session=99))
         with pytest.raises(
-            RestoreRefusedError, match="only an empty cluster can be restored; this one has 2 namespaces"
+            RestoreRejectedError, match="only an empty cluster can be restored; this one has 2 namespaces"
         ):
             await target.admin.restorer.restore(other, 0)
 
@@ -166,7 +166,7 @@ async def test_a_damaged_file_is_refused_and_changes_nothing(damage: bytes | Non
     async with serving() as target:
         content = damage if damage is not None else encode_state(target.state)[:-1]
         before = target.state
-        with pytest.raises(RestoreRefusedError, match="the backup cannot be read"):
+        with pytest.raises(RestoreRejectedError, match="the backup cannot be read"):
             await target.admin.restorer.restore(content, 0)
         assert target.state == before
 
@@ -174,11 +174,11 @@ async def test_a_damaged_file_is_refused_and_changes_nothing(damage: bytes | Non
 async def test_generations_that_fit_no_fence_are_refused_with_their_origin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stores keep fences as signed 64-bit numbers, with the generation in the upper half."""
     async with serving() as target:
-        with pytest.raises(RestoreRefusedError, match="generation 2147483648, from --at-least-generation, is above"):
+        with pytest.raises(RestoreRejectedError, match="generation 2147483648, from --at-least-generation, is above"):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 1 << 31)
         monkeypatch.setattr("time.time_ns", lambda: 2**31 * 10**9)
         with pytest.raises(
-            RestoreRefusedError, match="generation 2147483648, from the clock of this replica, is above"
+            RestoreRejectedError, match="generation 2147483648, from the clock of this replica, is above"
         ):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 0)
         with pytest.raises(EngineStartError, match="the clock of this computer is at 2147483648 s since 1970, above"):
@@ -186,11 +186,11 @@ async def test_generations_that_fit_no_fence_are_refused_with_their_origin(monke
 
 
 async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_former_life(tmp_path: Path) -> None:
-    settings = evolve(PATIENT, lease_ms=400_000)
+    settings = evolve(LONG_TIMEOUTS, lease_ms=400_000)
     async with serving(on_disk(tmp_path / "one")) as source:
         leader_epoch = await source.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 5, settings))
-        host = NativeHostRecord("h1", "h1:7301", ("Cart",), "p")
+        host = HostRecord("h1", "h1:7301", ("Cart",), "p")
         marks = (HostMark("h2", cordoned=True),)
         await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (host,), marks=marks))
         before = source.state.native["carts"]
@@ -204,28 +204,30 @@ async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_for
         await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (host,)))
         namespace = target.state.native["carts"]
         assert namespace.version > before.version
-        assert min(namespace.rights["Cart"].fences) > max(before.rights["Cart"].fences)
+        assert min(namespace.grants["Cart"].fences) > max(before.grants["Cart"].fences)
         [former_life] = namespace.tombstones
-        assert set(namespace.rights["Cart"].pending.values()) == {(former_life,)}, "a slot may be granted at once"
+        assert set(namespace.grants["Cart"].pending.values()) == {(former_life,)}, "a slot may be granted at once"
 
 
 async def test_a_restored_namespace_refuses_hosts_with_another_store_until_an_operator_allows_it() -> None:
-    right = NativeHostRecord("h1", "h1:7301", ("Cart",), "p", store_id="db", store_floor=StoreFloor())
-    wrong = evolve(right, store_id="other")
+    grant = HostRecord("h1", "h1:7301", ("Cart",), "p", store_id="db", store_floor=StoreOwnership())
+    wrong = evolve(grant, store_id="other")
     async with serving() as source:
         leader_epoch = await source.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
-        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (right,)))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (grant,)))
         content = encode_state(source.state)
     async with serving() as between:  # no host joins before the next backup
         await between.admin.restorer.restore(content, 0)
         content = encode_state(between.state)
     async with serving() as target:
         await target.admin.restorer.restore(content, 0)
-        assert changed_store_problem("carts", target.state.native["carts"], right) is None
-        assert "has its state in store db" in str(changed_store_problem("carts", target.state.native["carts"], wrong))
+        assert find_changed_store_problem("carts", target.state.native["carts"], grant) is None
+        assert "has its state in store db" in str(
+            find_changed_store_problem("carts", target.state.native["carts"], wrong)
+        )
         await (await target.wait_for_leader_epoch()).proposer.propose(TakeStore("carts"))
-        assert changed_store_problem("carts", target.state.native["carts"], wrong) is None
+        assert find_changed_store_problem("carts", target.state.native["carts"], wrong) is None
 
 
 async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile(tmp_path: Path) -> None:
@@ -233,7 +235,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
     async with serving(on_disk(tmp_path / "one")) as source:
         await fill(source)
         leader_epoch = await source.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         backup, content = source.state, encode_state(source.state)
     settings = evolve(on_disk(tmp_path / "two"), await_restore=True)
     async with serving(settings) as target, AsyncExitStack() as stack:
@@ -251,7 +253,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
         assert (await leader_epoch.proposer.propose(begin)).succeeded
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
         leader_epoch = await target.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, PATIENT))
+        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         target.epochs._on_deposed("an election")
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
         await nobody_is_let_in(target, host, "a restore is not complete; if it was interrupted, repeat")
@@ -280,7 +282,7 @@ async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:
     await until(lambda: host.runner.connection.streams_ended > before + 1, "the host was refused, and dials again")
     assert host.runner.protocol.incarnation == 0
     with pytest.raises(NotApplied, match=reason):
-        await (await replica.wait_for_leader_epoch()).native_runner("carts")
+        await (await replica.wait_for_leader_epoch()).leader_runner("carts")
     for command in (
         ("namespace", "create", "carts"),
         ("namespace", "delete", "carts"),
@@ -290,9 +292,9 @@ async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:
         ("handoff",),
         ("backup", "never.backup"),
     ):
-        refused = await callboard(replica, *command)
-        assert (refused.exit_code, refused.stdout) == (3, ""), command
-        assert reason in refused.stderr, command
+        rejected = await callboard(replica, *command)
+        assert (rejected.exit_code, rejected.stdout) == (3, ""), command
+        assert reason in rejected.stderr, command
     status_shown = await callboard(replica, "status")
     assert status_shown.exit_code == 0
     assert reason in status_shown.stdout

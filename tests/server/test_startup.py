@@ -20,8 +20,8 @@ from callboard.server import startup
 from callboard.server.dapr.sentry import SentryIdentity
 from callboard.server.settings import ServerSettings
 from callboard.server.startup import start_when_possible
-from callboard.transport.over_grpc import GrpcWire
-from harness.cluster.certificates import Authority
+from callboard.transport.grpc_transport import GrpcTransport
+from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import HOST, PortLease
 from tests.server.dapr.test_sentry import Sentry, serving
 from tests.server.support import memory_settings, until
@@ -43,8 +43,8 @@ def ports() -> Iterator[list[int]]:
 async def probe(port: int, path: str) -> tuple[int, str]:
     """What an orchestrator's probe gets; 0 without a connection."""
     try:
-        async with ClientSession() as http, http.get(f"http://{HOST}:{port}{path}") as answer:
-            return answer.status, await answer.text()
+        async with ClientSession() as http, http.get(f"http://{HOST}:{port}{path}") as reply:
+            return reply.status, await reply.text()
     except ClientError:
         return 0, ""
 
@@ -70,12 +70,12 @@ async def waits(settings: ServerSettings, reason: str, sentry: SentryIdentity | 
 
 async def test_a_replica_waits_for_the_trust_anchors_and_for_sentry(tmp_path: Path, ports: list[int]) -> None:
     """As in a new installation of Dapr, where Sentry writes the anchors after all pods have started."""
-    async with serving(tmp_path, Sentry(Authority())) as settings:
+    async with serving(tmp_path, Sentry(CertificateAuthority())) as settings:
         late = settings.anchors.rename(tmp_path / "late")
-        sentry = SentryIdentity(settings, GrpcWire())
+        sentry = SentryIdentity(settings, GrpcTransport())
         wanted = evolve(memory_settings(), sentry=settings, healthz_port=ports[0])
         async with waits(wanted, "cannot read the certificate authority file", sentry):
-            await until(lambda: answers(ports[0]), "it is alive")
+            await until(lambda: replies(ports[0]), "it is alive")
             status, text = await probe(ports[0], "/readyz")
             assert (status, text.startswith("cannot start yet: Sentry at ")) == (503, True)
             late.rename(settings.anchors)
@@ -83,7 +83,7 @@ async def test_a_replica_waits_for_the_trust_anchors_and_for_sentry(tmp_path: Pa
 
 
 async def test_a_replica_waits_for_its_certificate(tmp_path: Path) -> None:
-    files = Authority().write(tmp_path, "a", "localhost")
+    files = CertificateAuthority().write(tmp_path, "a", "localhost")
     key = files.key.read_bytes()
     files.key.write_bytes(key[:100])
     async with waits(evolve(memory_settings(), tls=files), "no matching PEM pair"):
@@ -111,13 +111,13 @@ async def test_a_replica_that_waits_for_etcd_is_alive_and_can_be_stopped(tmp_pat
     engine = EtcdSettings(data_dir=tmp_path, endpoints=f"{HOST}:{ports[1]}")
     settings = evolve(memory_settings(), engine=engine, healthz_port=ports[0])
     starting = asyncio.ensure_future(start_when_possible(settings, None))
-    await until(lambda: answers(ports[0]), "it is alive")
+    await until(lambda: replies(ports[0]), "it is alive")
     starting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await starting
-    assert not await answers(ports[0])
+    assert not await replies(ports[0])
 
 
-async def answers(port: int) -> bool:
+async def replies(port: int) -> bool:
     """Whether an orchestrator lets the process live."""
     return await probe(port, "/healthz") == (200, "ok\n")

@@ -12,7 +12,7 @@ from callboard.host import MemoryStore, Router
 from callboard.protos.generated import host_pb2
 from callboard.server.replica import Replica
 from callboard.transport import Code, Status
-from harness.cluster.processes import DEADLINE_S, dialled
+from harness.cluster.processes import DEADLINE_S, open_channel
 from tests.server.support import ending, host_of, memory_settings, serving, streamed, until
 from tests.support.cart import Cart
 
@@ -28,7 +28,7 @@ async def test_a_stop_ends_host_streams_and_watches_with_unavailable() -> None:
     try:
         async with asyncio.timeout(DEADLINE_S):
             await host.start()
-        async with dialled(address) as channel, Router(cluster=address, namespace="carts") as router:
+        async with open_channel(address) as channel, Router(cluster=address, namespace="carts") as router:
             request = host_pb2.WatchRequest(namespace="carts", protocol_version=1)
             watch = await streamed(channel, "/callboard.host.v1.Placement/Watch", request.SerializeToString())
             assert await watch.read()

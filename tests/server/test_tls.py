@@ -16,29 +16,28 @@ from cryptography.x509 import ObjectIdentifier
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from callboard.server.settings import ServerSettings
-from callboard.transport.tls import RenewedCertificates, TlsFileError, examined
-from harness.cluster.certificates import DAY, KEYS, Authority, Name
-from harness.cluster.certificates import replica as replica_identity
+from callboard.transport.tls import CertificateReloader, TlsFileError, check_own_certificate
+from harness.cluster.certificates import DAY, KEYS, CertificateAuthority, Name, replica_identity
 from tests.server.support import memory_settings, report_of, serving, sidecar
 
-Certified = Callable[[Name], RenewedCertificates]
+Certified = Callable[[Name], CertificateReloader]
 REPORT = report_of("10.0.0.1:50002", "Cart")
 
 
 @pytest.fixture(scope="module")
-def authority() -> Authority:
-    return Authority()
+def ca() -> CertificateAuthority:
+    return CertificateAuthority()
 
 
 @pytest.fixture
-def settings(authority: Authority, tmp_path: Path) -> ServerSettings:
-    return evolve(memory_settings(), tls=authority.write(tmp_path / "server", replica_identity("r1"), "127.0.0.1"))
+def settings(ca: CertificateAuthority, tmp_path: Path) -> ServerSettings:
+    return evolve(memory_settings(), tls=ca.write(tmp_path / "server", replica_identity("r1"), "127.0.0.1"))
 
 
 @pytest.fixture
-def certified(authority: Authority, tmp_path: Path) -> Certified:
+def certified(ca: CertificateAuthority, tmp_path: Path) -> Certified:
     """Certificates of clients, by their names."""
-    return lambda name: RenewedCertificates(authority.write(tmp_path / "client", name))
+    return lambda name: CertificateReloader(ca.write(tmp_path / "client", name))
 
 
 async def test_sidecars_may_be_of_any_trust_domain(certified: Certified, settings: ServerSettings) -> None:
@@ -50,13 +49,13 @@ async def test_sidecars_may_be_of_any_trust_domain(certified: Certified, setting
 
 @pytest.mark.parametrize("which", ["ca", "certificate", "key"])
 @pytest.mark.parametrize("damage", ["missing", "garbage"])
-def test_unusable_files_are_named(authority: Authority, tmp_path: Path, which: str, damage: str) -> None:
+def test_unusable_files_are_named(ca: CertificateAuthority, tmp_path: Path, which: str, damage: str) -> None:
     bad = tmp_path / "bad.pem"
     if damage == "garbage":
         bad.write_text("no PEM at all")
-    with pytest.raises(TlsFileError, match=r"bad\.pem") as refused:
-        RenewedCertificates(evolve(authority.write(tmp_path, "x"), **dict[str, Any]({which: bad})))
-    assert "\n" not in str(refused.value)
+    with pytest.raises(TlsFileError, match=r"bad\.pem") as rejected:
+        CertificateReloader(evolve(ca.write(tmp_path, "x"), **dict[str, Any]({which: bad})))
+    assert "\n" not in str(rejected.value)
 
 
 SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -65,7 +64,9 @@ SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 @pytest.mark.parametrize("usage", SIDES)
 def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: ObjectIdentifier) -> None:
     identity = replica_identity("r1")
-    _, problems = examined(Authority(usage=usage).write(tmp_path, identity), time.time(), identity)
+    _, problems = check_own_certificate(
+        CertificateAuthority(usage=usage).write(tmp_path, identity), time.time(), identity
+    )
     assert any("certificate purpose" in problem for problem in problems)
 
 
@@ -73,11 +74,11 @@ def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: Obj
 def test_only_a_usable_certificate_replaces_a_certificate_for_one_side(
     tmp_path: Path, usage: ObjectIdentifier, other: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
-    own = Authority(usage=usage)
-    certificates = RenewedCertificates(files := own.write(tmp_path, "x"))
+    monkeypatch.setattr("callboard.transport.tls.POLL_INTERVAL_S", 0)
+    own = CertificateAuthority(usage=usage)
+    certificates = CertificateReloader(files := own.write(tmp_path, "x"))
     first = certificates.current()
-    Authority(usage=usage).write(tmp_path, "x")
+    CertificateAuthority(usage=usage).write(tmp_path, "x")
     files.ca.write_bytes(own.certificate_pem)
     assert certificates.current() is first
     own.write(tmp_path, "x", valid=-DAY / 24 / 60)
@@ -92,55 +93,61 @@ def test_only_a_usable_certificate_replaces_a_certificate_for_one_side(
 
 @pytest.mark.parametrize("intermediate", [False, True])
 def test_an_authority_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, intermediate: bool) -> None:
-    identity, root = replica_identity("r1"), Authority()
-    issuer = Authority(issuer=root) if intermediate else root
+    identity, root = replica_identity("r1"), CertificateAuthority()
+    issuer = CertificateAuthority(issuer=root) if intermediate else root
     files = issuer.write(tmp_path, identity, valid=30 * DAY)
-    assert examined(files, time.time(), identity)[1] == []
-    _, problems = examined(files, time.time() + 0.9 * DAY.total_seconds(), identity)
+    assert check_own_certificate(files, time.time(), identity)[1] == []
+    _, problems = check_own_certificate(files, time.time() + 0.9 * DAY.total_seconds(), identity)
     assert len(problems) == 1 + intermediate
     assert all(
         re.match("needs a renewed or new authority first: CN=authority .* expires on", each) for each in problems
     )
     if intermediate:  # peers that trust the intermediate authority do not look at the root
         files.ca.write_bytes(issuer.own_pem + root.own_pem)
-        assert len(examined(files, time.time() + 0.9 * DAY.total_seconds(), identity)[1]) == 1
+        assert len(check_own_certificate(files, time.time() + 0.9 * DAY.total_seconds(), identity)[1]) == 1
 
 
 @pytest.mark.parametrize("kind", KEYS)
-def test_a_key_that_grpc_cannot_use_is_a_problem(tmp_path: Path, authority: Authority, kind: str) -> None:
+def test_a_key_that_grpc_cannot_use_is_a_problem(tmp_path: Path, ca: CertificateAuthority, kind: str) -> None:
     identity = replica_identity("r1")
-    _, problems = examined(authority.write(tmp_path, identity, kind=kind), time.time(), identity)
+    _, problems = check_own_certificate(ca.write(tmp_path, identity, kind=kind), time.time(), identity)
     assert ["gRPC cannot use" in each for each in problems] == [True] * (kind == "Ed25519")
 
 
 @pytest.mark.parametrize("kind", ["Ed25519", "P-521"])
 def test_a_server_refuses_a_key_that_grpc_cannot_use(
-    tmp_path: Path, authority: Authority, kind: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path,
+    ca: CertificateAuthority,
+    kind: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("callboard.transport.tls.LOOK_S", 0)
+    monkeypatch.setattr("callboard.transport.tls.POLL_INTERVAL_S", 0)
     monkeypatch.setitem(KEYS, "P-521", lambda: ec.generate_private_key(ec.SECP521R1()))
-    own, refusal = replica_identity("r1"), "certificate.pem has a key that gRPC cannot use"
-    certificates = RenewedCertificates(authority.write(tmp_path, own), own)
+    own, rejection = replica_identity("r1"), "certificate.pem has a key that gRPC cannot use"
+    certificates = CertificateReloader(ca.write(tmp_path, own), own)
     former = certificates.current()
-    files = authority.write(tmp_path, own, kind=kind)
+    files = ca.write(tmp_path, own, kind=kind)
     assert certificates.current() is certificates.current() is former
-    assert caplog.text.count(refusal) == 1
-    with pytest.raises(TlsFileError, match=refusal):
-        RenewedCertificates(files, own)
-    RenewedCertificates(files)  # a client can use such a key
+    assert caplog.text.count(rejection) == 1
+    with pytest.raises(TlsFileError, match=rejection):
+        CertificateReloader(files, own)
+    CertificateReloader(files)  # a client can use such a key
 
 
-def test_a_key_that_does_not_fit_is_named(tmp_path: Path, authority: Authority) -> None:
+def test_a_key_that_does_not_fit_is_named(tmp_path: Path, ca: CertificateAuthority) -> None:
     other = tmp_path / "other.pem"
-    other.write_bytes(authority.issue("localhost")[1])
+    other.write_bytes(ca.issue("localhost")[1])
     with pytest.raises(TlsFileError, match=r"no matching PEM pair"):
-        RenewedCertificates(evolve(authority.write(tmp_path, "x"), key=other))
+        CertificateReloader(evolve(ca.write(tmp_path, "x"), key=other))
 
 
 @pytest.mark.parametrize("is_host", [False, True])
-def test_an_issuer_that_peers_would_refuse_is_a_problem(tmp_path: Path, authority: Authority, is_host: bool) -> None:
+def test_an_issuer_that_peers_would_refuse_is_a_problem(
+    tmp_path: Path, ca: CertificateAuthority, is_host: bool
+) -> None:
     own = replica_identity("r1")
-    files = Authority(*["h1.shop.host.callboard"] * is_host, issuer=authority).write(tmp_path, own)
-    files.ca.write_bytes(authority.certificate_pem)
-    _, problems = examined(files, time.time(), own)
+    files = CertificateAuthority(*["h1.shop.host.callboard"] * is_host, issuer=ca).write(tmp_path, own)
+    files.ca.write_bytes(ca.certificate_pem)
+    _, problems = check_own_certificate(files, time.time(), own)
     assert any("needs the keyUsage keyCertSign" in each for each in problems) is is_host

@@ -40,6 +40,6 @@ def test_a_file_that_cannot_be_written_stops_the_start_with_its_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(VARIABLE, str(tmp_path / "nowhere" / "trace.jsonl"))
-    refusal = r"cannot write CALLBOARD_TRACE_FILE .*nowhere/trace\.jsonl: No such file or directory"
-    with pytest.raises(StartError, match=refusal):
+    rejection = r"cannot write CALLBOARD_TRACE_FILE .*nowhere/trace\.jsonl: No such file or directory"
+    with pytest.raises(StartError, match=rejection):
         Replica(memory_settings())

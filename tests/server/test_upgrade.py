@@ -12,7 +12,7 @@ from attrs import evolve
 from structlog.testing import capture_logs
 
 from callboard.cli.doctor.replica_rules import diagnose, summarize
-from callboard.cli.doctor.reports import Examination, ReplicaReport
+from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import ProposalError
 from callboard.core.state import feature_levels
@@ -22,7 +22,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.leader import upgrade
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
-from harness.cluster.certificates import Authority
+from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.etcd import EtcdCluster
 from tests.server.support import group, until
 from tests.support.cart import Cart
@@ -40,16 +40,16 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[str,
         yield {"etcd": EtcdSettings(endpoints=",".join(etcd.endpoints), lease_ms=60_000)}
 
 
-async def examined(replicas: list[Replica]) -> Examination:
+async def examined(replicas: list[Replica]) -> DiagnosticReport:
     request = admin_pb2.StatusRequest(health=True)
-    return Examination([ReplicaReport("h:1", await each.admin.status(request)) for each in replicas])
+    return DiagnosticReport([ReplicaReport("h:1", await each.admin.status(request)) for each in replicas])
 
 
 async def test_the_leader_waits_for_the_last_replica_and_names_it(
     engine: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upgrade, "REPORT_S", 0.05)
-    async with group(tmp_path, Authority(), **engine) as replicas:
+    async with group(tmp_path, CertificateAuthority(), **engine) as replicas:
         monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", PRESENT + 1)
         await until(
             lambda: all(len(each.engine.status().peers_connected) == 2 for each in replicas),
@@ -95,5 +95,5 @@ async def test_a_report_counts_only_for_a_while(monkeypatch: pytest.MonkeyPatch)
             follower.upgrade.known = PRESENT + 1
             await follower.upgrade._report()
         assert leader.upgrade.find_pending() == (PRESENT + 1, [])
-        await cluster.advance(upgrade.REPORT_COUNTS_MS)
+        await cluster.advance(upgrade.REPORT_TTL_MS)
         assert leader.upgrade.find_pending() == (PRESENT + 1, names)

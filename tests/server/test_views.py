@@ -16,21 +16,21 @@ from structlog.testing import capture_logs
 from callboard.consensus.interface import EngineStatus, Leadership, Peer
 from callboard.consensus.memory import MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.hosts.views import Waiting
+from callboard.core.hosts.views import PendingHandoff
 from callboard.core.state.commands import UNPROTECTED, CommitNativeBatch, OpenSession, Removal, Request, encode_request
-from callboard.core.state.records import Answer, AnswerCode
-from callboard.core.state.slot_records import Cause, NativeHostRecord
+from callboard.core.state.records import CommandResult, ResultCode
+from callboard.core.state.slot_records import Cause, HostRecord
 from callboard.protos.generated import admin_pb2
 from callboard.server import health
 from callboard.server.console import view
 from callboard.server.console.service import VIEW_MS
 from callboard.server.console.web import ConsoleWeb
 from callboard.server.failing_work import FailingWork
-from callboard.server.hosts import views as native_views
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts import views
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.history import list_recent_losses
 from callboard.server.logs import BatchedLog
-from callboard.server.refused_callers import RefusedCallers
+from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.replica import Replica
 from callboard.server.requests import decode_message
 from callboard.server.settings import ServerSettings
@@ -52,7 +52,7 @@ async def leader_of(*names: str) -> Replica:
 
 async def change(leader: Replica, *names: str, **more: Any) -> None:
     epoch = await leader.wait_for_leader_epoch()
-    hosts = tuple(NativeHostRecord(name, f"{name}:1", ("Cart", "Lamp"), process="p") for name in names)
+    hosts = tuple(HostRecord(name, f"{name}:1", ("Cart", "Lamp"), process="p") for name in names)
     assert (await epoch.proposer.propose(CommitNativeBatch(epoch.number, "first", hosts, **more))).succeeded
 
 
@@ -80,16 +80,16 @@ async def test_the_console_names_each_change_once_and_keeps_a_view_for_a_moment(
 
 async def test_slots_wait_in_the_table_of_their_own_actor_type() -> None:
     namespace = (await leader_of("a")).state.native["first"]
-    namespace, waiting = evolve(namespace, rights={}), [Waiting("Cart", 3, 2, 1, 1, 0, ())]
+    namespace, waiting = evolve(namespace, grants={}), [PendingHandoff("Cart", 3, 2, 1, 1, 0, ())]
     assert [view._render_table(namespace, kind, waiting)["waiting"] for kind in ("Cart", "Lamp")] == [[3, 4], []]
 
 
 async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner() -> None:
     leader = await leader_of("a", "b", "c")
     namespace = leader.state.native["first"]
-    assert [each.name for each in native_views.list_members("first", namespace, None, after="b")] == ["c"]
+    assert [each.name for each in views.list_members("first", namespace, None, after="b")] == ["c"]
     await change(leader, removals=tuple(Removal(each.name, each.incarnation) for each in namespace.members.values()))
-    assert native_views.lookup(evolve(leader.state.native["first"], rights={}), "Cart", "x")[1:] == (None, False)
+    assert views.lookup(evolve(leader.state.native["first"], grants={}), "Cart", "x")[1:] == (None, False)
 
 
 async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:
@@ -137,7 +137,7 @@ async def test_the_log_has_each_kind_of_failing_work_and_counts_what_many_hosts_
             await asyncio.sleep(0.3)
         await asyncio.sleep(0.2)
     logger.info.assert_called_once_with("closed", times=6, host="two")
-    assert len(failing._troubles) == 2
+    assert len(failing._throttles) == 2
 
 
 def test_an_observer_that_raises_harms_neither_the_state_nor_other_observers() -> None:
@@ -159,19 +159,19 @@ def test_the_console_refuses_other_computers_only_if_it_has_to(only_here: bool) 
         ConsoleWeb._check_host(Mock(_only_here=only_here, _tls=True), Mock(remote="192.0.2.1"))
 
 
-@pytest.mark.parametrize("outcome", [KeyError("a bug"), Answer(AnswerCode.STALE_EPOCH, detail="over")])
+@pytest.mark.parametrize("outcome", [KeyError("a bug"), CommandResult(ResultCode.STALE_EPOCH, detail="over")])
 async def test_a_leader_ends_its_epoch_once_if_a_proposal_shows_that_it_has_to(outcome: object) -> None:
     runner = Mock(_epoch=Mock(proposer=Mock(propose=AsyncMock(side_effect=[outcome]))))
     with capture_logs():
-        await NativeRunner._propose(runner, 1, OpenSession())
+        await LeaderRunner._propose(runner, 1, OpenSession())
     assert (runner._epoch.on_deposed.call_count, runner._dispatch.call_count) == (1, 0)
 
 
 def test_a_replica_counts_each_refusal_of_a_caller_once() -> None:
-    refused = RefusedCallers(Mock(wall_ms=lambda: 0), Mock(), None)
+    rejected = RejectedCallers(Mock(wall_ms=lambda: 0), Mock(), None)
     for _ in range(3):
-        refused.record("a", "expired")
-    assert [each.count for each in refused.list_recent()] == [3]
+        rejected.record("a", "expired")
+    assert [each.count for each in rejected.list_recent()] == [3]
 
 
 def test_links_keep_a_certificate_of_their_own_beside_that_of_sentry() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from harness.checkers import linearizability
-from harness.simulation import judge
+from harness.simulation import checkers
 from harness.simulation.campaign import Totals
 from harness.simulation.goals import Goal
 from harness.simulation.plan import draw
@@ -20,8 +20,8 @@ def test_goals_that_no_run_has_met_are_named() -> None:
 
 @pytest.mark.slow
 def test_a_run_whose_search_gives_up_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(judge, "SEARCH_S", float("inf"))
+    monkeypatch.setattr(checkers, "SEARCH_S", float("inf"))
     decided = run_plan(draw(1))
-    monkeypatch.setattr(judge, "SEARCH_S", -1)
+    monkeypatch.setattr(checkers, "SEARCH_S", -1)
     monkeypatch.setattr(linearizability, "STEPS_PER_TURN", 1)
     assert Totals(embedded=False, results=[decided, run_plan(draw(1))]).summary()["undecided seeds"] == [1]

@@ -55,7 +55,7 @@ def test_a_name_without_a_synced_directory_may_be_lost_although_its_bytes_are_sy
         handle = disk.create("new")
         handle.write(b"x")
         handle.sync()
-        found.add("new" in _after_power_loss(disk, seed).names())
+        found.add("new" in _after_power_loss(disk, seed).list_files())
     assert found == {True, False}
 
 

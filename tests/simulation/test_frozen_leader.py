@@ -7,14 +7,14 @@ import gc
 import pytest
 
 from callboard.testing.virtual_time import advance, run
-from harness.simulation.starved import Starved
+from harness.simulation.starvation import StarvedCluster
 
 STEP_MS = 50
 
 
 async def freeze_leader(after_ms: int) -> bool:
     """Check that no host has to cancel turns. Returns whether a host went from a follower to the frozen leader."""
-    cluster = Starved()
+    cluster = StarvedCluster()
     cluster.processor.callback_ms = 0.02
     try:
         await cluster.start(hosts=8)

@@ -37,10 +37,10 @@ def test_a_caller_is_cancelled_when_it_has_been_given_what_it_waited_for() -> No
 
     async def main() -> None:
         with pytest.raises(TimeoutError), loop.perturbations.cancellable(Perturbation.CALLER):  # noqa: PT012
-            answer = loop.create_future()
-            loop.call_later(1, answer.set_result, "yours")
-            await answer
-        assert answer.result() == "yours"
+            reply = loop.create_future()
+            loop.call_later(1, reply.set_result, "yours")
+            await reply
+        assert reply.result() == "yours"
         await asyncio.sleep(1)  # no later wait is cancelled
 
     with asyncio.Runner(loop_factory=lambda: loop) as runner:

@@ -6,13 +6,13 @@ import pytest
 
 from harness.checkers.history import Outcome, Phase, Recorder
 from harness.checkers.verdict import Verdict
-from harness.simulation.judge import RECOVERY_NS, check_planned
+from harness.simulation.checkers import RECOVERY_NS, check_planned
 
 SECOND_NS = 1_000_000_000
 ENDS_NS = 10 * SECOND_NS
 
 
-def judged(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verdict:
+def checked(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verdict:
     """The verdict on one call that fails at `at_ns`. The condition did not hold for a time that ended at ENDS_NS."""
     moments = iter((0, ENDS_NS - lasts_ns, ENDS_NS, 1, at_ns))
     recorder = Recorder(lambda: next(moments), Phase.DURING)
@@ -27,14 +27,14 @@ def judged(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verdi
 def test_calls_may_fail_only_while_nobody_can_serve_them(condition: str, serves_ns: int) -> None:
     lasts_ns, begins_ns = 4 * SECOND_NS, ENDS_NS - 4 * SECOND_NS + serves_ns
     for at_ns in (begins_ns, ENDS_NS + RECOVERY_NS):
-        assert judged(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.VALID
+        assert checked(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.VALID
     for at_ns in (begins_ns - 1, ENDS_NS + RECOVERY_NS + 1):
-        assert judged(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.INVALID
-    assert judged(condition, lasts_ns, Outcome.INFO, ENDS_NS) is Verdict.INVALID, "such calls surely did not run"
+        assert checked(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.INVALID
+    assert checked(condition, lasts_ns, Outcome.INFO, ENDS_NS) is Verdict.INVALID, "such calls surely did not run"
 
 
 def test_leases_outlast_a_short_time_without_most_replicas() -> None:
-    assert judged("most_replicas_run", SECOND_NS - 1, Outcome.FAIL, ENDS_NS) is Verdict.INVALID
+    assert checked("most_replicas_run", SECOND_NS - 1, Outcome.FAIL, ENDS_NS) is Verdict.INVALID
 
 
 @pytest.mark.parametrize(

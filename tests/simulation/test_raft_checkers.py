@@ -24,7 +24,7 @@ def _view(term: int, log: list[LogEntry], commit: int = 1, *, leads: bool = Fals
 def test_a_run_that_is_right_is_accepted() -> None:
     checkers = Checkers()
     for name in "AB":
-        checkers.started(name)
+        checkers.on_started(name)
         checkers.observe(name, _view(0, _log(0)))
     log = _log(0, 1, 1)
     checkers.observe("A", _view(1, _log(0, 1), leads=True))
@@ -94,7 +94,7 @@ def _other_entry_committed(checkers: Checkers) -> None:
 def test_a_run_that_is_wrong_is_refused(rule: str, wrong: Callable[[Checkers], None]) -> None:
     checkers = Checkers()
     for name in "AB":
-        checkers.started(name)
+        checkers.on_started(name)
     with pytest.raises(PropertyViolation) as found:
         wrong(checkers)
     assert found.value.name == rule

@@ -8,7 +8,7 @@ from attrs import evolve
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from harness.checkers.history import History, Note
 from harness.checkers.verdict import Verdict
-from harness.simulation.judge import judge
+from harness.simulation.checkers import run_checkers
 from harness.simulation.plan import Fault, Plan, draw
 from harness.simulation.run import run_plan
 from tests.simulation.test_simulator import SMALL
@@ -51,4 +51,4 @@ def test_a_write_is_late_and_the_new_owner_has_not_read_the_state() -> None:
     read = Note("store", 0, {**of_actor, "accepted": True})
     late = Note("store", 10**9, {**of_actor, "fence": 2, "accepted": True})
     for notes, verdict in (((turn, late), Verdict.VALID), ((turn, read, late), Verdict.INVALID)):
-        assert dict(judge(History((), notes=notes), SMALL))["FenceMonotonic"].verdict is verdict
+        assert dict(run_checkers(History((), notes=notes), SMALL))["FenceMonotonic"].verdict is verdict

@@ -17,7 +17,7 @@ from attrs import evolve
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
-from harness.seeded_bugs import BUGS, put_in
+from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.plan import Fault, Plan, QuietKind
 from harness.simulation.run import run_plan
 from tests.simulation.test_simulator import SEEDS_MAX, SMALL, TIMES
@@ -34,7 +34,7 @@ LONG = evolve(BUSY, long_percent=50, resist_percent=0)
 SIDECARS = evolve(IDLE, sidecars=3)
 SHORT = evolve(TIMES, lease_ms=300, drain_ms=50, margin_ms=50, tick_ms=50, failure_timeout_ms=400)
 """Leases that end while accesses to a slow store are on their way."""
-PATIENT = evolve(TIMES, failure_timeout_ms=6000)
+LONG_TIMEOUTS = evolve(TIMES, failure_timeout_ms=6000)
 
 JOINS = Fault(500, "join"), Fault(1500, "join")
 TWIN = (Fault(800, "twin"),)
@@ -60,8 +60,8 @@ CASES: dict[str, tuple[str, Plan]] = {
         "ReplicaAgreement: r. has another state",
         evolve(IDLE, faults=CRASHES, log=LogTimes(snapshot_entries=10)),
     ),
-    "answers_are_forgotten": ("ApplyOnce: request", evolve(IDLE, log=LogTimes(answers_lost_percent=40))),
-    "retries_have_no_number": ("ApplyOnce: a retry", evolve(IDLE, log=LogTimes(answers_lost_percent=40))),
+    "replies_are_forgotten": ("ApplyOnce: request", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
+    "retries_have_no_number": ("ApplyOnce: a retry", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
     "journal_not_synced": (
         "DurableMembership",
         evolve(
@@ -75,7 +75,7 @@ CASES: dict[str, tuple[str, Plan]] = {
         evolve(
             IDLE,
             duration_ms=8000,
-            log=LogTimes(answers_lost_percent=0, lag_percent=0),
+            log=LogTimes(replies_lost_percent=0, lag_percent=0),
             quiet=QuietKind.ELECTIONS,
             faults=tuple(Fault(800 * number, "elect", number) for number in range(1, 10)),
         ),
@@ -85,8 +85,8 @@ CASES: dict[str, tuple[str, Plan]] = {
         "LinearizableMembership: a command of epoch",
         evolve(IDLE, faults=CHANGES_AT_ELECTIONS, log=LogTimes(late_percent=100, inherited_percent=0)),
     ),
-    "leaves_deal_anew": ("MinimalMovement: .* both of which stay", evolve(IDLE, faults=(Fault(500, "leave"),))),
-    "restarts_deal_anew": ("MinimalMovement: .* of the same name", evolve(IDLE, faults=(Fault(500, "kill_host"),))),
+    "leaves_reshuffle": ("MinimalMovement: .* both of which stay", evolve(IDLE, faults=(Fault(500, "leave"),))),
+    "restarts_reshuffle": ("MinimalMovement: .* of the same name", evolve(IDLE, faults=(Fault(500, "kill_host"),))),
     "joins_get_only_what_is_free": ("Balance", IDLE),
     "fences_fall": ("FenceMonotonic: fence of .* falls", IDLE),
     # -- what operators and routers see
@@ -113,30 +113,33 @@ CASES: dict[str, tuple[str, Plan]] = {
     # -- rights of hosts
     "grant_ignores_pending": ("SingleActivation: .* both may serve", evolve(BUSY, faults=JOINS)),
     "fences_do_not_rise": ("FenceMonotonic: .* gets", IDLE),
-    "tombstone_removed_at_once": ("GoneImpliesGateShut", evolve(BUSY, faults=(cut(2400), Fault(520, "remove")))),
-    "new_leader_does_not_wait": (
-        "GoneImpliesGateShut",
-        evolve(BUSY, handoff=PATIENT, faults=(cut(2600), Fault(520, "elect"), Fault(1000, "remove"))),
+    "tombstone_removed_immediately": (
+        "GoneImpliesLeaseExpired",
+        evolve(BUSY, faults=(cut(2400), Fault(520, "remove"))),
     ),
-    "answered_without_a_round": ("GoneImpliesGateShut: .* after the last proof", BUSY),
+    "new_leader_does_not_wait": (
+        "GoneImpliesLeaseExpired",
+        evolve(BUSY, handoff=LONG_TIMEOUTS, faults=(cut(2600), Fault(520, "elect"), Fault(1000, "remove"))),
+    ),
+    "answered_without_a_round": ("GoneImpliesLeaseExpired: .* after the last proof", BUSY),
     "an_earlier_entry_confirms_the_leader": (
-        "GoneImpliesGateShut: .* after the last proof",
+        "GoneImpliesLeaseExpired: .* after the last proof",
         evolve(BUSY, faults=(Fault(200, "other_namespace", 0, 0, 2500),) * 3, log=LogTimes(commit_ms=(80, 120))),
     ),
-    "lease_from_receipt": ("GoneImpliesGateShut: .* after the last proof", BUSY),
-    "farewell_while_serving": ("GoneImpliesGateShut: .* taken for gone", evolve(BUSY, hosts=1, faults=TWIN)),
-    "every_farewell_believed": ("GoneImpliesGateShut", evolve(BUSY, faults=(Fault(500, "lie", 0, 0, 2400),))),
+    "lease_from_receipt": ("GoneImpliesLeaseExpired: .* after the last proof", BUSY),
+    "deregisters_while_serving": ("GoneImpliesLeaseExpired: .* taken for gone", evolve(BUSY, hosts=1, faults=TWIN)),
+    "every_deregistration_believed": ("GoneImpliesLeaseExpired", evolve(BUSY, faults=(Fault(500, "lie", 0, 0, 2400),))),
     "leaders_serve_after_the_end_of_their_group": (
-        "GoneImpliesGateShut",
+        "GoneImpliesLeaseExpired",
         evolve(BUSY, duration_ms=8000, faults=(Fault(500, "move_cluster"),)),
     ),
     "admits_to_lost_slot": (
-        "TurnsInsideRights: .* admits",
+        "TurnsInsideGrants: .* admits",
         evolve(LONG, callers=4, long_percent=80, faults=(Fault(300, "cut_host", 2, 0, 2500), *JOINS)),
     ),
-    "gate_ignores_the_fence": (
-        "TurnsInsideRights: .* lets an effect pass",
-        evolve(LONG, handoff=PATIENT, long_ms=3000, resist_percent=100, faults=(cut(2300),)),
+    "lease_check_ignores_the_fence": (
+        "TurnsInsideGrants: .* lets an effect pass",
+        evolve(LONG, handoff=LONG_TIMEOUTS, long_ms=3000, resist_percent=100, faults=(cut(2300),)),
     ),
     "admits_up_to_the_cancel_deadline": ("DrainIsGiven", evolve(BUSY, faults=(cut(2400),))),
     "leases_have_no_end": (
@@ -155,7 +158,7 @@ CASES: dict[str, tuple[str, Plan]] = {
     ),
     "one_slow_host_delays_all": (
         "SlowHostIsolation: .* though no former owner is slow",
-        evolve(IDLE, handoff=PATIENT, faults=(Fault(2800, "lose_host", 0, 1), Fault(2850, "join"))),
+        evolve(IDLE, handoff=LONG_TIMEOUTS, faults=(Fault(2800, "lose_host", 0, 1), Fault(2850, "join"))),
     ),
     # -- actors and their callers
     "always_the_turn": ("TurnBased", BUSY),
@@ -187,8 +190,8 @@ CASES: dict[str, tuple[str, Plan]] = {
             ),
         ),
     ),
-    "the_runtime_asks_no_gate": (
-        "TurnsInsideRights: .* begins a turn",
+    "the_runtime_skips_the_lease_check": (
+        "TurnsInsideGrants: .* begins a turn",
         evolve(
             BUSY,
             duration_ms=4000,
@@ -202,10 +205,10 @@ CASES: dict[str, tuple[str, Plan]] = {
         "PlannedChanges: .* could not give its actors away",
         evolve(IDLE, faults=(Fault(500, "stop_replica", 0, 1, 300), Fault(550, "leave"))),
     ),
-    "cancels_at_once": ("PlannedChanges", evolve(BUSY, faults=JOINS)),
+    "cancels_immediately": ("PlannedChanges", evolve(BUSY, faults=JOINS)),
     "lost_reminders_are_acknowledged": (
         "RemindersFire: .* neither delivered nor in the store",
-        evolve(BUSY, faults=(Fault(500, "store_refuses", 0, 1, 2000),)),
+        evolve(BUSY, faults=(Fault(500, "store_rejects", 0, 1, 2000),)),
     ),
     "only_the_first_owner_reminds": ("RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))),
     "cancelled_reminders_stay": ("RemindersFire: .* after it was cancelled", BUSY),
@@ -267,8 +270,8 @@ SLOW = {
     "grace_without_end",
     "late_turns_are_said_not_to_have_run",
     "unknown_outcomes_retried",
-    "the_runtime_asks_no_gate",
-    "cancels_at_once",
+    "the_runtime_skips_the_lease_check",
+    "cancels_immediately",
     "only_the_first_owner_reminds",
     "cancelled_reminders_stay",
     "periods_count_from_the_delivery",
@@ -293,7 +296,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
 
 
 def seed_of(bug: str) -> int:
-    with put_in(BUGS[bug]):
+    with inject_bug(BUGS[bug]):
         return seed_that_shows(*CASES[bug], SEEDS.get(bug, 1))
 
 
@@ -309,7 +312,7 @@ def test_each_property_has_a_bug_that_is_found_at_each_commit() -> None:
 
 def test_clocks_whose_rates_differ_by_more_than_the_bound_are_found() -> None:
     """Hosts count their leases by their own clocks, which the settings allow to be wrong by one per cent."""
-    seed_that_shows("GoneImpliesGateShut", evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),)), first=3)
+    seed_that_shows("GoneImpliesLeaseExpired", evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),)), first=3)
 
 
 if __name__ == "__main__":

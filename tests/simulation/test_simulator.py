@@ -13,12 +13,12 @@ from attrs import evolve
 
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.testing.shared_log import LogTimes
-from harness.seeded_bugs import BUGS, put_in
+from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.campaign import run_seed
-from harness.simulation.effort import FAULTS_MIN, RETRIED, Medians, compared, medians
+from harness.simulation.effort import FAULTS_MIN, RETRIED, Medians, compare, compute_medians
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.plan import KINDS, PLANNED, SIDECAR_KINDS, Fault, Plan, QuietKind, draw
-from harness.simulation.quiet import Waste
+from harness.simulation.retry_checker import Waste
 from harness.simulation.run import run_plan
 from harness.simulation.shrink import shrink
 
@@ -58,7 +58,7 @@ def test_quiet_runs_notice_each_kind_of_waste() -> None:
         Fault(3000, "slow_node", 6, 0, 1000),
         Fault(3100, "join"),
     )
-    log, unseen = LogTimes(answers_lost_percent=20), list(Waste)
+    log, unseen = LogTimes(replies_lost_percent=20), list(Waste)
     plan = evolve(SMALL, duration_ms=4000, think_ms=(1, 30), faults=faults, log=log, quiet=QuietKind.CALM)
     for seed in range(7, SEEDS_MAX):  # few seeds cut a turn short, and this one did
         text = run_plan(evolve(plan, seed=seed)).text
@@ -88,13 +88,13 @@ def test_the_effort_shows_that_pauses_do_not_grow() -> None:
     def effort() -> Medians:
         result = run_plan(evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),)))
         assert not result.violated, result.text
-        return medians(result.efforts * FAULTS_MIN)
+        return compute_medians(result.efforts * FAULTS_MIN)
 
     recorded = effort()
-    with put_in(BUGS["pauses_do_not_grow"]):
-        _, far = compared(effort(), recorded)
+    with inject_bug(BUGS["pauses_do_not_grow"]):
+        _, far = compare(effort(), recorded)
     assert [line for line in far if line.startswith("kill_host") and RETRIED in line]
-    assert compared(recorded, recorded) == (4, [])
+    assert compare(recorded, recorded) == (4, [])
 
 
 @pytest.mark.parametrize("first", range(RUNS))
@@ -147,8 +147,8 @@ def test_one_seed_gives_one_run_in_every_process() -> None:
 
 
 def test_a_failing_plan_is_made_smaller() -> None:
-    def judge(plan: Plan) -> str:
+    def check(plan: Plan) -> str:
         return "Broken" if any(fault.kind == "elect" for fault in plan.faults) else ""
 
-    plan = next(plan for plan in map(draw, range(1, 100)) if judge(plan) and len(plan.faults) > 5)
-    assert [fault.kind for fault in shrink(plan, judge).faults] == ["elect"]
+    plan = next(plan for plan in map(draw, range(1, 100)) if check(plan) and len(plan.faults) > 5)
+    assert [fault.kind for fault in shrink(plan, check).faults] == ["elect"]

@@ -36,9 +36,9 @@ class BarrierLog:
             AssertionError: it is refused, or fits no log entry.
         """
         check_fits(command)
-        self.state, answer = membership.apply(self.state, self.state.applied_index + 1, Request(command))
-        if not answer.succeeded:
-            raise AssertionError(f"{command} is refused: {answer}")
+        self.state, result = membership.apply(self.state, self.state.applied_index + 1, Request(command))
+        if not result.succeeded:
+            raise AssertionError(f"{command} is refused: {result}")
 
     def commit(self, batch: ProposeBatch) -> BatchCommitted:
         """The batch of the leader commits. Raises AssertionError as `apply` does."""

@@ -9,7 +9,7 @@ from typing import Any
 from playwright.async_api import Page, async_playwright
 
 from harness.cluster.processes import DEADLINE_S
-from harness.cluster.programs import program
+from harness.cluster.programs import find_program
 
 PHONE = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
 HARD_TO_READ = """() => {
@@ -50,7 +50,7 @@ HARD_TO_READ = """() => {
 @asynccontextmanager
 async def page_of(address: str, **options: Any) -> AsyncIterator[Page]:
     """Open a page. Fails at the end if its scripts had an error. `options`: of Playwright's `new_context`."""
-    chromium = program("chromium", "sudo apt-get install chromium")
+    chromium = find_program("chromium", "sudo apt-get install chromium")
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
         try:

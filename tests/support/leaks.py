@@ -9,9 +9,9 @@ from typing import Any
 
 SURROUNDINGS = ("callboard.testing.", "callboard.testing.network", "callboard.testing.links")
 """The modules of the simulated log and network, which no test stops."""
-LINGERING = ("TurnExecutor._check_ended", "BatchedLog._write", "NativeRunner._take_repeated")
+LINGERING = ("TurnExecutor._check_ended", "BatchedLog._write", "LeaderRunner._take_repeated")
 """Timers that nobody keeps: they fire once and soon, and then do nothing or write a last line of the log."""
-PATIENCE_S = 30
+TIMEOUT_S = 30
 """For a task that is ending. Only a task that stays reaches it."""
 
 stops: ContextVar[list[Callable[[], Awaitable[object]]]] = ContextVar("stops")
@@ -47,5 +47,5 @@ async def left() -> list[str]:
     """Return the tasks and timers of callboard in the running event loop, but for those of killed processes."""
     timers = [name for name in _timers() if name not in LINGERING]
     if tasks := _tasks():
-        await asyncio.wait(tasks, timeout=PATIENCE_S)
+        await asyncio.wait(tasks, timeout=TIMEOUT_S)
     return [*timers, *(repr(task) for task in tasks if not task.done())]

@@ -145,9 +145,9 @@ class Connection:
 
     def __init__(self) -> None:
         self._client, self._server = socket.socketpair()
-        self._thread = threading.Thread(target=self._answer)
+        self._thread = threading.Thread(target=self._reply)
 
-    def _answer(self) -> None:
+    def _reply(self) -> None:
         with self._server, self._server.makefile("rwb") as lines:
             for line in lines:
                 time.sleep(0.02)
@@ -188,7 +188,7 @@ async def test_the_rest_of_a_large_answer_is_waited_for(monkeypatch: pytest.Monk
 
 
 async def test_a_socket_that_gets_no_answer_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "ANSWER_S", 0.01)
+    monkeypatch.setattr(module, "IO_TIMEOUT_S", 0.01)
     async with virtual_time(), Connection() as connection:
         connection.writer.write(b"no whole line")
         await asyncio.sleep(YEAR_S)

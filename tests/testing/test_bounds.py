@@ -13,7 +13,7 @@ import pytest
 
 from callboard.core.dapr.events import Phase
 from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings
-from callboard.core.state.store_owners import DRAWN_GENERATIONS, generation_after
+from callboard.core.state.store_owners import RANDOM_GENERATIONS, generation_after
 from callboard.core.state.versions import MAX_NEW_GENERATION
 from callboard.host import (
     Actor,
@@ -31,8 +31,7 @@ from callboard.host.client import client
 from callboard.host.client.pool import GONE_MS
 from callboard.host.client.settings import PAYLOAD_BYTES_LIMIT
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
-from callboard.host.runtime import driver as runner
-from callboard.host.runtime import executor, handoff
+from callboard.host.runtime import driver, executor, handoff
 from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, DOUBT_MS, SteadyClock
 from callboard.protos.generated import admin_pb2, relays_pb2
 from callboard.server import failing_work
@@ -43,16 +42,16 @@ from callboard.server.console import service as console
 from callboard.server.dapr.stream import WAITING_ORDERS_MAX, SidecarStream
 from callboard.server.dapr.tables import OutgoingOrder
 from callboard.server.failing_work import FailingWork
-from callboard.server.hosts import relay as relay_call
-from callboard.server.hosts import service as native_service
+from callboard.server.hosts import relay
+from callboard.server.hosts import service as host_service
 from callboard.server.hosts.stream import HostStream, LeaderContact
 from callboard.system import Clock
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Channel, Code, ServerCall, Status
-from callboard.util import log_throttle as lasting_trouble
-from callboard.util.log_throttle import Refusals
-from harness.seeded_bugs import BUGS, put_in
+from callboard.util import log_throttle
+from callboard.util.log_throttle import RejectionThrottle
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.host.lone_host import LoneHost
 from tests.server.support import ending, report_of, streamed
 from tests.support.cart import Cart
@@ -98,7 +97,7 @@ async def working(cluster: ActorTestCluster, actor_id: str = "a") -> asyncio.Tas
 
 
 def as_operator(cluster: ActorTestCluster) -> Channel:
-    return cluster.network.wire("operator").dial(f"{cluster.log.leader}:50005", message_bytes=1 << 20)
+    return cluster.network.transport("operator").dial(f"{cluster.log.leader}:50005", message_bytes=1 << 20)
 
 
 # -- hosts and callers -------------------------------------------------------------------------------------------------
@@ -108,9 +107,9 @@ async def test_a_full_host_refuses_further_actors_and_serves_those_that_it_has()
     async with ActorTestCluster([Cart], hosts=1, limits=RuntimeLimits(activations_max=2)) as cluster:
         first, second, third = (cluster.client.actor(Cart, name, timeout_ms=1000) for name in "abc")
         assert [await first.add(), await second.add()] == [1, 1]
-        with pytest.raises(CallError, match="2 activations, the most allowed") as refused:
+        with pytest.raises(CallError, match="2 activations, the most allowed") as rejected:
             await third.add()
-        assert refused.value.definite
+        assert rejected.value.definite
         assert await first.add() == 2
 
 
@@ -167,7 +166,7 @@ async def test_early_calls_are_bounded_and_give_their_place_back_however_they_en
 
 
 async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
-    with put_in(BUGS["cancelled_early_calls_leak"]), pytest.raises(AssertionError, match="assert 2 == 0"):
+    with inject_bug(BUGS["cancelled_early_calls_leak"]), pytest.raises(AssertionError, match="assert 2 == 0"):
         await test_early_calls_are_bounded_and_give_their_place_back_however_they_end()
 
 
@@ -180,7 +179,7 @@ async def test_a_caller_remembers_few_owners_beside_its_table_and_finds_all(monk
         for number in range(20):
             assert await cluster.client.actor(Cart, str(number)).add() == 1
             assert len(cluster.client._hints) <= 2
-        assert cluster.client.figures.healed > 2
+        assert cluster.client.stats.healed > 2
         cluster.network.heal("client", "replica-1")
         await joining
 
@@ -217,7 +216,7 @@ async def test_a_host_that_stops_waits_for_seconds_for_an_answer_to_its_farewell
         await cluster.advance(20_000)
         began_ms = cluster.clock.now_ms()
         await cluster.stop("host-1")
-        assert runner.FAREWELL_MS <= cluster.clock.now_ms() - began_ms < 2 * runner.FAREWELL_MS
+        assert driver.DEREGISTER_TIMEOUT_MS <= cluster.clock.now_ms() - began_ms < 2 * driver.DEREGISTER_TIMEOUT_MS
 
 
 # -- replicas ----------------------------------------------------------------------------------------------------------
@@ -237,14 +236,14 @@ async def test_a_stream_ends_when_too_many_messages_wait_for_it() -> None:
 
 
 async def test_a_relay_gathers_messages_briefly_and_ends_when_too_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_call, "WAITING_BYTES", 3 * relay_call.PART_BYTES)
-    writer, written, reads = relay_call._Writer(), list[int](), asyncio.Event()
+    monkeypatch.setattr(relay, "WAITING_BYTES", 3 * relay.PART_BYTES)
+    writer, written, reads = relay._Writer(), list[int](), asyncio.Event()
 
     async def write(message: bytes) -> None:
         written.append(len(relays_pb2.Parts.FromString(message).parts))
         await reads.wait()
 
-    ended = asyncio.ensure_future(relay_call.wait_first_status(writer.run(write), writer.full()))
+    ended = asyncio.ensure_future(relay.wait_first_status(writer.run(write), writer.full()))
     reads.set()
     for waits_s in ((0.04, 0.02, 0.04), (0.02, 0.04, 0.04), (0.04, 0.04, 0.02)):
         for within_s in waits_s:
@@ -263,20 +262,20 @@ async def test_a_relay_gathers_messages_briefly_and_ends_when_too_many_wait(monk
 
 async def test_a_relay_gathers_unchanged_renewals_for_a_part_of_the_tick() -> None:
     async with ActorTestCluster([Cart], hosts=3, replicas=3, handoff=HandoffSettings(tick_ms=100)) as cluster:
-        with patch.object(relay_call._Writer, "post", autospec=True, side_effect=relay_call._Writer.post) as post:
+        with patch.object(relay._Writer, "post", autospec=True, side_effect=relay._Writer.post) as post:
             await cluster.advance(5000)
     renewals = [each for each in post.call_args_list if each.args[1].HasField("load")]
     assert {each.kwargs["within_s"] for each in renewals} == {0.04}
 
 
 async def test_a_leader_sends_few_hosts_on_in_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(native_service, "SENT_ON_A_SECOND", 1)
+    monkeypatch.setattr(host_service, "REDIRECTS_PER_SECOND", 1)
     async with ActorTestCluster([Cart], hosts=9, replicas=3, slot_bits=4) as cluster:
-        service = cluster.replicas[cluster.log.leader or ""]._native
+        service = cluster.replicas[cluster.log.leader or ""]._host_service
         assert service is not None
         await cluster.advance(2000)
         assert len(service._host_streams) > 1
-        monkeypatch.setattr(native_service, "HOSTS_OF_LEADER", 0)
+        monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
         cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
         assert len(service._sent_on) == 1
         await cluster.advance(1001)
@@ -309,8 +308,8 @@ async def test_the_console_keeps_few_changes_and_views(monkeypatch: pytest.Monke
         assert service is not None
 
         async def changes(actor_type: str) -> list[str]:
-            answer = await service.ask("state", json.dumps({"actor_type": actor_type}).encode(), operator="ada")
-            return [each["text"] for each in json.loads(answer)["history"]]
+            reply = await service.ask("state", json.dumps({"actor_type": actor_type}).encode(), operator="ada")
+            return [each["text"] for each in json.loads(reply)["history"]]
 
         before = [await changes(actor_type) for actor_type in "abc"]
         for weight in (7, 8, 9):
@@ -322,10 +321,10 @@ async def test_the_console_keeps_few_changes_and_views(monkeypatch: pytest.Monke
 
 
 async def test_few_troubles_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (lasting_trouble, failing_work):
-        monkeypatch.setattr(module, "REFUSALS_KEPT", 2)
-    refusals, work = Refusals(), FailingWork()
-    logged = [refusals.is_due(caller, "", now_s) for now_s, caller in enumerate("ababcba")]
+    for module in (log_throttle, failing_work):
+        monkeypatch.setattr(module, "REJECTIONS_KEPT", 2)
+    rejections, work = RejectionThrottle(), FailingWork()
+    logged = [rejections.is_due(caller, "", now_s) for now_s, caller in enumerate("ababcba")]
     assert logged == [True, True, False, False, True, False, True]
     for name in "aabbcc":
         work.record_failure(name, "no", passing=False)
@@ -335,13 +334,15 @@ async def test_few_troubles_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_drawn_generation_follows_the_last_one_of_a_store() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 1, "first") == MAX_NEW_GENERATION
-    drawn = generation_after(MAX_NEW_GENERATION, 1, "second")
-    assert drawn in DRAWN_GENERATIONS
-    assert generation_after(drawn, drawn, "third") not in {drawn, drawn + 1}, "the store may have seen the next one"
+    generated = generation_after(MAX_NEW_GENERATION, 1, "second")
+    assert generated in RANDOM_GENERATIONS
+    assert generation_after(generated, generated, "third") not in {generated, generated + 1}, (
+        "the store may have seen the next one"
+    )
 
 
 def test_settings_have_upper_bounds() -> None:
-    assert "above the longest" in (HandoffSettings(lease_ms=LEASE_MS_MAX + 1).problem() or "")
+    assert "above the longest" in (HandoffSettings(lease_ms=LEASE_MS_MAX + 1).find_problem() or "")
     assert (
         ReminderSettings().compute_crash_backoff_ms(4) == ReminderSettings().compute_crash_backoff_ms(1000) == HOUR_MS
     )

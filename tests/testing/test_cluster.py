@@ -28,7 +28,7 @@ from callboard.host import (
     StaleFenceError,
     method,
 )
-from callboard.host.common.limits import ANSWER_MS
+from callboard.host.common.limits import REPLY_MS
 from callboard.testing import ActorTestCluster, run, settle
 
 HANDOFF = HandoffSettings()
@@ -171,7 +171,7 @@ async def test_calls_of_a_turn_end_with_the_call_that_the_turn_is_for() -> None:
             with suppress(CallError):
                 await cluster.client.actor(Asks, "a", timeout_ms=700).ask(cart)
             await settle()
-        assert sorted(ends_ms) == [700 - 2 * ANSWER_MS, 700 - ANSWER_MS], "each host answers a little earlier"
+        assert sorted(ends_ms) == [700 - 2 * REPLY_MS, 700 - REPLY_MS], "each host answers a little earlier"
 
 
 async def test_an_isolated_host_stops_by_itself_and_its_late_writes_are_refused() -> None:
@@ -185,7 +185,7 @@ async def test_an_isolated_host_stops_by_itself_and_its_late_writes_are_refused(
         assert await cart.add() == 2, "its lease still runs"
         await cluster.advance(HANDOFF.lease_ms)
         assert len(old.runtime.table) == 0
-        assert old.runtime.figures.deactivations == {"lease": 1}
+        assert old.runtime.stats.deactivations == {"lease": 1}
         assert await cart.add() == 3
         assert cluster.owner(Cart, "alice") != owner
         (key,) = store._values
@@ -240,7 +240,7 @@ async def test_chance_comes_from_the_seed_and_not_from_earlier_clusters() -> Non
     assert await start_ms(1) == await start_ms(1) != await start_ms(2)
 
 
-class WithoutFloors:
+class WithoutOwnership:
     """A store of an application, written for an earlier release. It is empty, and so counts as false."""
 
     open = load = save = save_reminder = load_reminder = delete_reminder = list_reminders = close = MemoryStore.open
@@ -250,10 +250,10 @@ class WithoutFloors:
 
 
 async def test_mistakes_are_named() -> None:
-    with pytest.raises(TypeError, match=r"state store WithoutFloors lacks floor, set_floor, .*: add what"):
-        ActorTestCluster(actors=[Cart], store=WithoutFloors())  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match=r"state store WithoutFloors lacks floor, set_floor, .*: add what"):
-        Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=WithoutFloors())  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match=r"state store WithoutOwnership lacks floor, set_ownership, .*: add what"):
+        ActorTestCluster(actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match=r"state store WithoutOwnership lacks floor, set_ownership, .*: add what"):
+        Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="actors is empty"):
         ActorTestCluster(actors=[])
     with pytest.raises(ValueError, match="latency_ms is 1: give"):

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from callboard.core.state.commands import CommitNativeBatch
-from callboard.core.state.slot_records import HandoffSettings, HostMark, NativeHostRecord
+from callboard.core.state.slot_records import HandoffSettings, HostMark, HostRecord
 from callboard.host import NotServedError, OutcomeUnknownError
 from callboard.host.router import TableWatch
 from callboard.protos.generated import admin_pb2
@@ -17,8 +17,8 @@ from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.cluster import CLIENT, NAMESPACE, OPERATOR
 from callboard.transport import StatusError
-from callboard.util.addresses import moved_text
-from tests.server.support import PATIENT
+from callboard.util.addresses import format_redirect
+from tests.server.support import LONG_TIMEOUTS
 from tests.support.cart import Cart
 
 HANDOFF = HandoffSettings()
@@ -81,15 +81,15 @@ async def test_former_replicas_do_not_keep_a_router_from_the_new_group(monkeypat
     """The new group is not ready yet. The router's pauses grow there, and stay short at the former replicas."""
     dials: list[tuple[str, float]] = []
 
-    async def refused(_: TableWatch, address: str) -> None:
+    async def rejected(_: TableWatch, address: str) -> None:
         dials.append((address, asyncio.get_running_loop().time()))
-        raise StatusError("UNAVAILABLE", "not ready" if address == "new:1" else moved_text(("new:1",)))
+        raise StatusError("UNAVAILABLE", "not ready" if address == "new:1" else format_redirect(("new:1",)))
 
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         watch = cluster.client.tables
         assert isinstance(watch, TableWatch)
         await watch.stop()
-        monkeypatch.setattr(TableWatch, "_watch_at", refused)
+        monkeypatch.setattr(TableWatch, "_watch_at", rejected)
         watch.start()
         await cluster.advance(5_000)
     pauses_s = [(address, round(next_s - at_s, 2)) for (address, at_s), (_, next_s) in pairwise(dials)]
@@ -113,10 +113,10 @@ async def test_a_leader_that_stood_still_hears_its_hosts_before_it_takes_them_fo
 async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
     """It is 4 MiB for a message."""
     labels = tuple((f"l{number:02}", "x" * 900) for number in range(31))
-    async with ActorTestCluster([Cart], replicas=2, handoff=PATIENT) as cluster:
+    async with ActorTestCluster([Cart], replicas=2, handoff=LONG_TIMEOUTS) as cluster:
         leader_epoch = await cluster.replicas["replica-1"].wait_for_leader_epoch()
         for name in [f"large-{number}" for number in range(160)]:
-            member = NativeHostRecord(name, f"{name}:1", ("Cart",), process="p", labels=labels)
+            member = HostRecord(name, f"{name}:1", ("Cart",), process="p", labels=labels)
             batch = CommitNativeBatch(leader_epoch.number, NAMESPACE, (member,), marks=(HostMark(name, cordoned=True),))
             assert (await leader_epoch.proposer.propose(batch)).succeeded
         for _ in range(3):
@@ -241,12 +241,12 @@ async def test_a_client_whose_call_is_not_served_leaves_a_replica_that_it_does_n
 async def look_up(cluster: ActorTestCluster, replica: str, *, linearizable: bool) -> str:
     """The host that a replica names as an actor's owner."""
     request = admin_pb2.LookupRequest(namespace=NAMESPACE, actor_type="Cart", actor_id="a", linearizable=linearizable)
-    channel = cluster.network.wire(OPERATOR).dial(replica, message_bytes=1 << 20)
+    channel = cluster.network.transport(OPERATOR).dial(replica, message_bytes=1 << 20)
     try:
-        answer = await channel.unary(f"/{SERVICE}/Lookup", request.SerializeToString(), timeout_ms=20_000)
+        reply = await channel.unary(f"/{SERVICE}/Lookup", request.SerializeToString(), timeout_ms=20_000)
     finally:
         await channel.close()
-    return admin_pb2.LookupReply.FromString(answer).host
+    return admin_pb2.LookupReply.FromString(reply).host
 
 
 async def test_without_a_quorum_lookups_are_refused_and_routers_go_on_to_the_next_replica() -> None:
@@ -261,7 +261,7 @@ async def test_without_a_quorum_lookups_are_refused_and_routers_go_on_to_the_nex
         with pytest.raises(StatusError, match=r"^UNAVAILABLE: no linearizable read: "):
             await look_up(cluster, last, linearizable=True)
         assert await look_up(cluster, last, linearizable=False) == "host-1", "stale lookups need no quorum"
-        await cluster.until(lambda: any(name in router.trouble for name in others), "the router asks other replicas")
+        await cluster.until(lambda: any(name in router.last_error for name in others), "the router asks other replicas")
         for name in others:
             await cluster.start_replica(name)
         await cluster.until(lambda: router.watched is not None and router.watched.leader_known, "it watches again")

@@ -34,13 +34,13 @@ async def echo_all(call: ServerCall) -> Status:
 
 async def serve(network: Network, node: str, port: int = 80, limits: ServerLimits = LIMITS) -> Server:
     services = [Service("S", {"Echo": echo}, {"EchoAll": echo_all})]
-    server = network.wire(node).bind(node, port, services, limits, flag="--port")
+    server = network.transport(node).bind(node, port, services, limits, flag="--port")
     await server.start()
     return server
 
 
 def dial(network: Network, client: str, server: str) -> Channel:
-    return network.wire(client).dial(f"{server}:80", message_bytes=1000)
+    return network.transport(client).dial(f"{server}:80", message_bytes=1000)
 
 
 async def call(channel: Channel, message: bytes = b"", timeout_ms: int = 60_000) -> bytes:
@@ -106,23 +106,23 @@ async def test_who_is_cut_off_does_not_notice_that_a_process_ended(network: Netw
 async def test_what_arrives_at_a_frozen_process_waits(network: Network, frozen: str) -> None:
     processes = {"r1": Process("r1"), "h1": Process("h1")}
     await processes["r1"].start(serve(network, "r1", limits=ServerLimits(1000, keepalive_ms=10 * HOUR_S * 1000)))
-    answers = []
+    replies = []
 
     async def ask() -> None:
         stream = dial(network, "h1", "r1").stream("/S/EchoAll")
         for message in b"1", b"2":
             await stream.write(message)
-        answers.extend([(await stream.read(), now_s()), (await stream.read(), now_s())])
+        replies.extend([(await stream.read(), now_s()), (await stream.read(), now_s())])
 
     asking = processes["h1"].start(ask())
     await asyncio.sleep(0.0025)  # connected, and the messages are on their way
     processes[frozen].freeze()
     await asyncio.sleep(HOUR_S)
-    assert not answers
+    assert not replies
     processes[frozen].thaw()
     await asking
-    assert [answer for answer, _ in answers] == [b"1", b"2"]
-    assert all(HOUR_S < when_s < HOUR_S + 1 for _, when_s in answers)
+    assert [reply for reply, _ in replies] == [b"1", b"2"]
+    assert all(HOUR_S < when_s < HOUR_S + 1 for _, when_s in replies)
 
 
 async def test_a_writer_waits_each_time_that_its_reader_pauses(network: Network) -> None:
@@ -134,7 +134,7 @@ async def test_a_writer_waits_each_time_that_its_reader_pauses(network: Network)
             await call.write(bytes(1000))
             written += 1
 
-    server = network.wire("a").bind("a", 80, [Service("S", streams={"Say": say_much})], LIMITS, flag="--port")
+    server = network.transport("a").bind("a", 80, [Service("S", streams={"Say": say_much})], LIMITS, flag="--port")
     await server.start()
     stream = dial(network, "client", "a").stream("/S/Say")
     for read in range(1, 401):

@@ -276,31 +276,31 @@ def test_nothing_of_a_killed_process_runs_while_the_simulation_goes_on(caplog: p
             await asyncio.sleep(1)  # cannot be awaited when Python frees the coroutine
             course.append("never")
 
-    async def process_main(answer: asyncio.Future[None], held: list[object]) -> None:
+    async def process_main(reply: asyncio.Future[None], held: list[object]) -> None:
         loop = asyncio.get_running_loop()
         held.append(generator := generate())
         await anext(generator)
         loop.call_later(1, course.append, "timer")
-        tasks = [asyncio.create_task(wait("timed", asyncio.sleep(1))), asyncio.create_task(wait("answer", answer))]
+        tasks = [asyncio.create_task(wait("timed", asyncio.sleep(1))), asyncio.create_task(wait("answer", reply))]
         held.extend(tasks)
         await wait("lost", loop.create_future())  # only this task knows the future
 
     async def main() -> None:
-        answer, held, process = asyncio.get_running_loop().create_future(), list[object](), Process("p")
-        process.start(process_main(answer, held))
+        reply, held, process = asyncio.get_running_loop().create_future(), list[object](), Process("p")
+        process.start(process_main(reply, held))
         await asyncio.sleep(0.5)
-        process.start(wait("not begun", wait("not awaited", answer)))
+        process.start(wait("not begun", wait("not awaited", reply)))
         process.kill()
         process.kill()
         assert not process.alive
         held.clear()
-        answer.set_result(None)
+        reply.set_result(None)
         gc.collect()
         await asyncio.sleep(10)
         gc.collect()
         assert course == []
         with pytest.raises(RuntimeError, match="p is dead"):
-            process.start(process_main(answer, held))
+            process.start(process_main(reply, held))
 
     run(main())
     assert sorted(course) == ["answer", "lost", "timed"]  # before `run` returned, and not in the midst of the next one

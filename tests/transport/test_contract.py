@@ -1,4 +1,4 @@
-"""The contract that callers of every `Wire` rely on."""
+"""The contract that callers of every `Transport` rely on."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtensionOID
 
-from callboard.testing import network as in_memory
+from callboard.testing import network
 from callboard.transport import (
     OK,
     Channel,
@@ -26,15 +26,15 @@ from callboard.transport import (
     StatusError,
     StreamMethod,
     UnaryMethod,
-    over_grpc,
+    grpc_transport,
 )
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, HostIdentity, ReplicaIdentity
 from callboard.transport.listener import AddressError
-from callboard.transport.over_grpc import GrpcWire
-from callboard.transport.tls import RenewedCertificates
-from harness.cluster.certificates import Authority, replica
-from harness.seeded_bugs import BUGS, put_in
-from tests.transport.worlds import PATIENT_MS, WORLDS, GrpcWorld, World, answered, served
+from callboard.transport.tls import CertificateReloader
+from harness.cluster.certificates import CertificateAuthority, replica_identity
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.transport.worlds import LONG_TIMEOUT_MS, WORLDS, GrpcWorld, World, answered, served
 
 MESSAGE_BYTES = 1_000_000
 LIMITS = ServerLimits(message_bytes=MESSAGE_BYTES)
@@ -57,7 +57,7 @@ async def serving(
     limits: ServerLimits = LIMITS,
 ) -> AsyncIterator[Channel]:
     """A channel to a running server with these methods of service S."""
-    async with served(Service("S", unary or {}, streams or {}), wire=world.server, limits=limits) as server:
+    async with served(Service("S", unary or {}, streams or {}), transport=world.server, limits=limits) as server:
         channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
         yield channel
         await channel.close()
@@ -96,30 +96,30 @@ class Endless:
 
 async def test_a_method_answers_a_message_with_a_message(world: World) -> None:
     async with serving(world, unary={"Echo": echo}) as channel:
-        assert await channel.unary("/S/Echo", b"1", timeout_ms=PATIENT_MS) == b"1"
-        assert await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS) == b""
+        assert await channel.unary("/S/Echo", b"1", timeout_ms=LONG_TIMEOUT_MS) == b"1"
+        assert await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS) == b""
 
 
 async def test_a_method_ends_a_call_with_a_status(world: World) -> None:
-    async def refuse(_message: bytes, _call: ServerCall) -> bytes:
+    async def reject(_message: bytes, _call: ServerCall) -> bytes:
         raise StatusError(Code.NOT_FOUND, "no such thing")
 
-    async with serving(world, unary={"Refuse": refuse}) as channel:
-        with pytest.raises(StatusError) as refused:
-            await channel.unary("/S/Refuse", b"", timeout_ms=PATIENT_MS)
-    assert (refused.value.status, refused.value.sent) == (Status(Code.NOT_FOUND, "no such thing"), True)
+    async with serving(world, unary={"Refuse": reject}) as channel:
+        with pytest.raises(StatusError) as rejected:
+            await channel.unary("/S/Refuse", b"", timeout_ms=LONG_TIMEOUT_MS)
+    assert (rejected.value.status, rejected.value.sent) == (Status(Code.NOT_FOUND, "no such thing"), True)
 
 
 @pytest.mark.parametrize("method", ["/S/Other", "/Other/Echo"])
 async def test_an_unknown_method_is_unimplemented(world: World, method: str) -> None:
     async with serving(world, unary={"Echo": echo}) as channel:
-        with pytest.raises(StatusError) as refused:
-            await channel.unary(method, b"", timeout_ms=PATIENT_MS)
+        with pytest.raises(StatusError) as rejected:
+            await channel.unary(method, b"", timeout_ms=LONG_TIMEOUT_MS)
         stream = channel.stream(method)
-        with pytest.raises(StatusError) as refused_stream:
+        with pytest.raises(StatusError) as rejected_stream:
             await stream.read()
         stream.close()
-    assert refused.value.status == refused_stream.value.status == Status(Code.UNIMPLEMENTED, "Method not found!")
+    assert rejected.value.status == rejected_stream.value.status == Status(Code.UNIMPLEMENTED, "Method not found!")
 
 
 async def test_an_unexpected_exception_is_logged_and_ends_the_call_as_unknown(
@@ -130,7 +130,7 @@ async def test_an_unexpected_exception_is_logged_and_ends_the_call_as_unknown(
 
     async with serving(world, unary={"Fail": fail}) as channel:
         with pytest.raises(StatusError, match="five is right out") as failed:
-            await channel.unary("/S/Fail", b"", timeout_ms=PATIENT_MS)
+            await channel.unary("/S/Fail", b"", timeout_ms=LONG_TIMEOUT_MS)
     assert failed.value.code == Code.UNKNOWN
     [record] = [each for each in caplog.records if each.levelno >= logging.ERROR]
     assert "/S/Fail" in record.getMessage()
@@ -146,7 +146,7 @@ async def test_a_method_that_awaits_something_cancelled_ends_its_call(world: Wor
 
     async with serving(world, unary={"GiveUp": give_up}, streams={"GiveUpStream": give_up_stream}) as channel:
         with pytest.raises(StatusError) as ended:
-            await channel.unary("/S/GiveUp", b"", timeout_ms=PATIENT_MS)
+            await channel.unary("/S/GiveUp", b"", timeout_ms=LONG_TIMEOUT_MS)
         stream = channel.stream("/S/GiveUpStream")
         with pytest.raises(StatusError) as ended_stream:
             await stream.read()
@@ -170,7 +170,7 @@ async def test_a_task_that_is_cancelled_cancels_the_method_that_it_waits_for(wor
     async with serving(world, unary={"Endless": endless.unary}) as channel:
 
         async def wait() -> None:
-            await channel.unary("/S/Endless", b"", timeout_ms=PATIENT_MS)
+            await channel.unary("/S/Endless", b"", timeout_ms=LONG_TIMEOUT_MS)
 
         waiting = asyncio.ensure_future(wait())
         await endless.began.wait()
@@ -360,18 +360,18 @@ async def test_a_writer_waits_for_a_slow_reader(world: World, writer: str) -> No
 async def test_a_message_above_the_limit_ends_its_call(world: World, too_large: str) -> None:
     size = MESSAGE_BYTES + 1
 
-    async def answer(_message: bytes, _call: ServerCall) -> bytes:
+    async def reply(_message: bytes, _call: ServerCall) -> bytes:
         return bytes(size)
 
-    async def answer_stream(call: ServerCall) -> Status:
+    async def reply_stream(call: ServerCall) -> Status:
         await call.read()
         await call.write(bytes(size))
         return OK
 
     question = bytes(size if too_large == "question" else 1)
-    async with serving(world, unary={"Answer": answer}, streams={"AnswerStream": answer_stream}) as channel:
+    async with serving(world, unary={"Answer": reply}, streams={"AnswerStream": reply_stream}) as channel:
         with pytest.raises(StatusError, match=f"larger than max .{size} vs. {MESSAGE_BYTES}") as ended:
-            await channel.unary("/S/Answer", question, timeout_ms=PATIENT_MS)
+            await channel.unary("/S/Answer", question, timeout_ms=LONG_TIMEOUT_MS)
         assert ended.value.code == Code.RESOURCE_EXHAUSTED
         stream = channel.stream("/S/AnswerStream")
         with suppress(StatusError):
@@ -389,7 +389,11 @@ async def test_calls_to_nobody_are_surely_not_sent(world: World) -> None:
     channel = world.client.dial(NOBODY, message_bytes=MESSAGE_BYTES)
     stream = channel.stream("/S/Echo")
     errors = []
-    for attempt in stream.read, lambda: stream.write(b""), lambda: channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS):
+    for attempt in (
+        stream.read,
+        lambda: stream.write(b""),
+        lambda: channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS),
+    ):
         with pytest.raises(StatusError) as failed:
             await attempt()
         errors.append((failed.value.code, failed.value.sent))
@@ -399,8 +403,8 @@ async def test_calls_to_nobody_are_surely_not_sent(world: World) -> None:
 
 
 async def test_a_server_that_has_not_started_lets_callers_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_memory, "CONNECT_MS", 100)
-    monkeypatch.setattr(over_grpc, "CONNECT_MS", 100)
+    monkeypatch.setattr(network, "CONNECT_MS", 100)
+    monkeypatch.setattr(grpc_transport, "CONNECT_MS", 100)
 
     async def greet(call: ServerCall) -> Status:
         await call.write(b"hello")
@@ -409,14 +413,14 @@ async def test_a_server_that_has_not_started_lets_callers_wait(world: World, mon
     server = world.server.bind("127.0.0.1", 0, [Service("S", {"Echo": echo}, {"Greet": greet})], LIMITS, flag="--port")
     channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
     with pytest.raises(StatusError, match="the server accepts no connection") as failed:
-        await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+        await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
     assert (failed.value.code, failed.value.sent) == (Code.UNAVAILABLE, False)
     stream = channel.stream("/S/Greet")
     reading = asyncio.ensure_future(stream.read())
     await server.start()
     assert await reading == b"hello"
     stream.close()
-    assert await channel.unary("/S/Echo", b"1", timeout_ms=PATIENT_MS) == b"1"
+    assert await channel.unary("/S/Echo", b"1", timeout_ms=LONG_TIMEOUT_MS) == b"1"
     await channel.close()
     await server.stop(0)
 
@@ -426,10 +430,10 @@ async def test_a_client_finds_a_server_that_comes_back(world: World) -> None:
     server = world.server.bind("127.0.0.1", 0, services, LIMITS, flag="--port")
     await server.start()
     channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
-    await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+    await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
     await server.stop(0)
     with pytest.raises(StatusError):
-        await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+        await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
     server = world.server.bind("127.0.0.1", server.port, services, LIMITS, flag="--port")
     await server.start()
     await answered(channel)
@@ -490,50 +494,50 @@ async def test_a_server_ends_the_calls_of_a_client_that_gives_no_sign_of_life(wo
 
 async def test_a_server_refuses_connections_above_its_limit(world: World) -> None:
     service, limits = Service("S", {"Echo": echo}), ServerLimits(MESSAGE_BYTES, connections=1)
-    async with served(service, wire=world.server, limits=limits) as server:
+    async with served(service, transport=world.server, limits=limits) as server:
         address = await world.address(server)
         first, second = (world.client.dial(address, message_bytes=MESSAGE_BYTES) for _ in range(2))
-        await first.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
-        with pytest.raises(StatusError) as refused:
-            await second.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
-        assert (refused.value.code, refused.value.sent) == (Code.UNAVAILABLE, False)
+        await first.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
+        with pytest.raises(StatusError) as rejected:
+            await second.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
+        assert (rejected.value.code, rejected.value.sent) == (Code.UNAVAILABLE, False)
         await first.close()
         await second.close()
 
 
 async def test_a_client_has_a_limit_of_open_calls(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_memory, "CALLS_MAX", 2)
-    monkeypatch.setattr(over_grpc, "STREAMS_OF_A_CONNECTION", 1)
-    monkeypatch.setattr(over_grpc, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(network, "CALLS_MAX", 2)
+    monkeypatch.setattr(grpc_transport, "STREAMS_PER_CONNECTION", 1)
+    monkeypatch.setattr(grpc_transport, "CONNECTIONS_MAX", 2)
     async with serving(world, unary={"Echo": echo}, streams={"Endless": Endless().stream}) as channel:
         streams = [channel.stream("/S/Endless") for _ in range(2)]
-        with pytest.raises(StatusError) as refused:
+        with pytest.raises(StatusError) as rejected:
             channel.stream("/S/Endless")
-        with pytest.raises(StatusError) as refused_unary:
-            await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
-        for error in refused.value, refused_unary.value:
+        with pytest.raises(StatusError) as rejected_unary:
+            await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
+        for error in rejected.value, rejected_unary.value:
             text = "2 calls or streams are open already"
             assert (error.status, error.sent) == (Status(Code.RESOURCE_EXHAUSTED, text), False)
         streams.pop().close()
-        assert await channel.unary("/S/Echo", b"1", timeout_ms=PATIENT_MS) == b"1"
+        assert await channel.unary("/S/Echo", b"1", timeout_ms=LONG_TIMEOUT_MS) == b"1"
         streams.pop().close()
 
 
 async def test_a_closed_channel_ends_its_calls_and_refuses_new_ones(world: World) -> None:
     endless = Endless()
     async with serving(world, unary={"Echo": echo, "Endless": endless.unary}) as channel:
-        call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=PATIENT_MS))
+        call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=LONG_TIMEOUT_MS))
         await endless.began.wait()
         await channel.close()
         with pytest.raises(StatusError) as ended:
             await call
         assert ended.value.code == Code.CANCELLED
         await endless.cancelled.wait()
-        with pytest.raises(StatusError) as refused:
-            await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
-        with pytest.raises(StatusError) as refused_stream:
+        with pytest.raises(StatusError) as rejected:
+            await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
+        with pytest.raises(StatusError) as rejected_stream:
             channel.stream("/S/Echo")
-        for error in refused.value, refused_stream.value:
+        for error in rejected.value, rejected_stream.value:
             assert (error.code, error.sent) == (Code.CANCELLED, False)
 
 
@@ -546,9 +550,9 @@ async def test_calls_get_time_to_end_before_their_channel_closes(world: World) -
         return b"done"
 
     async with serving(world, unary={"Work": work}) as channel:
-        call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=PATIENT_MS))
+        call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=LONG_TIMEOUT_MS))
         await began.wait()
-        closing = asyncio.ensure_future(channel.close(PATIENT_MS))
+        closing = asyncio.ensure_future(channel.close(LONG_TIMEOUT_MS))
         await asyncio.sleep(0)
         finish.set()
         assert await call == b"done"
@@ -571,18 +575,18 @@ async def test_a_server_that_stops_lets_calls_end_and_accepts_no_more(world: Wor
     await server.start()
     address = await world.address(server)
     channel = world.client.dial(address, message_bytes=MESSAGE_BYTES)
-    call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=PATIENT_MS))
+    call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=LONG_TIMEOUT_MS))
     await began.wait()
-    stopping = asyncio.ensure_future(server.stop(PATIENT_MS))
-    refused = None
-    while refused is None or refused.sent:  # the server may accept a last one
+    stopping = asyncio.ensure_future(server.stop(LONG_TIMEOUT_MS))
+    rejected = None
+    while rejected is None or rejected.sent:  # the server may accept a last one
         newcomer = world.client.dial(address, message_bytes=MESSAGE_BYTES)
         try:
-            await newcomer.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+            await newcomer.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
         except StatusError as error:
-            refused = error
+            rejected = error
         await newcomer.close()
-    assert refused.code == Code.UNAVAILABLE
+    assert rejected.code == Code.UNAVAILABLE
     finish.set()
     assert await call == b"done"
     await stopping
@@ -592,9 +596,9 @@ async def test_a_server_that_stops_lets_calls_end_and_accepts_no_more(world: Wor
 
 async def test_a_server_that_stops_ends_calls_that_take_too_long(world: World) -> None:
     endless = Endless()
-    async with served(Service("S", {"Endless": endless.unary}), wire=world.server) as server:
+    async with served(Service("S", {"Endless": endless.unary}), transport=world.server) as server:
         channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
-        call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=PATIENT_MS))
+        call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=LONG_TIMEOUT_MS))
         await endless.began.wait()
         await server.stop(10)
         with pytest.raises(StatusError) as ended:
@@ -627,28 +631,26 @@ async def test_both_sides_see_whom_the_other_certificate_speaks_for(world: World
 @pytest.mark.parametrize("bug", ["services_admit_everybody", "callers_compare_addresses"])
 async def test_a_side_that_does_not_look_is_found(bug: str, tmp_path: Path) -> None:
     world = GrpcWorld()
-    with put_in(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+    with inject_bug(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         await identities_are_checked(world, tmp_path)
     await world.close()
 
 
 async def identities_are_checked(world: World, tmp_path: Path) -> None:
-    authority, host, served_host = Authority(), HostIdentity("shop", "b"), HostIdentity("shop", "A.1")
-    server_files, client_files = (
-        authority.write(tmp_path / each.name, each, "127.0.0.1") for each in (served_host, host)
-    )
+    ca, host, served_host = CertificateAuthority(), HostIdentity("shop", "b"), HostIdentity("shop", "A.1")
+    server_files, client_files = (ca.write(tmp_path / each.name, each, "127.0.0.1") for each in (served_host, host))
     services = [
         Service("S", {"Who": who}, callers=(HostIdentity,)),
         Service("S", {"Else": who}, callers=(ReplicaIdentity,)),
     ]
-    servers, clients = RenewedCertificates(server_files), RenewedCertificates(client_files)
-    async with served(*services, wire=world.certified("server", served_host), certificates=servers) as server:
+    servers, clients = CertificateReloader(server_files), CertificateReloader(client_files)
+    async with served(*services, transport=world.certified("server", served_host), certificates=servers) as server:
         address, client = await world.address(server), world.certified("client", host)
         channel = client.dial(address, message_bytes=MESSAGE_BYTES, certificates=clients, expects=served_host)
-        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
-        with pytest.raises(StatusError, match="speaks for host shop/b; this is for: replica") as refused:
-            await channel.unary("/S/Else", b"", timeout_ms=PATIENT_MS)
-        assert refused.value.code == Code.PERMISSION_DENIED
+        assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"host shop/b"
+        with pytest.raises(StatusError, match="speaks for host shop/b; this is for: replica") as rejected:
+            await channel.unary("/S/Else", b"", timeout_ms=LONG_TIMEOUT_MS)
+        assert rejected.value.code == Code.PERMISSION_DENIED
         await channel.close()
         for expected in (ANY_REPLICA, HostIdentity("shop", "a.1"), HostIdentity("shop.A", "1")):
             channel = client.dial(address, message_bytes=MESSAGE_BYTES, certificates=clients, expects=expected)
@@ -658,38 +660,41 @@ async def identities_are_checked(world: World, tmp_path: Path) -> None:
 
 async def test_authorities_may_have_others_issue_certificates(tmp_path: Path) -> None:
     """Companies do so, and Dapr. The certificates of such authorities say that they are for this."""
-    highest, host = Authority(), HostIdentity("shop", "b")
-    between = Authority(issuer=highest)
+    highest, host = CertificateAuthority(), HostIdentity("shop", "b")
+    between = CertificateAuthority(issuer=highest)
     servers, clients = (
-        RenewedCertificates(between.write(tmp_path / name, each)) for name, each in (("r1", replica("r1")), ("b", host))
+        CertificateReloader(between.write(tmp_path / name, each))
+        for name, each in (("r1", replica_identity("r1")), ("b", host))
     )
     service = Service("S", {"Who": who}, callers=(HostIdentity,))
     async with served(service, certificates=servers) as server:
         address = f"127.0.0.1:{server.port}"
-        channel = GrpcWire().dial(address, message_bytes=MESSAGE_BYTES, certificates=clients)
-        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
+        channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES, certificates=clients)
+        assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"host shop/b"
         await channel.close()
 
 
 async def test_the_authority_of_a_cluster_need_not_be_a_root(tmp_path: Path) -> None:
-    root = Authority()
-    ours, theirs = Authority(issuer=root), Authority(issuer=root)
+    root = CertificateAuthority()
+    ours, theirs = CertificateAuthority(issuer=root), CertificateAuthority(issuer=root)
 
-    def certificates(name: str, authority: Authority, identity: HostIdentity | ReplicaIdentity) -> RenewedCertificates:
-        files = authority.write(tmp_path / name, identity)
+    def certificates(
+        name: str, ca: CertificateAuthority, identity: HostIdentity | ReplicaIdentity
+    ) -> CertificateReloader:
+        files = ca.write(tmp_path / name, identity)
         files.ca.write_bytes(ours.own_pem)
-        return RenewedCertificates(files)
+        return CertificateReloader(files)
 
     service, host = Service("S", {"Who": who}, callers=(HostIdentity,)), HostIdentity("shop", "b")
-    async with served(service, certificates=certificates("r1", ours, replica("r1"))) as server:
-        dial = partial(GrpcWire().dial, f"127.0.0.1:{server.port}", message_bytes=MESSAGE_BYTES)
+    async with served(service, certificates=certificates("r1", ours, replica_identity("r1"))) as server:
+        dial = partial(GrpcTransport().dial, f"127.0.0.1:{server.port}", message_bytes=MESSAGE_BYTES)
         channel = dial(certificates=certificates("b", ours, host))
-        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"host shop/b"
+        assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"host shop/b"
         await channel.close()
         await _not_connected(dial(certificates=certificates("eve", theirs, host)))
 
 
-class _Unreadable(Authority):
+class _Unreadable(CertificateAuthority):
     """Its certificates have an extension that OpenSSL does not look at, with nonsense in it."""
 
     def _builder(self, *args: Any, **kwargs: Any) -> x509.CertificateBuilder:
@@ -699,25 +704,25 @@ class _Unreadable(Authority):
 
 async def test_servers_that_cannot_be_looked_at_are_not_called(tmp_path: Path) -> None:
     """Callers get a StatusError, whether the certificate cannot be read or no server can have the host name."""
-    certificates = RenewedCertificates(_Unreadable().write(tmp_path, replica("r1")))
+    certificates = CertificateReloader(_Unreadable().write(tmp_path, replica_identity("r1")))
     async with served(Service("S", {"Who": who}), certificates=certificates) as server:
         for address, reason in (
             (f"127.0.0.1:{server.port}", "its certificate has an extension that cannot be read"),
             ("a..b:1", "no host can have this name"),
         ):
-            channel = GrpcWire().dial(address, message_bytes=MESSAGE_BYTES, certificates=certificates)
+            channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES, certificates=certificates)
             with pytest.raises(StatusError, match=reason):
-                await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
+                await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
             await _not_connected(channel)
 
 
 async def _not_connected(channel: Channel) -> None:
-    with pytest.raises(StatusError) as refused:
-        await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
-    assert (refused.value.code, refused.value.sent) == (Code.UNAVAILABLE, False)
+    with pytest.raises(StatusError) as rejected:
+        await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
+    assert (rejected.value.code, rejected.value.sent) == (Code.UNAVAILABLE, False)
     await channel.close()
 
 
 async def test_without_certificates_a_client_is_nobody(world: World) -> None:
     async with serving(world, unary={"Who": who}) as channel:
-        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"None"
+        assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"None"

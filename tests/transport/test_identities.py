@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from callboard.transport.identity import (
     CertificateError,
-    CertificateFacts,
+    CertificateInfo,
     ClientIdentity,
     HostIdentity,
     Identity,
@@ -17,7 +17,7 @@ from callboard.transport.identity import (
     SidecarIdentity,
     read_certificate,
 )
-from harness.cluster.certificates import Authority
+from harness.cluster.certificates import CertificateAuthority
 
 NAMES = st.text(st.sampled_from("aA.-_*5é/ "), min_size=1, max_size=4) | st.text(min_size=1, max_size=9)
 IDENTITIES: st.SearchStrategy[ReplicaIdentity | HostIdentity | ClientIdentity | OperatorIdentity] = st.one_of(
@@ -29,7 +29,7 @@ IDENTITIES: st.SearchStrategy[ReplicaIdentity | HostIdentity | ClientIdentity | 
 
 
 def _identity(*names: str) -> Identity:
-    return CertificateFacts(frozenset(names), may_issue=False, not_before_s=0, not_after_s=0).identity()
+    return CertificateInfo(frozenset(names), may_issue=False, not_before_s=0, not_after_s=0).identity()
 
 
 @given(IDENTITIES)
@@ -74,10 +74,10 @@ def test_other_names_speak_for_nobody(names: tuple[str, ...], reason: str) -> No
 
 def test_a_certificate_that_may_issue_others_speaks_for_nobody() -> None:
     """Its owner could make one for any identity."""
-    authority = Authority()
+    ca = CertificateAuthority()
     with pytest.raises(CertificateError, match="may issue others"):
-        read_certificate(authority.certificate_pem).identity()
-    assert read_certificate(authority.issue("ops.operator.callboard")[0]).identity() == OperatorIdentity("ops")
+        read_certificate(ca.certificate_pem).identity()
+    assert read_certificate(ca.issue("ops.operator.callboard")[0]).identity() == OperatorIdentity("ops")
 
 
 def test_sidecars_have_the_names_that_dapr_gives_them() -> None:

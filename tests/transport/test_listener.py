@@ -72,8 +72,8 @@ async def test_callers_of_one_computer_take_no_place_of_another() -> None:
     listener = Listener(Echo, callers_max=4, caller_s=DEADLINE_S)
     listener.listen("--port", "127.0.0.1", 0)
     clients = []
-    for computer in ("127.0.0.2", *["127.0.0.1"] * 9):
-        client = socket.create_connection(("127.0.0.1", listener.port), source_address=(computer, 0))
+    for machine in ("127.0.0.2", *["127.0.0.1"] * 9):
+        client = socket.create_connection(("127.0.0.1", listener.port), source_address=(machine, 0))
         client.setblocking(False)
         assert await exchange(client) == b"hello"
         clients.append(client)
@@ -123,12 +123,12 @@ async def test_a_process_without_descriptors_says_so_once_and_accepts_later(capl
 async def test_a_port_without_permission_ends_a_process_and_one_in_use_does_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def refuse(_: socket.socket, address: object) -> None:
+    def reject(_: socket.socket, address: object) -> None:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(AddressNotYetError, match="already in use"):
         bind("--port", "127.0.0.1", taken.getsockname()[1])
-    monkeypatch.setattr(socket.socket, "bind", refuse)
+    monkeypatch.setattr(socket.socket, "bind", reject)
     with pytest.raises(AddressError, match=r"^--port: cannot listen on 127\.0\.0\.1:80: Permission denied$") as caught:
         await start_when_possible(evolve(memory_settings(), port=80), None)
     assert not isinstance(caught.value, AddressNotYetError)

@@ -24,13 +24,13 @@ import pytest
 from attrs import evolve, frozen
 
 from callboard.transport import Channel, Server, ServerCall, ServerLimits, Service, Status, StatusError, tls_terminator
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import OperatorIdentity, SidecarIdentity
-from callboard.transport.over_grpc import GrpcWire
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.transport.tls_terminator import TlsTerminator
-from harness.cluster.certificates import DAY, KEYS, Authority, replica
+from harness.cluster.certificates import DAY, KEYS, CertificateAuthority, replica_identity
 from tests.server.deaf_client import LARGE_WINDOW, connect_and_fall_silent
-from tests.transport.worlds import LIMITS, PATIENT_MS, Relay, answered, served
+from tests.transport.worlds import LIMITS, LONG_TIMEOUT_MS, Relay, answered, served
 
 BLOCK = bytes(1_000_000)
 
@@ -48,24 +48,28 @@ SERVICE = Service("S", {"Who": who, "Echo": echo}, callers=(SidecarIdentity, Ope
 
 
 def serving(
-    folder: Path, authority: Authority, kind: str = "ECDSA", service: Service = SERVICE, limits: ServerLimits = LIMITS
+    directory: Path,
+    ca: CertificateAuthority,
+    kind: str = "ECDSA",
+    service: Service = SERVICE,
+    limits: ServerLimits = LIMITS,
 ) -> AbstractAsyncContextManager[Server]:
-    certificates = RenewedCertificates(authority.write(folder / "server", replica("r1"), kind=kind))
+    certificates = CertificateReloader(ca.write(directory / "server", replica_identity("r1"), kind=kind))
     return served(service, limits=limits, certificates=certificates)
 
 
-def client_context(folder: Path, authority: Authority, kind: str) -> ssl.SSLContext:
-    context = authority.context(folder, SIDECAR, kind=kind)
+def client_context(directory: Path, ca: CertificateAuthority, kind: str) -> ssl.SSLContext:
+    context = ca.context(directory, SIDECAR, kind=kind)
     context.check_hostname = False
     context.set_alpn_protocols(["h2"])
     return context
 
 
 @asynccontextmanager
-async def dialled(folder: Path, authority: Authority, kind: str, port: int) -> AsyncIterator[Channel]:
+async def dialled(directory: Path, ca: CertificateAuthority, kind: str, port: int) -> AsyncIterator[Channel]:
     """A channel with a client's key of this kind. gRPC refuses some, so that Python's ssl speaks for the client."""
-    relay = Relay(port, client_context(folder, authority, kind))
-    channel = GrpcWire().dial(f"127.0.0.1:{await relay.start()}", message_bytes=2_000_000)
+    relay = Relay(port, client_context(directory, ca, kind))
+    channel = GrpcTransport().dial(f"127.0.0.1:{await relay.start()}", message_bytes=2_000_000)
     yield channel
     await channel.close()
     await relay.close()
@@ -73,20 +77,17 @@ async def dialled(folder: Path, authority: Authority, kind: str, port: int) -> A
 
 @pytest.mark.parametrize("kind", KEYS)
 async def test_clients_and_servers_may_have_keys_of_every_kind(kind: str, tmp_path: Path) -> None:
-    authority = Authority()
-    async with (
-        serving(tmp_path, authority, kind) as server,
-        dialled(tmp_path / "client", authority, kind, server.port) as channel,
-    ):
-        assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == str(SIDECAR).encode()
-        assert await channel.unary("/S/Echo", BLOCK, timeout_ms=PATIENT_MS) == BLOCK
+    ca = CertificateAuthority()
+    async with serving(tmp_path, ca, kind) as server, dialled(tmp_path / "client", ca, kind, server.port) as channel:
+        assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == str(SIDECAR).encode()
+        assert await channel.unary("/S/Echo", BLOCK, timeout_ms=LONG_TIMEOUT_MS) == BLOCK
 
 
 async def test_a_client_of_another_authority_reads_the_reason_and_the_server_logs_it_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with serving(tmp_path, Authority()) as server:
-        context = Authority().context(tmp_path / "stranger", "h1")
+    async with serving(tmp_path, CertificateAuthority()) as server:
+        context = CertificateAuthority().context(tmp_path / "stranger", "h1")
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         for _ in range(2):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=context)
@@ -99,11 +100,11 @@ async def test_a_client_of_another_authority_reads_the_reason_and_the_server_log
 
 def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path) -> None:
     """OpenSSL keeps its errors for each thread, not for each connection."""
-    authority = Authority()
-    server = RenewedCertificates(authority.write(tmp_path / "server", replica("r1"))).current()
+    ca = CertificateAuthority()
+    server = CertificateReloader(ca.write(tmp_path / "server", replica_identity("r1"))).current()
 
     def greeted(name: str, valid: timedelta) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-        client = RenewedCertificates(authority.write(tmp_path / name, SIDECAR, valid=valid)).current().client
+        client = CertificateReloader(ca.write(tmp_path / name, SIDECAR, valid=valid)).current().client
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
         sides = client.wrap_bio(down, up), server.requires.wrap_bio(up, down, server_side=True)
         for side in sides * 2:
@@ -114,25 +115,25 @@ def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path
     _, bystander = greeted("welcome", DAY)
     steps = list(itertools.product((0, 1), ("read", "unwrap")))
     for order in itertools.permutations(steps):
-        refused = greeted("expired", -DAY / 2)
+        rejected = greeted("expired", -DAY / 2)
         for side, step in order:
             with suppress(ssl.SSLError):
-                getattr(refused[side], step)()
+                getattr(rejected[side], step)()
             with pytest.raises(ssl.SSLWantReadError):
                 bystander.read()
 
 
 async def test_a_client_that_goes_on_talking_gets_the_last_answers(tmp_path: Path) -> None:
     """A bare Unix socket stands for the gRPC server: it fills every buffer, and leaves without reading."""
-    authority = Authority()
-    terminator = TlsTerminator(RenewedCertificates(authority.write(tmp_path, "127.0.0.1")))
+    ca = CertificateAuthority()
+    terminator = TlsTerminator(CertificateReloader(ca.write(tmp_path, "127.0.0.1")))
     loop = asyncio.get_running_loop()
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(terminator.inner_address.removeprefix("unix:"))
         server.listen()
         server.setblocking(False)
         terminator.listen("--port", "127.0.0.1", 0)
-        context = client_context(tmp_path / "client", authority, "ECDSA")
+        context = client_context(tmp_path / "client", ca, "ECDSA")
         reader, writer = await asyncio.open_connection("127.0.0.1", terminator.port, ssl=context, limit=1000)
         connection, _ = await loop.sock_accept(server)
     sent = 0
@@ -143,7 +144,7 @@ async def test_a_client_that_goes_on_talking_gets_the_last_answers(tmp_path: Pat
             sent += 1000
     writer.write(b"more")
     received = 0
-    async with asyncio.timeout(PATIENT_MS / 1000):
+    async with asyncio.timeout(LONG_TIMEOUT_MS / 1000):
         while received < sent and (data := await reader.read(2**16)):
             received += len(data)
             writer.write(b"more")
@@ -163,30 +164,30 @@ async def test_a_client_that_reads_nothing_is_cut_off(tmp_path: Path, monkeypatc
         finally:
             cancelled.set()
 
-    authority = Authority()
+    ca = CertificateAuthority()
     service = Service("S", streams={"Listen": say_much}, callers=(SidecarIdentity,))
-    async with serving(tmp_path, authority, service=service) as server:
-        context = client_context(tmp_path / "client", authority, "ECDSA")
+    async with serving(tmp_path, ca, service=service) as server:
+        context = client_context(tmp_path / "client", ca, "ECDSA")
         deaf = await asyncio.to_thread(connect_and_fall_silent, server.port, b"", b"/S/Listen", context)
         deaf.sendall(LARGE_WINDOW)
-        async with asyncio.timeout(PATIENT_MS / 1000):
+        async with asyncio.timeout(LONG_TIMEOUT_MS / 1000):
             await cancelled.wait()
         deaf.close()
 
 
 async def test_no_more_clients_are_connected_than_files_allow(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    authority = Authority()
-    certificates = RenewedCertificates(authority.write(tmp_path, OperatorIdentity("h1")))
+    ca = CertificateAuthority()
+    certificates = CertificateReloader(ca.write(tmp_path, OperatorIdentity("h1")))
 
     def dial() -> Channel:
-        return GrpcWire().dial(f"127.0.0.1:{server.port}", message_bytes=1000, certificates=certificates)
+        return GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000, certificates=certificates)
 
-    async with serving(tmp_path, authority, limits=evolve(LIMITS, connections=8)) as server:
+    async with serving(tmp_path, ca, limits=evolve(LIMITS, connections=8)) as server:
         first, second, third = dial(), dial(), dial()
         for channel in (first, second):
-            assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == b"operator h1"
+            assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"operator h1"
         with pytest.raises(StatusError):
-            await third.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
+            await third.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
         assert "a client has to go, 2 are connected already" in caplog.text
         await first.close()
         await answered(third)
@@ -201,18 +202,18 @@ async def test_a_directory_for_temporary_files_may_have_any_name_and_its_loss_is
         prefix="a %41?#é ", ignore_cleanup_errors=True
     ) as short:  # `tmp_path` is too long for the name of a socket
         monkeypatch.setattr(tempfile, "tempdir", short)
-        authority = Authority()
-        async with serving(tmp_path, authority) as server:
-            async with dialled(tmp_path / "client", authority, "ECDSA", server.port) as channel:
-                assert await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS) == str(SIDECAR).encode()
+        ca = CertificateAuthority()
+        async with serving(tmp_path, ca) as server:
+            async with dialled(tmp_path / "client", ca, "ECDSA", server.port) as channel:
+                assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == str(SIDECAR).encode()
             (name,) = await asyncio.to_thread(os.listdir, short)
             cleaner = os.open(Path(short, name), os.O_RDONLY)
             with pytest.raises(BlockingIOError):  # so systemd-tmpfiles finds out that it must spare a directory
                 fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(short)
-            async with dialled(tmp_path / "later", authority, "ECDSA", server.port) as channel:
+            async with dialled(tmp_path / "later", ca, "ECDSA", server.port) as channel:
                 with pytest.raises(StatusError):
-                    await channel.unary("/S/Who", b"", timeout_ms=PATIENT_MS)
+                    await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
     assert "does not lead to the gRPC server: [Errno 2] No such file or directory" in caplog.text
     fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a server that has stopped keeps no file open
     os.close(cleaner)
@@ -254,7 +255,7 @@ def timers() -> int:
 
 async def soon(condition: Callable[[], bool]) -> None:
     """Wait for a condition without a timer of our own."""
-    deadline_s = time.monotonic() + PATIENT_MS / 1000
+    deadline_s = time.monotonic() + LONG_TIMEOUT_MS / 1000
     while not condition():
         assert time.monotonic() < deadline_s, "it never happened"
         await asyncio.sleep(0)
@@ -274,15 +275,15 @@ async def hold_up(server: socket.socket) -> int:
 async def bare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bare]:
     for name in ("STALLED_S", "LAST_BYTES_S", "HANDSHAKE_S"):
         monkeypatch.setattr(tls_terminator, name, 3600)
-    authority, errors = Authority(), list[object]()
+    ca, errors = CertificateAuthority(), list[object]()
     asyncio.get_running_loop().set_exception_handler(lambda _loop, error: errors.append(error))
-    terminator = TlsTerminator(RenewedCertificates(authority.write(tmp_path, "127.0.0.1")))
+    terminator = TlsTerminator(CertificateReloader(ca.write(tmp_path, "127.0.0.1")))
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(terminator.inner_address.removeprefix("unix:"))
         listening.listen()
         listening.setblocking(False)
         terminator.listen("--port", "127.0.0.1", 0)
-        yield Bare(terminator, listening, client_context(tmp_path / "client", authority, "ECDSA"))
+        yield Bare(terminator, listening, client_context(tmp_path / "client", ca, "ECDSA"))
     monkeypatch.undo()
     await terminator.close()
     assert errors == []

@@ -1,4 +1,4 @@
-"""The implementations of `Wire`, for tests that hold for all of them."""
+"""The implementations of `Transport`, for tests that hold for all of them."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from random import Random
 from typing import Protocol
 
 from callboard.testing.network import Network
-from callboard.transport import Channel, Server, ServerLimits, Service, StatusError, Wire
+from callboard.transport import Channel, Server, ServerLimits, Service, StatusError, Transport
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import Identity
-from callboard.transport.over_grpc import GrpcWire
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 
-PATIENT_MS = 60_000
+LONG_TIMEOUT_MS = 60_000
 """Only a hang reaches it."""
 
 
 class World(Protocol):
     """A server's and a client's process, and a network between them whose faults the test chooses."""
 
-    server: Wire
-    client: Wire
+    server: Transport
+    client: Transport
 
-    def certified(self, node: str, identity: Identity) -> Wire:
+    def certified(self, node: str, identity: Identity) -> Transport:
         """The process "server" or "client" with a certificate that speaks for `identity`."""
 
     async def address(self, server: Server) -> str:
@@ -49,11 +49,11 @@ class MemoryWorld:
 
     def __init__(self) -> None:
         self._network = Network(Random(1))
-        self.server = self._network.wire("server")
-        self.client = self._network.wire("client")
+        self.server = self._network.transport("server")
+        self.client = self._network.transport("client")
 
-    def certified(self, node: str, identity: Identity) -> Wire:
-        return self._network.wire(node, identity=identity)
+    def certified(self, node: str, identity: Identity) -> Transport:
+        return self._network.transport(node, identity=identity)
 
     async def address(self, server: Server) -> str:
         return f"127.0.0.1:{server.port}"
@@ -75,11 +75,11 @@ class GrpcWorld:
     """See `World`. The client reaches servers through relays, which do what a network does."""
 
     def __init__(self) -> None:
-        self.server: Wire = GrpcWire()
-        self.client: Wire = GrpcWire()
+        self.server: Transport = GrpcTransport()
+        self.client: Transport = GrpcTransport()
         self._relays: list[Relay] = []
 
-    def certified(self, node: str, identity: Identity) -> Wire:
+    def certified(self, node: str, identity: Identity) -> Transport:
         return self.server if node == "server" else self.client
 
     async def address(self, server: Server) -> str:
@@ -170,13 +170,13 @@ LIMITS = ServerLimits(message_bytes=2_000_000)
 @asynccontextmanager
 async def served(
     *services: Service,
-    wire: Wire | None = None,
+    transport: Transport | None = None,
     limits: ServerLimits = LIMITS,
-    certificates: RenewedCertificates | None = None,
+    certificates: CertificateReloader | None = None,
 ) -> AsyncIterator[Server]:
     """A running server on a free port, over gRPC unless another wire is given."""
-    wire = wire or GrpcWire()
-    server = wire.bind("127.0.0.1", 0, services, limits, flag="--port", certificates=certificates)
+    transport = transport or GrpcTransport()
+    server = transport.bind("127.0.0.1", 0, services, limits, flag="--port", certificates=certificates)
     await server.start()
     try:
         yield server
@@ -186,9 +186,9 @@ async def served(
 
 async def answered(channel: Channel) -> None:
     """Call Echo until it answers."""
-    async with asyncio.timeout(PATIENT_MS / 1000):
+    async with asyncio.timeout(LONG_TIMEOUT_MS / 1000):
         while True:
             with suppress(StatusError):
-                await channel.unary("/S/Echo", b"", timeout_ms=PATIENT_MS)
+                await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
                 return
             await asyncio.sleep(0.01)

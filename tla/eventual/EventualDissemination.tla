@@ -92,7 +92,7 @@ Init ==
 
 \* A report of an incarnation that was removed: it must take a new one.
 \* @actor: server
-RefuseGone(h) ==
+RejectGone(h) ==
     \E m \in Deliverable(h, "report") :
     /\ m.inc <= gone[h]
     /\ msgs' = (msgs \ {m}) \cup {Gone(h, m.inc)}
@@ -122,7 +122,7 @@ RecvReport(h) ==
 \* A member's renewal is answered, whatever table the host has: it is a report of which the leader takes in only that
 \* the host is there.
 \* @actor: server
-AnswerRenewal(h) ==
+ReplyToRenewal(h) ==
     /\ Isolation
     /\ \E m \in Deliverable(h, "report") : m.inc = members[h] /\ m.inc > gone[h]
     /\ msgs' = msgs \cup {Same(h)}
@@ -294,7 +294,8 @@ Heal(h) ==
     /\ UNCHANGED <<replicated, soft, hostVars, msgs>>
 
 -----------------------------------------------------------------------------
-ServerStep(h) == RefuseGone(h) \/ Join(h) \/ RecvReport(h) \/ AnswerRenewal(h) \/ SendDelta(h) \/ SendSnapshot(h) \/ Remove(h)
+ServerStep(h) ==
+    RejectGone(h) \/ Join(h) \/ RecvReport(h) \/ ReplyToRenewal(h) \/ SendDelta(h) \/ SendSnapshot(h) \/ Remove(h)
 HostStep(h)   == Start(h) \/ SendReport(h) \/ RecvDelta(h) \/ RecvSnapshot(h)
                  \/ RecvGone(h) \/ RecvSame(h) \/ Isolate(h)
 Fault(h)      == Crash(h) \/ Lose(h) \/ Rot(h) \/ Cut(h) \/ Heal(h)
@@ -376,7 +377,7 @@ SingleActivation ==
 Fairness ==
     \A h \in Hosts :
     /\ WF_vars(SendReport(h))
-    /\ WF_vars(RefuseGone(h)) /\ WF_vars(Join(h)) /\ WF_vars(RecvReport(h))
+    /\ WF_vars(RejectGone(h)) /\ WF_vars(Join(h)) /\ WF_vars(RecvReport(h))
     /\ WF_vars(SendDelta(h)) /\ WF_vars(SendSnapshot(h)) /\ WF_vars(Remove(h))
     /\ WF_vars(RecvDelta(h)) /\ WF_vars(RecvSnapshot(h)) /\ WF_vars(RecvGone(h)) /\ WF_vars(RecvSame(h))
     /\ WF_vars(Isolate(h))

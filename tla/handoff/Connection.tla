@@ -12,7 +12,7 @@ EXTENDS Naturals
 CONSTANTS
   Replicas,             \* how many; their numbers begin with 0
   Delays,               \* how long an answer may take; 0 is at once
-  PatienceDoubledMax,
+  TimeoutDoublingsMax,
   MaxChanges            \* for TLC: how often something happens to replicas or to the host
 
 VARIABLES
@@ -29,7 +29,7 @@ VARIABLES
 
 vars == <<address, unanswered, silentReplicas, delay, changes, heard>>
 
-Patience == 2 ^ silentReplicas
+ReplyTimeout == 2 ^ silentReplicas
 
 Init ==
     /\ address \in 0..(Replicas - 1)
@@ -37,7 +37,7 @@ Init ==
     /\ delay \in [0..(Replicas - 1) -> Delays]
 
 \* @actor: host
-HearAnswer ==
+RecvReply ==
     /\ unanswered >= delay[address]
     /\ unanswered' = 0 /\ silentReplicas' = 0
     /\ heard' = ~heard
@@ -46,21 +46,21 @@ HearAnswer ==
 \* @actor: host
 Wait ==
     /\ unanswered < delay[address]
-    /\ unanswered < Patience
+    /\ unanswered < ReplyTimeout
     /\ unanswered' = unanswered + 1
     /\ UNCHANGED <<address, silentReplicas, delay, changes, heard>>
 
 \* @actor: host
 LeaveSilentReplica ==
-    /\ unanswered >= Patience
+    /\ unanswered >= ReplyTimeout
     /\ address' = (address + 1) % Replicas
     /\ unanswered' = 0
-    /\ silentReplicas' = IF silentReplicas < PatienceDoubledMax THEN silentReplicas + 1 ELSE silentReplicas
+    /\ silentReplicas' = IF silentReplicas < TimeoutDoublingsMax THEN silentReplicas + 1 ELSE silentReplicas
     /\ UNCHANGED <<delay, changes, heard>>
 
 \* The host stands still for longer than its patience.  The answer may wait to be read, so the host waits anew.
 \* @actor: environment
-StandStill ==
+Stall ==
     /\ changes < MaxChanges /\ changes' = changes + 1
     /\ unanswered' = 0
     /\ UNCHANGED <<address, silentReplicas, delay, heard>>
@@ -73,18 +73,18 @@ ReplicaChanges(r) ==
     /\ \E d \in Delays : delay' = [delay EXCEPT ![r] = d]
     /\ UNCHANGED <<address, unanswered, silentReplicas, heard>>
 
-Next == HearAnswer \/ Wait \/ LeaveSilentReplica \/ StandStill \/ \E r \in 0..(Replicas - 1) : ReplicaChanges(r)
+Next == RecvReply \/ Wait \/ LeaveSilentReplica \/ Stall \/ \E r \in 0..(Replicas - 1) : ReplicaChanges(r)
 
-Spec == Init /\ [][Next]_vars /\ WF_vars(HearAnswer) /\ WF_vars(Wait) /\ WF_vars(LeaveSilentReplica)
+Spec == Init /\ [][Next]_vars /\ WF_vars(RecvReply) /\ WF_vars(Wait) /\ WF_vars(LeaveSilentReplica)
 
 -----------------------------------------------------------------------------
 \* A host never leaves a replica that answers at once.
 StaysWhereAnswered == [][address' # address => delay[address] > 0]_vars
 
 \* A host waits for no answer longer than the longest patience.
-LeavesInTime == unanswered <= 2 ^ PatienceDoubledMax
+LeavesInTime == unanswered <= 2 ^ TimeoutDoublingsMax
 
 \* While some replica answers before the longest patience is over, the host hears answers again and again.
-HearsAnswers ==
-    <>[](\E r \in 0..(Replicas - 1) : delay[r] < 2 ^ PatienceDoubledMax) => []<><<HearAnswer>>_heard
+ReceivesReplies ==
+    <>[](\E r \in 0..(Replicas - 1) : delay[r] < 2 ^ TimeoutDoublingsMax) => []<><<RecvReply>>_heard
 =============================================================================

@@ -15,8 +15,8 @@ Tables == Messages("table") \cup {table[i] : i \in Incarnations}
 \* What was granted of a slot: grants on their way, and rights, which may be all that remains of a grant.
 Granted(s) ==
     {m \in Messages("grant") : m.slot = s}
-    \cup {[to |-> i, since |-> right[i][s].since, fence |-> right[i][s].fence] :
-             i \in {j \in Incarnations : right[j][s].fence # 0}}
+    \cup {[to |-> i, since |-> grant[i][s].since, fence |-> grant[i][s].fence] :
+             i \in {j \in Incarnations : grant[j][s].fence # 0}}
 
 -----------------------------------------------------------------------------
 \* Sets and counters of the server.
@@ -39,12 +39,12 @@ TablesAgree ==
 \* Whoever can never hold a right again has no lease; whoever has not begun has nothing at all.
 EndedHoldNothing ==
     /\ \A i \in Incarnations : (Ended(i) => ~lease[i])
-    /\ \A m \in Messages("farewell") : m.from \in Incarnations /\ process[m.from] = "stopped"
+    /\ \A m \in Messages("deregistration") : m.from \in Incarnations /\ process[m.from] = "stopped"
     /\ \A i \in Incarnations, s \in Slots :
-           /\ (right[i][s].live => right[i][s].fence # 0)
-           /\ (right[i][s].fence # 0 => right[i][s].since <= table[i].since[s])
+           /\ (grant[i][s].live => grant[i][s].fence # 0)
+           /\ (grant[i][s].fence # 0 => grant[i][s].since <= table[i].since[s])
            /\ (process[i] = "unborn" =>
-                  (~lease[i] /\ table[i].version = 0 /\ right[i][s].fence = 0))
+                  (~lease[i] /\ table[i].version = 0 /\ grant[i][s].fence = 0))
 
 \* No message is from the future.
 MessagesAreOld ==
@@ -68,21 +68,21 @@ EarlierGrantsAreSpent ==
                /\ m.fence < n.fence
                /\ \/ Ended(m.to)
                   \/ /\ m.since < table[m.to].since[s]
-                     /\ (Holds(m.to, s) => right[m.to][s].since > m.since))
+                     /\ (Holds(m.to, s) => grant[m.to][s].since > m.since))
 
 \* What a host reported stays true.
 ReleasesAreTrue ==
     \A m \in Messages("released") :
         /\ m.from \in Incarnations /\ m.upto <= table[m.from].version
-        /\ ((m.upto >= since[m.slot] /\ right[m.from][m.slot].live)
-               => right[m.from][m.slot].since = since[m.slot])
+        /\ ((m.upto >= since[m.slot] /\ grant[m.from][m.slot].live)
+               => grant[m.from][m.slot].since = since[m.slot])
 
 \* What a leader proposed stays true until the slot moves again.
 ProposalsAreTrue ==
     \A c \in proposed : \A i \in pending[c.slot] :
         (c.since = since[c.slot]
             => /\ table[i].version >= c.since
-               /\ (right[i][c.slot].live => right[i][c.slot].since = c.since))
+               /\ (grant[i][c.slot].live => grant[i][c.slot].since = c.since))
 
 \* Who is neither owner nor pending holds nothing, and no grant can reach it any more.
 OthersAreClear ==

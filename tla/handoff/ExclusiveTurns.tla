@@ -42,10 +42,10 @@ TurnsKept ==
 Admit(i, s) ==
     /\ process[i] = "running"
     /\ turn[i][s] = 0
-    /\ right[i][s].live
+    /\ grant[i][s].live
     /\ lease[i]
-    /\ right[i][s].since = table[i].since[s]
-    /\ turn' = [turn EXCEPT ![i] = [@ EXCEPT ![s] = right[i][s].fence]]
+    /\ grant[i][s].since = table[i].since[s]
+    /\ turn' = [turn EXCEPT ![i] = [@ EXCEPT ![s] = grant[i][s].fence]]
     /\ UNCHANGED <<vars, writes, stored>>
 
 \* A write of the running turn passes the gate: the right under which the turn was admitted still
@@ -53,8 +53,8 @@ Admit(i, s) ==
 \* @actor: host i
 Effect(i, s) ==
     /\ turn[i][s] # 0
-    /\ right[i][s].live
-    /\ right[i][s].fence = turn[i][s]
+    /\ grant[i][s].live
+    /\ grant[i][s].fence = turn[i][s]
     /\ lease[i]
     /\ writes' = writes \cup {[from |-> i, slot |-> s, fence |-> turn[i][s]]}
     /\ UNCHANGED <<vars, turn, stored>>
@@ -78,7 +78,7 @@ StoreAccepts ==
     /\ UNCHANGED <<vars, turn>>
 
 \* @actor: store
-StoreRefuses ==
+StoreRejects ==
     /\ \E w \in writes :
            /\ ~Acceptable(w)
            /\ writes' = writes \ {w}
@@ -86,7 +86,7 @@ StoreRefuses ==
 
 TurnsNext ==
     \/ Next /\ TurnsKept
-    \/ StoreAccepts \/ StoreRefuses
+    \/ StoreAccepts \/ StoreRejects
     \/ \E i \in Incarnations, s \in Slots : Admit(i, s) \/ Effect(i, s) \/ EndTurn(i, s)
 
 TurnsSpec == TurnsInit /\ [][TurnsNext]_turnVars
@@ -95,15 +95,15 @@ TurnsSpec == TurnsInit /\ [][TurnsNext]_turnVars
 (* What is promised.                                                         *)
 
 \* No turn is admitted, and no write passes the gate, outside the right that it belongs to.
-TurnsInsideRights ==
+TurnsInsideGrants ==
     [][/\ \A i \in Incarnations, s \in Slots :
               ((turn'[i][s] # turn[i][s] /\ turn'[i][s] # 0)
                   => (/\ Holds(i, s)
                       /\ process[i] = "running"
                       /\ table[i].owner[s] = i
-                      /\ right[i][s].fence = turn'[i][s]))
+                      /\ grant[i][s].fence = turn'[i][s]))
        /\ \A w \in writes' \ writes :
-              (Holds(w.from, w.slot) /\ right[w.from][w.slot].fence = w.fence)]_turnVars
+              (Holds(w.from, w.slot) /\ grant[w.from][w.slot].fence = w.fence)]_turnVars
 
 \* The store never accepts an older fence after a newer one.
 StoreFenceMonotonic ==
@@ -112,11 +112,11 @@ StoreFenceMonotonic ==
 
 \* The store refuses no write whose right still lives when the write arrives.
 LiveWritesAccepted ==
-    [][StoreRefuses => \A w \in writes \ writes' :
-                           ~(Holds(w.from, w.slot) /\ right[w.from][w.slot].fence = w.fence)]_turnVars
+    [][StoreRejects => \A w \in writes \ writes' :
+                           ~(Holds(w.from, w.slot) /\ grant[w.from][w.slot].fence = w.fence)]_turnVars
 
 TurnsTypeOK ==
     /\ TypeOK
-    /\ \A i \in Incarnations, s \in Slots : turn[i][s] \in 0..right[i][s].fence
+    /\ \A i \in Incarnations, s \in Slots : turn[i][s] \in 0..grant[i][s].fence
     /\ \A s \in Slots : stored[s] \in 0..fence[s]
 =============================================================================

@@ -27,10 +27,10 @@ Others ==
     \/ \E i \in Incarnations :
            \/ MCUpsert(i) \/ LiveRemove(i) \/ RemoveTombstone(i)
            \/ Start(i) \/ Install(i) \/ LearnGone(i) \/ MCLeave(i) \/ MCHearEpoch(i)
-           \/ RepeatReports(i) \/ SayFarewell(i)
+           \/ RepeatReports(i) \/ Deregister(i)
            \/ MCLeaseRunsOut(i) \/ MCLeaseStarts(i) \/ WaitRunsOut(i) \/ MCCrash(i)
     \/ \E s \in Slots : ProposeConfirm(s) \/ ApplyConfirm(s) \/ MCRaiseFence(s)
-    \/ \E i \in Incarnations, s \in Slots : LetGo(i, s) \/ Accept(i, s)
+    \/ \E i \in Incarnations, s \in Slots : Release(i, s) \/ Accept(i, s)
     \/ MCRebalance \/ RepeatTable \/ RepeatGrants \/ (epoch < MaxEpoch /\ StartEpoch)
 
 LiveNext == (Others /\ UNCHANGED losses) \/ LiveLose
@@ -51,7 +51,7 @@ Fairness ==
            /\ WF_liveVars(Install(i) /\ UNCHANGED losses)
            /\ WF_liveVars(LearnGone(i) /\ UNCHANGED losses)
            /\ WF_liveVars(RepeatReports(i) /\ UNCHANGED losses)
-           /\ WF_liveVars(SayFarewell(i) /\ UNCHANGED losses)
+           /\ WF_liveVars(Deregister(i) /\ UNCHANGED losses)
            /\ WF_liveVars(Dead(i) /\ Remove(i) /\ UNCHANGED losses)
            /\ WF_liveVars(RemoveTombstone(i) /\ UNCHANGED losses)
            /\ WF_liveVars(i \in members /\ LeaseStarts(i) /\ UNCHANGED losses)
@@ -62,14 +62,14 @@ Fairness ==
            /\ WF_liveVars(ApplyConfirm(s) /\ UNCHANGED losses)
            /\ WF_liveVars(MCRaiseFence(s) /\ UNCHANGED losses)
     /\ \A i \in Incarnations, s \in Slots :
-           /\ WF_liveVars(LetGo(i, s) /\ UNCHANGED losses)
+           /\ WF_liveVars(Release(i, s) /\ UNCHANGED losses)
            /\ WF_liveVars(Accept(i, s) /\ UNCHANGED losses)
     /\ WF_liveVars(RepeatTable /\ UNCHANGED losses)
     /\ WF_liveVars(RepeatGrants /\ UNCHANGED losses)
 
 LiveSpec == LiveInit /\ [][LiveNext]_liveVars /\ Fairness
 
-Served(s) == \E i \in Incarnations : (Holds(i, s) /\ process[i] = "running" /\ right[i][s].since = table[i].since[s])
+Served(s) == \E i \in Incarnations : (Holds(i, s) /\ process[i] = "running" /\ grant[i][s].since = table[i].since[s])
 
 \* Every slot is served again and again, except while it has no owner.
 EventuallyServed == \A s \in Slots : []<>(Served(s) \/ owner[s] = Nobody)

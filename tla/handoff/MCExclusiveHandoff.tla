@@ -26,13 +26,13 @@ MCRebalance == version < MaxVersion /\ Rebalance
 \* may change without bound.
 MCStartEpoch == (epoch < MaxEpoch \/ (~EpochsMatter /\ waited # {})) /\ StartEpoch
 MCRaiseFence(s) == fence[s] < MaxFence /\ RaiseFence(s)
-MCHearEpoch(i) == HearEpochs /\ HearEpoch(i)
+MCHearEpoch(i) == HearEpochs /\ RecvEpoch(i)
 MCLeave(i) == Leaves /\ Leave(i)
 \* A lease that runs out while nothing is held only delays the next grant; that of a member whose right
 \* would not be renewed, or of a removed incarnation that starts again, only takes rights away.
 MCLeaseRunsOut(i) ==
     /\ \/ i \in tombs
-       \/ \E s \in Slots : (right[i][s].live /\ (Lapses \/ fence[s] < MaxFence))
+       \/ \E s \in Slots : (grant[i][s].live /\ (Lapses \/ fence[s] < MaxFence))
     /\ LeaseRunsOut(i)
 MCLeaseStarts(i) == (Lapses \/ i \in members) /\ LeaseStarts(i)
 MCCrash(i) ==
@@ -48,12 +48,12 @@ MCNext ==
     \/ \E i \in Incarnations :
            \/ MCUpsert(i) \/ MCRemove(i) \/ RemoveTombstone(i)
            \/ Start(i) \/ Install(i) \/ LearnGone(i) \/ MCLeave(i) \/ MCHearEpoch(i)
-           \/ RepeatReports(i) \/ SayFarewell(i)
+           \/ RepeatReports(i) \/ Deregister(i)
            \/ MCLeaseRunsOut(i) \/ MCLeaseStarts(i) \/ WaitRunsOut(i) \/ MCCrash(i)
     \/ \E s \in Slots :
            \/ ProposeConfirm(s) \/ ApplyConfirm(s) \/ MCRaiseFence(s)
     \/ \E i \in Incarnations, s \in Slots :
-           \/ LetGo(i, s) \/ Accept(i, s)
+           \/ Release(i, s) \/ Accept(i, s)
     \/ MCRebalance \/ RepeatTable \/ RepeatGrants \/ MCStartEpoch \/ MCLose
 
 MCSpec == MCInit /\ [][MCNext]_vars
@@ -91,29 +91,29 @@ Useful(m) ==
              /\ process[m.to] \in {"unborn", "running"}
              /\ ~Spent(m.to)
              /\ table[m.to].since[m.slot] <= m.since
-             /\ right[m.to][m.slot].fence < m.fence
+             /\ grant[m.to][m.slot].fence < m.fence
              /\ (EpochsMatter => heard[m.to] <= m.epoch)
       [] m.kind = "released" -> (m.upto >= since[m.slot] /\ m.from \in pending[m.slot])
       [] m.kind = "request" -> (m.move = since[m.slot] /\ m.last = fence[m.slot])
-      [] m.kind = "farewell" -> m.from \in tombs \cup members
+      [] m.kind = "deregistration" -> m.from \in tombs \cup members
       [] m.kind = "epoch" -> (HearEpochs /\ \E i \in Incarnations : (~Spent(i) /\ heard[i] < m.epoch))
       [] OTHER -> TRUE
 
 MessageView(m) == IF m.kind = "grant" /\ ~EpochsMatter THEN [m EXCEPT !.epoch = 0] ELSE m
 
-RightView(i) ==
-    [s \in Slots |-> IF right[i][s].live \/ right[i][s].since = table[i].since[s] THEN right[i][s] ELSE NoRight]
+GrantView(i) ==
+    [s \in Slots |-> IF grant[i][s].live \/ grant[i][s].since = table[i].since[s] THEN grant[i][s] ELSE NoGrant]
 
 UsedFence(s) == CHOOSE f \in 0..fence[s] :
-                    /\ \E i \in Incarnations : f = right[i][s].fence
-                    /\ \A i \in Incarnations : f >= right[i][s].fence
+                    /\ \E i \in Incarnations : f = grant[i][s].fence
+                    /\ \A i \in Incarnations : f >= grant[i][s].fence
 
 View == <<version, members, issued, tombs, owner, since, pending, fence,
           {c \in proposed : (c.since = since[c.slot] /\ pending[c.slot] # {})},
           IF EpochsMatter THEN epoch ELSE 0, waited,
           [i \in Incarnations |->
               IF Spent(i) THEN <<>>
-              ELSE <<process[i], table[i].version, table[i].since, RightView(i), lease[i],
+              ELSE <<process[i], table[i].version, table[i].since, GrantView(i), lease[i],
                      IF EpochsMatter THEN heard[i] ELSE 0>>],
           [s \in Slots |-> UsedFence(s)],
           over \cap tombs, {MessageView(m) : m \in {x \in msgs : Useful(x)}}>>
@@ -139,7 +139,7 @@ Page(s) == INSTANCE Placement WITH
     pending <- {History(s)[v].owner : v \in {x \in 1..(since[s] - 1) : \A n \in GrantedMoves(s) : x >= n}} \ {Nobody},
     granted <- GrantedMoves(s),
     installed <- [i \in Incarnations |-> IF i \in Leased THEN table[i].version ELSE 0],
-    serves <- [i \in Incarnations |-> IF Holds(i, s) THEN right[i][s].since ELSE 0],
+    serves <- [i \in Incarnations |-> IF Holds(i, s) THEN grant[i][s].since ELSE 0],
     lease <- Leased
 
 RefinesPlacement ==
@@ -157,19 +157,19 @@ Zombie(i) == i \in issued \ members /\ process[i] = "running"
 NeverServedAfterLeaseRanOut ==
     ~\E i, j \in Incarnations, s \in Slots :
         /\ Holds(i, s)
-        /\ right[j][s].live /\ ~lease[j] /\ right[j][s].fence < right[i][s].fence
+        /\ grant[j][s].live /\ ~lease[j] /\ grant[j][s].fence < grant[i][s].fence
 \* Version, owner and since from one leader, the grant from the next.
 MovesUnderFirstLeader == version' # version => epoch = 1
 NeverHandedOverAcrossLeaders ==
     ~\E i \in Incarnations, s \in Slots :
         /\ Holds(i, s) /\ heard[i] = 2
-        /\ \E j \in Incarnations \ {i} : (right[j][s].fence # 0 /\ right[j][s].fence < right[i][s].fence)
-        /\ \A m \in Messages("grant") : ((m.to = i /\ m.since = right[i][s].since) => m.epoch = 2)
+        /\ \E j \in Incarnations \ {i} : (grant[j][s].fence # 0 /\ grant[j][s].fence < grant[i][s].fence)
+        /\ \A m \in Messages("grant") : ((m.to = i /\ m.since = grant[i][s].since) => m.epoch = 2)
 \* Somebody who served under version 1 goes straight to version 3, lets go, and says so.
 NeverReleasedAfterSkipping ==
     ~\E i \in Incarnations, s \in Slots :
         /\ i \in pending[s] /\ since[s] = 3 /\ Cardinality(pending[s]) = 2
-        /\ right[i][s].fence = 1
+        /\ grant[i][s].fence = 1
         /\ Released(i, s, 3) \in msgs /\ Released(i, s, 2) \notin msgs
 \* A removed incarnation, its old table still installed and its lease running, has a grant in reach.
 NeverLateGrantForRemoved ==
@@ -177,23 +177,23 @@ NeverLateGrantForRemoved ==
 \* Three lives wait for each other: two earlier owners are pending at the same time.
 NeverTwoPending == \A s \in Slots : Cardinality(pending[s]) < 2
 \* A restarted host serves again while its former life still runs and does not know.
-NeverServedBesideZombie ==
+NeverServedWithZombie ==
     ~\E i, j \in Incarnations, s \in Slots :
-        (i # j /\ HostOf[i] = HostOf[j] /\ Holds(i, s) /\ right[j][s].live /\ process[j] = "running")
+        (i # j /\ HostOf[i] = HostOf[j] /\ Holds(i, s) /\ grant[j][s].live /\ process[j] = "running")
 \* A slot comes back to an earlier owner, after another one has served it.
 NeverReturned ==
     ~\E i, j \in Incarnations, s \in Slots :
-        (i # j /\ Holds(i, s) /\ right[i][s].fence >= 3 /\ right[j][s].fence \in 2..(right[i][s].fence - 1)
+        (i # j /\ Holds(i, s) /\ grant[i][s].fence >= 3 /\ grant[j][s].fence \in 2..(grant[i][s].fence - 1)
             /\ \E m \in Messages("released") : (m.from = i /\ m.upto >= 2))
 \* A lease ran out and started again, and the slot is served again under a higher fence of the same since.
 NeverRegranted ==
     ~\E i \in Incarnations, s \in Slots :
-        (Holds(i, s) /\ Request(i, s, right[i][s].since, right[i][s].fence - 1) \in msgs)
+        (Holds(i, s) /\ Request(i, s, grant[i][s].since, grant[i][s].fence - 1) \in msgs)
 \* A slot that nobody owned, although there were members, is served again.
 NeverServedAfterNobody ==
     ~\E i \in Incarnations, s \in Slots :
         (Holds(i, s) /\ \E m \in Messages("table") :
-            (m.owner[s] = Nobody /\ m.members # {} /\ m.version < right[i][s].since))
+            (m.owner[s] = Nobody /\ m.members # {} /\ m.version < grant[i][s].since))
 \* A confirmation commits too late: another batch came before it.
 NeverStaleProposal == \A c \in proposed : c.since = since[c.slot]
 \* One of two slots that moved together is confirmed while the other one still waits.

@@ -11,7 +11,7 @@ MCTurnsInit == MCInit /\ TurnsInit
 
 MCTurnsNext ==
     \/ MCNext /\ TurnsKept
-    \/ StoreAccepts \/ StoreRefuses
+    \/ StoreAccepts \/ StoreRejects
     \/ \E i \in Incarnations, s \in Slots : Admit(i, s) \/ MCEffect(i, s) \/ EndTurn(i, s)
 
 MCTurnsSpec == MCTurnsInit /\ [][MCTurnsNext]_turnVars
@@ -25,6 +25,6 @@ TurnsView == <<View, [i \in Incarnations |-> IF Spent(i) THEN NoTurns ELSE turn[
 \* The store meets a write of a former owner.
 NeverStaleWrite == \A w \in writes : w.fence >= stored[w.slot]
 \* A turn that was admitted under an earlier right meets a live right of its own host.
-NeverTurnOutlivesRight ==
-    ~\E i \in Incarnations, s \in Slots : (turn[i][s] # 0 /\ Holds(i, s) /\ right[i][s].fence # turn[i][s])
+NeverTurnOutlivesGrant ==
+    ~\E i \in Incarnations, s \in Slots : (turn[i][s] # 0 /\ Holds(i, s) /\ grant[i][s].fence # turn[i][s])
 =============================================================================

@@ -8,8 +8,8 @@ LiveSpec == Spec /\ Fair
 LiveSpecTurnsEnd == Spec /\ Fair /\ TurnsEnd
 
 \* Situations that must be reachable: each of these fails.
-NeverServedBesideTurn ==
-    \A g, h \in Hosts : ~(g # h /\ right[g]["actor"] # 0 /\ right[h]["rest"] > right[g]["actor"])
+NeverServedDuringTurn ==
+    \A g, h \in Hosts : ~(g # h /\ grant[g]["actor"] # 0 /\ grant[h]["rest"] > grant[g]["actor"])
 NeverReturnedToRetainer ==
-    \A h \in Hosts : ~(right[h]["actor"] # 0 /\ right[h]["rest"] > right[h]["actor"] + 1)
+    \A h \in Hosts : ~(grant[h]["actor"] # 0 /\ grant[h]["rest"] > grant[h]["actor"] + 1)
 =============================================================================

@@ -34,12 +34,12 @@ VARIABLES
   generation,
   exists,             \* whether the cluster has the namespace
   version, fence,     \* the highest that the namespace has used
-  floor,              \* what the log keeps of the deleted namespace
+  watermark,              \* what the log keeps of the deleted namespace
   owner,              \* the member that owns the slot, or Nobody
   tombs,              \* tombstones: the slot is granted when there are none
   issued,             \* incarnations that were ever members
   \* @owner: host
-  right,              \* fence of the host's right, 0 if it has none
+  grant,              \* fence of the host's right, 0 if it has none
   \* @owner: environment
   lease,              \* "none", "running" or "over"
   former,             \* hosts that are members in the eyes of a former cluster
@@ -49,11 +49,12 @@ VARIABLES
   \* @owner: ghost
   tables              \* every version with its owner
 
-vars == <<generation, exists, version, fence, floor, owner, tombs, issued, right, lease, former, old, grants, tables>>
+vars == <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, lease, former,
+          old, grants, tables>>
 
 Nobody == "nobody"
 Former == "former"
-NoFloor == [version |-> 0, fence |-> 0]
+NoWatermark == [version |-> 0, fence |-> 0]
 
 First(g) == g * Numbers
 Highest(a, b) == IF a > b THEN a ELSE b
@@ -62,9 +63,9 @@ Highest(a, b) == IF a > b THEN a ELSE b
 Grants(o, t, f) == IF o # Nobody /\ t = {} THEN {[to |-> o, fence |-> f]} ELSE {}
 
 Init ==
-    /\ generation = 0 /\ exists = FALSE /\ version = 0 /\ fence = 0 /\ floor = NoFloor
+    /\ generation = 0 /\ exists = FALSE /\ version = 0 /\ fence = 0 /\ watermark = NoWatermark
     /\ owner = Nobody /\ tombs = {} /\ issued = {}
-    /\ right = [h \in Hosts |-> 0] /\ lease = [h \in Hosts |-> "none"]
+    /\ grant = [h \in Hosts |-> 0] /\ lease = [h \in Hosts |-> "none"]
     /\ former = {} /\ old = {} /\ grants = {} /\ tables = {}
 
 -----------------------------------------------------------------------------
@@ -72,11 +73,11 @@ Init ==
 Create ==
     /\ ~exists
     /\ exists' = TRUE
-    /\ version' = Highest(floor.version, First(generation))
-    /\ fence' = Highest(floor.fence, First(generation))
-    /\ floor' = NoFloor
+    /\ version' = Highest(watermark.version, First(generation))
+    /\ fence' = Highest(watermark.fence, First(generation))
+    /\ watermark' = NoWatermark
     /\ tombs' = IF generation > 0 THEN {Former} ELSE {}
-    /\ UNCHANGED <<generation, owner, issued, right, lease, former, old, grants, tables>>
+    /\ UNCHANGED <<generation, owner, issued, grant, lease, former, old, grants, tables>>
 
 \* Only a namespace without members and tombstones can be deleted: nobody serves it any more.
 \* @actor: server
@@ -85,9 +86,9 @@ Delete ==
     /\ owner = Nobody
     /\ tombs = {}
     /\ exists' = FALSE
-    /\ floor' = [version |-> version, fence |-> fence]
+    /\ watermark' = [version |-> version, fence |-> fence]
     /\ version' = 0 /\ fence' = 0
-    /\ UNCHANGED <<generation, owner, tombs, issued, right, lease, former, old, grants, tables>>
+    /\ UNCHANGED <<generation, owner, tombs, issued, grant, lease, former, old, grants, tables>>
 
 \* @actor: server
 Join(h) ==
@@ -99,7 +100,7 @@ Join(h) ==
     /\ version' = version + 1 /\ fence' = fence + 1
     /\ grants' = grants \cup Grants(h, tombs, fence + 1)
     /\ tables' = tables \cup {[version |-> version + 1, owner |-> h]}
-    /\ UNCHANGED <<generation, exists, floor, tombs, right, lease, former, old>>
+    /\ UNCHANGED <<generation, exists, watermark, tombs, grant, lease, former, old>>
 
 \* @actor: server
 Remove ==
@@ -108,7 +109,7 @@ Remove ==
     /\ tombs' = tombs \cup {owner}
     /\ version' = version + 1
     /\ tables' = tables \cup {[version |-> version + 1, owner |-> Nobody]}
-    /\ UNCHANGED <<generation, exists, fence, floor, issued, right, lease, former, old, grants>>
+    /\ UNCHANGED <<generation, exists, fence, watermark, issued, grant, lease, former, old, grants>>
 
 \* The leader has waited for as long as a lease can run (module Leases).  Former is waited for from the start of the new
 \* cluster: every lease that was given before has run out, unless a former cluster has renewed it.
@@ -118,15 +119,16 @@ WaitRunsOut(t) ==
     /\ IF t = Former THEN old = {} ELSE lease[t] # "running"
     /\ tombs' = tombs \ {t}
     /\ grants' = grants \cup Grants(owner, tombs', fence)
-    /\ UNCHANGED <<generation, exists, version, fence, floor, owner, issued, right, lease, former, old, tables>>
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, issued, grant, lease, former, old, tables>>
 
 \* @actor: host h
 Accept(h) ==
     /\ \E m \in grants :
            /\ m.to = h
-           /\ m.fence > right[h]
-           /\ right' = [right EXCEPT ![h] = m.fence]
-    /\ UNCHANGED <<generation, exists, version, fence, floor, owner, tombs, issued, lease, former, old, grants, tables>>
+           /\ m.fence > grant[h]
+           /\ grant' = [grant EXCEPT ![h] = m.fence]
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, lease, former, old,
+                   grants, tables>>
 
 -----------------------------------------------------------------------------
 \* @actor: environment
@@ -134,14 +136,15 @@ LeaseStarts(h) ==
     /\ h = owner
     /\ lease[h] = "none"
     /\ lease' = [lease EXCEPT ![h] = "running"]
-    /\ UNCHANGED <<generation, exists, version, fence, floor, owner, tombs, issued, right, former, old, grants, tables>>
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, former, old,
+                   grants, tables>>
 
 \* @actor: environment
 LeaseRunsOut(h) ==
     /\ lease[h] = "running"
     /\ lease' = [lease EXCEPT ![h] = "over"]
     /\ old' = old \ {h}
-    /\ UNCHANGED <<generation, exists, version, fence, floor, owner, tombs, issued, right, former, grants, tables>>
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, former, grants, tables>>
 
 \* A former cluster that was not stopped renews the lease of one of its members.
 \* @actor: environment
@@ -149,18 +152,19 @@ FormerRenews(h) ==
     /\ ~FormerClusterStops
     /\ h \in former \cap old
     /\ old' = old \ {h}
-    /\ UNCHANGED <<generation, exists, version, fence, floor, owner, tombs, issued, right, lease, former, grants, tables>>
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, lease, former,
+                   grants, tables>>
 
 \* A new cluster takes over, of a generation that no cluster had before.  Grants of the former one may still arrive.
 \* @actor: environment
 Restore(g) ==
     /\ g > generation
     /\ generation' = g
-    /\ exists' = FALSE /\ version' = 0 /\ fence' = 0 /\ floor' = NoFloor
+    /\ exists' = FALSE /\ version' = 0 /\ fence' = 0 /\ watermark' = NoWatermark
     /\ owner' = Nobody /\ tombs' = {}
     /\ former' = former \cup ({owner} \ {Nobody})
     /\ old' = {h \in Hosts : lease[h] = "running"}
-    /\ UNCHANGED <<issued, right, lease, grants, tables>>
+    /\ UNCHANGED <<issued, grant, lease, grants, tables>>
 
 Next ==
     \/ Create \/ Delete \/ Remove
@@ -171,7 +175,7 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-Serves(h) == right[h] # 0 /\ lease[h] = "running"
+Serves(h) == grant[h] # 0 /\ lease[h] = "running"
 
 SingleActivation == \A g, h \in Hosts : (g # h => ~(Serves(g) /\ Serves(h)))
 

@@ -36,12 +36,12 @@ VARIABLES
   owner, since,     \* by version: the tables
   \* @owner: host
   table,            \* the version that the host has installed
-  right,            \* by part: since of the right that the host has, or 0
+  grant,            \* by part: since of the right that the host has, or 0
   alive,
   \* @owner: network
   reported          \* by host and part: the highest version of a report, or 0
 
-vars == <<version, pending, members, owner, since, table, right, alive, reported>>
+vars == <<version, pending, members, owner, since, table, grant, alive, reported>>
 
 Parts == {"actor", "rest"}
 Versions == 1..MaxVersion
@@ -51,7 +51,7 @@ Init ==
     /\ members = Hosts
     /\ \E h \in Hosts :
            /\ owner = [v \in Versions |-> h]
-           /\ right = [g \in Hosts |-> [p \in Parts |-> IF g = h THEN 1 ELSE 0]]
+           /\ grant = [g \in Hosts |-> [p \in Parts |-> IF g = h THEN 1 ELSE 0]]
     /\ since = [v \in Versions |-> 1]
     /\ pending = [v \in Versions |-> {}]
     /\ table = [h \in Hosts |-> 1]
@@ -70,7 +70,7 @@ Move(o) ==
     /\ owner' = [owner EXCEPT ![version + 1] = o]
     /\ since' = [since EXCEPT ![version + 1] = version + 1]
     /\ pending' = [pending EXCEPT ![version + 1] = pending[version] \cup {owner[version]}]
-    /\ UNCHANGED <<members, table, right, alive, reported>>
+    /\ UNCHANGED <<members, table, grant, alive, reported>>
 
 \* A host that does not own the slot (any more) is removed: it is dead, or only silent.
 \* @actor: server
@@ -78,7 +78,7 @@ Remove(h) ==
     /\ h \in members
     /\ h # owner[version]
     /\ members' = members \ {h}
-    /\ UNCHANGED <<version, pending, owner, since, table, right, alive, reported>>
+    /\ UNCHANGED <<version, pending, owner, since, table, grant, alive, reported>>
 
 \* The log empties pending: every earlier owner has let go of everything.
 \* @actor: server
@@ -86,7 +86,7 @@ Confirm ==
     /\ pending[version] # {}
     /\ \A h \in pending[version], p \in Parts : reported[h][p] >= since[version]
     /\ pending' = [pending EXCEPT ![version] = {}]
-    /\ UNCHANGED <<version, members, owner, since, table, right, alive, reported>>
+    /\ UNCHANGED <<version, members, owner, since, table, grant, alive, reported>>
 
 \* A removed host is gone for certain, by its farewell or because its last lease has run out.
 \* @actor: environment
@@ -95,7 +95,7 @@ GoneForCertain(h) ==
     /\ ~alive[h]
     /\ h \in pending[version]
     /\ pending' = [pending EXCEPT ![version] = @ \ {h}]
-    /\ UNCHANGED <<version, members, owner, since, table, right, alive, reported>>
+    /\ UNCHANGED <<version, members, owner, since, table, grant, alive, reported>>
 
 \* A leader that knows the table of version v grants a part of the slot, and the owner takes it: the
 \* grant is of the table that the host has, and no earlier right of the host to this part lives.
@@ -106,8 +106,8 @@ Serve(h, p, v) ==
     /\ \A g \in pending[v] : reported[g][p] >= since[v]
     /\ alive[h]
     /\ since[table[h]] = since[v]
-    /\ right[h][p] = 0
-    /\ right' = [right EXCEPT ![h][p] = since[v]]
+    /\ grant[h][p] = 0
+    /\ grant' = [grant EXCEPT ![h][p] = since[v]]
     /\ UNCHANGED <<version, pending, members, owner, since, table, alive, reported>>
 
 -----------------------------------------------------------------------------
@@ -118,15 +118,15 @@ Serve(h, p, v) ==
 Install(h) ==
     /\ alive[h]
     /\ \E v \in (table[h] + 1)..version : table' = [table EXCEPT ![h] = v]
-    /\ UNCHANGED <<version, pending, members, owner, since, right, alive, reported>>
+    /\ UNCHANGED <<version, pending, members, owner, since, grant, alive, reported>>
 
 \* A part that the table took away is let go: the rest after the drain, the actor when its turn is over.
 \* @actor: host h
-LetGo(h, p) ==
+Release(h, p) ==
     /\ alive[h]
-    /\ right[h][p] # 0
-    /\ right[h][p] # since[table[h]]
-    /\ right' = [right EXCEPT ![h][p] = 0]
+    /\ grant[h][p] # 0
+    /\ grant[h][p] # since[table[h]]
+    /\ grant' = [grant EXCEPT ![h][p] = 0]
     /\ UNCHANGED <<version, pending, members, owner, since, table, alive, reported>>
 
 \* A renewal tells of both parts.
@@ -134,16 +134,16 @@ LetGo(h, p) ==
 Report(h) ==
     /\ alive[h]
     /\ reported' = [reported EXCEPT ![h] = [p \in Parts |->
-                       IF right[h][p] \in {0, since[table[h]]} THEN table[h] ELSE reported[h][p]]]
+                       IF grant[h][p] \in {0, since[table[h]]} THEN table[h] ELSE reported[h][p]]]
     /\ reported' # reported
-    /\ UNCHANGED <<version, pending, members, owner, since, table, right, alive>>
+    /\ UNCHANGED <<version, pending, members, owner, since, table, grant, alive>>
 
 \* The lease runs out, and starts again with the next answer: the host holds nothing, and retains no actor any more.
 \* @actor: environment
 Lapse(h) ==
     /\ alive[h]
-    /\ \E p \in Parts : right[h][p] # 0
-    /\ right' = [right EXCEPT ![h] = [p \in Parts |-> 0]]
+    /\ \E p \in Parts : grant[h][p] # 0
+    /\ grant' = [grant EXCEPT ![h] = [p \in Parts |-> 0]]
     /\ UNCHANGED <<version, pending, members, owner, since, table, alive, reported>>
 
 \* The process dies, or its last lease runs out, or it has let go of everything and leaves.
@@ -151,14 +151,14 @@ Lapse(h) ==
 Die(h) ==
     /\ alive[h]
     /\ alive' = [alive EXCEPT ![h] = FALSE]
-    /\ right' = [right EXCEPT ![h] = [p \in Parts |-> 0]]
+    /\ grant' = [grant EXCEPT ![h] = [p \in Parts |-> 0]]
     /\ UNCHANGED <<version, pending, members, owner, since, table, reported>>
 
 -----------------------------------------------------------------------------
 Next ==
     \/ Confirm
     \/ \E h \in Hosts : Move(h) \/ Remove(h) \/ GoneForCertain(h) \/ Install(h) \/ Report(h) \/ Lapse(h) \/ Die(h)
-    \/ \E h \in Hosts, p \in Parts : LetGo(h, p) \/ (\E v \in Versions : Serve(h, p, v))
+    \/ \E h \in Hosts, p \in Parts : Release(h, p) \/ (\E v \in Versions : Serve(h, p, v))
 
 Spec == Init /\ [][Next]_vars
 
@@ -169,26 +169,26 @@ Fair ==
     /\ \A h \in Hosts :
            /\ WF_vars(Install(h))
            /\ WF_vars(GoneForCertain(h))
-           /\ WF_vars(LetGo(h, "rest"))
+           /\ WF_vars(Release(h, "rest"))
            /\ WF_vars(Report(h))
            /\ WF_vars(~alive[h] /\ Remove(h))
            /\ WF_vars(h \notin members /\ Die(h))
     /\ WF_vars(\E h \in Hosts : Serve(h, "rest", version))
 
 TurnsEnd ==
-    /\ \A h \in Hosts : WF_vars(LetGo(h, "actor"))
+    /\ \A h \in Hosts : WF_vars(Release(h, "actor"))
     /\ WF_vars(\E h \in Hosts : Serve(h, "actor", version))
 
 -----------------------------------------------------------------------------
 \* Two hosts never have a right to the same part, so that no actor is active twice.
 SingleActivation ==
-    \A p \in Parts, g, h \in Hosts : (g # h => (right[g][p] = 0 \/ right[h][p] = 0))
+    \A p \in Parts, g, h \in Hosts : (g # h => (grant[g][p] = 0 \/ grant[h][p] = 0))
 
-PendingCoversRights ==
-    \A p \in Parts, h \in Hosts : (right[h][p] # 0 => (h = owner[version] \/ h \in pending[version]))
+PendingCoversGrants ==
+    \A p \in Parts, h \in Hosts : (grant[h][p] # 0 => (h = owner[version] \/ h \in pending[version]))
 
 \* An owner that lives serves the rest of the slot again and again, also while the actor's turn goes on for ever.
-Served(p) == alive[owner[version]] => right[owner[version]][p] = since[version]
+Served(p) == alive[owner[version]] => grant[owner[version]][p] = since[version]
 OthersServed == []<>Served("rest")
 
 \* It serves the actor too, if turns end.
@@ -199,5 +199,5 @@ TypeOK ==
     /\ members \subseteq Hosts /\ owner[version] \in members
     /\ \A v \in Versions : owner[v] \in Hosts /\ pending[v] \subseteq Hosts /\ since[v] \in 1..v
     /\ \A h \in Hosts : table[h] \in 1..version /\ alive[h] \in BOOLEAN
-    /\ \A h \in Hosts, p \in Parts : right[h][p] \in 0..version /\ reported[h][p] \in 0..version
+    /\ \A h \in Hosts, p \in Parts : grant[h][p] \in 0..version /\ reported[h][p] \in 0..version
 =============================================================================

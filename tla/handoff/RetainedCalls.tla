@@ -23,15 +23,15 @@ CallsInit == Init /\ turns = [h \in Hosts |-> 0]
 \* A host gives up its right to the actor between turns only.  Turns end with their process.
 \* @actor: everybody
 CallsKept ==
-    /\ \A h \in Hosts : ((alive'[h] /\ right'[h]["actor"] # right[h]["actor"]) => turns[h] = 0)
+    /\ \A h \in Hosts : ((alive'[h] /\ grant'[h]["actor"] # grant[h]["actor"]) => turns[h] = 0)
     /\ turns' = [h \in Hosts |-> IF alive'[h] THEN turns[h] ELSE 0]
 
 \* An ordinary call: the table of the host says that it owns the slot, and no turn runs.
 \* @actor: host h
 Admit(h) ==
     /\ turns[h] = 0
-    /\ right[h]["actor"] # 0
-    /\ right[h]["actor"] = since[table[h]]
+    /\ grant[h]["actor"] # 0
+    /\ grant[h]["actor"] = since[table[h]]
     /\ turns' = [turns EXCEPT ![h] = 1]
     /\ UNCHANGED vars
 
@@ -67,7 +67,7 @@ CallsSpec == CallsInit /\ [][CallsNext]_callVars
 TurnsAtOneHost == \A g, h \in Hosts : (g # h => (turns[g] = 0 \/ turns[h] = 0))
 
 \* A turn runs only where the host has a right to the actor.
-TurnsHaveRights == \A h \in Hosts : (turns[h] > 0 => right[h]["actor"] # 0)
+TurnsHaveGrants == \A h \in Hosts : (turns[h] > 0 => grant[h]["actor"] # 0)
 
 \* A call that finds no turn is admitted only by the host that owns the slot in its own table: others wait there.
 OthersWaitAtTheOwner ==
@@ -79,5 +79,5 @@ Symmetry == Permutations(Hosts)
 
 \* A situation that must be reachable, so this fails: a host lets a call in though its table says that the slot moved.
 NeverLetInAfterMove ==
-    [][\A h \in Hosts : (turns'[h] > turns[h] => right[h]["actor"] = since[table[h]])]_callVars
+    [][\A h \in Hosts : (turns'[h] > turns[h] => grant[h]["actor"] = since[table[h]])]_callVars
 =============================================================================

@@ -8,15 +8,15 @@ EXTENDS RetainedActors
 VersionsAreMoves == \A v \in 1..version : since[v] = v
 
 \* A right is from a version in which the host was the owner.
-RightsAreOwners ==
+HoldersAreOwners ==
     \A h \in Hosts, p \in Parts :
-        (right[h][p] # 0 => (alive[h] /\ right[h][p] <= table[h] /\ owner[right[h][p]] = h))
+        (grant[h][p] # 0 => (alive[h] /\ grant[h][p] <= table[h] /\ owner[grant[h][p]] = h))
 
 \* What a host reported stays true: it holds nothing older, and never will.
 ReportsAreTrue ==
     \A h \in Hosts, p \in Parts :
         /\ reported[h][p] <= table[h]
-        /\ (right[h][p] # 0 => right[h][p] >= reported[h][p])
+        /\ (grant[h][p] # 0 => grant[h][p] >= reported[h][p])
 
 \* The host takes no grant of a version before v any more: its table is newer than each in which it was the owner.
 IsPast(h, v) == \A u \in 1..(v - 1) : (owner[u] = h => table[h] > u)
@@ -25,12 +25,12 @@ IsPast(h, v) == \A u \in 1..(v - 1) : (owner[u] = h => table[h] > u)
 OthersAreClear ==
     \A v \in 1..version, h \in Hosts :
         ((h # owner[v] /\ h \notin pending[v] /\ alive[h])
-            => (IsPast(h, v) /\ \A p \in Parts : (right[h][p] = 0 \/ right[h][p] >= v)))
+            => (IsPast(h, v) /\ \A p \in Parts : (grant[h][p] = 0 \/ grant[h][p] >= v)))
 
 \* While a host has a right to a part, no other host has one, or can get an older one.
 OwnersAreAlone ==
     \A g, h \in Hosts, p \in Parts :
-        ((g # h /\ right[g][p] # 0 /\ alive[h]) => (right[h][p] = 0 /\ IsPast(h, right[g][p])))
+        ((g # h /\ grant[g][p] # 0 /\ alive[h]) => (grant[h][p] = 0 /\ IsPast(h, grant[g][p])))
 
 -----------------------------------------------------------------------------
 \* A report is never taken back.

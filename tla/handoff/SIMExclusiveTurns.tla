@@ -20,17 +20,17 @@ SIMNext ==
     \/ \E i \in Incarnations :
            \/ SIMUpsert(i) \/ SIMRemove(i) \/ RemoveTombstone(i)
            \/ Start(i) \/ Install(i) \/ SIMLearnGone(i) \/ SIMLeave(i) \/ MCHearEpoch(i)
-           \/ RepeatReports(i) \/ SayFarewell(i)
+           \/ RepeatReports(i) \/ Deregister(i)
            \/ SIMLeaseRunsOut(i) \/ MCLeaseStarts(i) \/ WaitRunsOut(i) \/ SIMCrash(i)
     \/ \E s \in Slots :
            \/ ProposeConfirm(s) \/ ApplyConfirm(s) \/ MCRaiseFence(s)
     \/ \E i \in Incarnations, s \in Slots :
-           \/ LetGo(i, s) \/ Accept(i, s)
+           \/ Release(i, s) \/ Accept(i, s)
     \/ SIMRebalance \/ RepeatTable \/ RepeatGrants \/ SIMStartEpoch \/ SIMLose
 
 SIMTurnsNext ==
     \/ SIMNext /\ TurnsKept
-    \/ StoreAccepts \/ StoreRefuses
+    \/ StoreAccepts \/ StoreRejects
     \/ \E i \in Incarnations, s \in Slots : Admit(i, s) \/ MCEffect(i, s) \/ EndTurn(i, s)
 
 SIMSpec == MCTurnsInit /\ [][SIMTurnsNext]_turnVars

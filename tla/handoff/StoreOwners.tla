@@ -27,7 +27,7 @@ CONSTANTS
 VARIABLES
   \* @owner: server
   generation,   \* cluster: of its fences
-  taken,        \* cluster: the floor that its hosts have to set, NoFloor if it has not taken the store
+  taken,        \* cluster: the floor that its hosts have to set, NoOwnership if it has not taken the store
   former,       \* cluster: the token that was there when it took the store
   takings,      \* cluster: how often it took the store, so that each token is new
   \* @owner: host
@@ -35,33 +35,33 @@ VARIABLES
   \* @owner: network
   hello,        \* host to cluster: the floor that the host found
   welcome,      \* cluster to host: the floor to set, and the token that it replaces
-  floor         \* of the store, which answers everybody
+  ownership         \* of the store, which answers everybody
 
-vars == <<generation, taken, former, takings, fence, hello, welcome, floor>>
+vars == <<generation, taken, former, takings, fence, hello, welcome, ownership>>
 
 Nobody == <<0, 0>>
-NoFloor == [owner |-> Nobody, generation |-> 0]
+NoOwnership == [owner |-> Nobody, generation |-> 0]
 Members == {<<c, h>> : c \in Clusters, h \in Hosts}  \* with \X, TLC 2.15 cannot print a random behaviour
 Higher(a, b) == IF a > b THEN a ELSE b
 
 Init ==
     /\ generation = [c \in Clusters |-> 2 * c]  \* a cluster that was restored from a backup has a higher one
-    /\ taken = [c \in Clusters |-> NoFloor]
+    /\ taken = [c \in Clusters |-> NoOwnership]
     /\ former = [c \in Clusters |-> Nobody]
     /\ takings = [c \in Clusters |-> 0]
     /\ fence = [m \in Members |-> 0]
     /\ hello = [m \in Members |-> {}]
     /\ welcome = [m \in Members |-> {}]
-    /\ floor = NoFloor
+    /\ ownership = NoOwnership
 
 -----------------------------------------------------------------------------
 \* A host starts, or starts again, and looks at the floor.
 \* @actor: host m
-SayHello(m) ==
+SendHello(m) ==
     /\ fence' = [fence EXCEPT ![m] = 0]
-    /\ hello' = [hello EXCEPT ![m] = {floor}]
+    /\ hello' = [hello EXCEPT ![m] = {ownership}]
     /\ welcome' = [welcome EXCEPT ![m] = {}]
-    /\ UNCHANGED <<generation, taken, former, takings, floor>>
+    /\ UNCHANGED <<generation, taken, former, takings, ownership>>
 
 Welcomes(m, set, replaces) ==
     /\ hello' = [hello EXCEPT ![m] = {}]
@@ -75,55 +75,55 @@ Take(m) ==
         LET after == IF found.owner = Nobody THEN generation[c] ELSE Higher(found.generation, generation[c]) + 1
             mine == [owner |-> <<c, takings[c] + 1>>, generation |-> after]
         IN
-        /\ taken[c] = NoFloor /\ takings[c] < Takings
+        /\ taken[c] = NoOwnership /\ takings[c] < Takings
         /\ generation' = [generation EXCEPT ![c] = after]
         /\ taken' = [taken EXCEPT ![c] = mine]
         /\ former' = [former EXCEPT ![c] = found.owner]
         /\ takings' = [takings EXCEPT ![c] = @ + 1]
         /\ Welcomes(m, mine, found.owner)
-        /\ UNCHANGED <<fence, floor>>
+        /\ UNCHANGED <<fence, ownership>>
 
 \* Later hosts may join unless they have found the floor of somebody else.
 \* @actor: server
 Join(m) ==
     LET c == m[1] IN
     \E found \in hello[m] :
-        /\ taken[c] # NoFloor
+        /\ taken[c] # NoOwnership
         /\ found.owner \in {taken[c].owner, former[c]}
         /\ Welcomes(m, taken[c], found.owner)
-        /\ UNCHANGED <<generation, taken, former, takings, fence, floor>>
+        /\ UNCHANGED <<generation, taken, former, takings, fence, ownership>>
 
 \* The store compares and sets.  A host whose floor is not there afterwards does not serve, and has to look again.
 \* @actor: host m
-SetFloor(m) ==
+SetOwnership(m) ==
     \E told \in welcome[m] :
-        /\ floor' = IF floor.owner = told.replaces THEN told.set ELSE floor
-        /\ fence' = [fence EXCEPT ![m] = IF floor' = told.set THEN told.set.generation ELSE 0]
+        /\ ownership' = IF ownership.owner = told.replaces THEN told.set ELSE ownership
+        /\ fence' = [fence EXCEPT ![m] = IF ownership' = told.set THEN told.set.generation ELSE 0]
         /\ welcome' = [welcome EXCEPT ![m] = {}]
         /\ UNCHANGED <<generation, taken, former, takings, hello>>
 
 \* An operator lets a cluster take the store once more: callboard namespace take-store.
 \* @actor: server
 GiveBack(c) ==
-    /\ taken[c] # NoFloor
-    /\ taken' = [taken EXCEPT ![c] = NoFloor]
+    /\ taken[c] # NoOwnership
+    /\ taken' = [taken EXCEPT ![c] = NoOwnership]
     /\ former' = [former EXCEPT ![c] = Nobody]
-    /\ UNCHANGED <<generation, takings, fence, hello, welcome, floor>>
+    /\ UNCHANGED <<generation, takings, fence, hello, welcome, ownership>>
 
 Next ==
-    \/ \E m \in Members : SayHello(m) \/ Take(m) \/ Join(m) \/ SetFloor(m)
+    \/ \E m \in Members : SendHello(m) \/ Take(m) \/ Join(m) \/ SetOwnership(m)
     \/ \E c \in Clusters : GiveBack(c)
 
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
 \* The store looks at the generation of a fence.  So it accepts only what hosts of its owner do.
-StoreHasOneCluster == \A m \in Members : fence[m] # 0 /\ fence[m] = floor.generation => m[1] = floor.owner[1]
+StoreHasOneCluster == \A m \in Members : fence[m] # 0 /\ fence[m] = ownership.generation => m[1] = ownership.owner[1]
 
 \* Each new owner of the store has a later generation, also a cluster that takes the store back.
 \* The generation of a cluster never falls.
 GenerationsRise ==
-    [][/\ floor'.owner # floor.owner => floor'.generation > floor.generation
+    [][/\ ownership'.owner # ownership.owner => ownership'.generation > ownership.generation
        /\ \A c \in Clusters : generation'[c] >= generation[c]]_vars
 
 TypeOK ==

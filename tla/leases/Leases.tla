@@ -12,7 +12,7 @@
 (*                                                                           *)
 (* A host here is one incarnation: once removed it never comes back.  Left   *)
 (* out: slots, tables and grants (module ExclusiveHandoff, which takes from  *)
-(* here the one fact GoneImpliesGateShut), and how the log is kept (module   *)
+(* here the one fact GoneImpliesLeaseExpired), and how the log is kept (module   *)
 (* RaftMembership): an entry commits in one step, in the epoch of that step. *)
 (*                                                                           *)
 (* In the implementation: the lease part of the host's side and of the       *)
@@ -43,9 +43,9 @@ VARIABLES
   leads,            \* the epoch in which the replica believes to lead, 0 if none
   epochBegan,           \* reading when it began to lead
   round,            \* the round that confirms leadership: state, and the renewals <<host, number>> collected for it
-  lastAnswer,       \* reading at the last answer to each host in this epoch, or None
+  lastReply,       \* reading at the last answer to each host in this epoch, or None
   removed,          \* hosts whose removal the replica applied
-  farewells,        \* hosts whose farewell it heard in this epoch
+  deregistrations,        \* hosts whose farewell it heard in this epoch
   \* @owner: network
   epoch,            \* the log: the newest committed leader epoch,
   out,              \* committed removals,
@@ -55,7 +55,7 @@ VARIABLES
   paused            \* the host slept over a deadline of its running turn
 
 hostVars    == <<hostClock, sentAt, base, stopped, turn>>
-replicaVars == <<replicaClock, leads, epochBegan, round, lastAnswer, removed, farewells>>
+replicaVars == <<replicaClock, leads, epochBegan, round, lastReply, removed, deregistrations>>
 logVars     == <<epoch, out, declaredGone>>
 vars        == <<hostVars, replicaVars, logVars, msgs, paused>>
 
@@ -78,15 +78,15 @@ SafeWait == RoundedUp + 1
 \* The host's side: how much of the lease is used, on its own clock, counted from the moment at which
 \* it sent the renewal.
 Used(h) == HostNow(h) - base[h]
-GateOpen(h) == ~stopped[h] /\ base[h] # None /\ Used(h) < Lease
+LeaseValid(h) == ~stopped[h] /\ base[h] # None /\ Used(h) < Lease
 
 \* The leader's side: the host will never pass its gate again.
-WaitIsOver(r, h) == ReplicaNow(r) - Later(epochBegan[r], lastAnswer[r][h]) >= SafeWait
-Gone(r, h) == leads[r] # 0 /\ h \in removed[r] /\ (h \in farewells[r] \/ WaitIsOver(r, h))
+WaitIsOver(r, h) == ReplicaNow(r) - Later(epochBegan[r], lastReply[r][h]) >= SafeWait
+Gone(r, h) == leads[r] # 0 /\ h \in removed[r] /\ (h \in deregistrations[r] \/ WaitIsOver(r, h))
 
 Renewal(h, n) == [kind |-> "renewal", from |-> h, number |-> n]
-Answer(h, n) == [kind |-> "answer", to |-> h, number |-> n]
-Farewell(h) == [kind |-> "farewell", from |-> h]
+Reply(h, n) == [kind |-> "reply", to |-> h, number |-> n]
+Deregistration(h) == [kind |-> "deregistration", from |-> h]
 
 Init ==
     /\ hostClock = [h \in Hosts |-> 0]
@@ -98,9 +98,9 @@ Init ==
     /\ leads = [r \in Replicas |-> 0]
     /\ epochBegan = [r \in Replicas |-> 0]
     /\ round = [r \in Replicas |-> NoRound]
-    /\ lastAnswer = [r \in Replicas |-> [h \in Hosts |-> None]]
+    /\ lastReply = [r \in Replicas |-> [h \in Hosts |-> None]]
     /\ removed = [r \in Replicas |-> {}]
-    /\ farewells = [r \in Replicas |-> {}]
+    /\ deregistrations = [r \in Replicas |-> {}]
     /\ epoch = 0
     /\ out = {}
     /\ declaredGone = {}
@@ -122,8 +122,8 @@ Tick ==
            /\ hostClock' = [h \in Hosts |-> hostClock[h] + hostGain[h]]
            /\ replicaClock' = [r \in Replicas |-> replicaClock[r] + replicaGain[r]]
     /\ paused' = [h \in Hosts |-> paused[h] \/ CancelDue(h)]
-    /\ UNCHANGED <<sentAt, base, stopped, turn, leads, epochBegan, round, lastAnswer, removed,
-                   farewells, logVars, msgs>>
+    /\ UNCHANGED <<sentAt, base, stopped, turn, leads, epochBegan, round, lastReply, removed,
+                   deregistrations, logVars, msgs>>
 
 -----------------------------------------------------------------------------
 (* A host.                                                                   *)
@@ -137,10 +137,10 @@ SendRenewal(h) ==
 
 \* The answer extends the lease from the send time of the renewal that it echoes.
 \* @actor: host h
-HearAnswer(h) ==
+RecvReply(h) ==
     /\ ~stopped[h]
     /\ \E m \in msgs :
-           /\ m.kind = "answer"
+           /\ m.kind = "reply"
            /\ m.to = h
            /\ sentAt[h][m.number] > base[h]
            /\ base' = [base EXCEPT ![h] = sentAt[h][m.number]]
@@ -150,7 +150,7 @@ HearAnswer(h) ==
 \* @actor: host h
 Admit(h) ==
     /\ turn[h].state = "none"
-    /\ GateOpen(h)
+    /\ LeaseValid(h)
     /\ Used(h) < Lease - Drain - Margin
     /\ turn' = [turn EXCEPT ![h] = [state |-> "running", since |-> HostNow(h)]]
     /\ UNCHANGED <<hostClock, sentAt, base, stopped, replicaVars, logVars, msgs, paused>>
@@ -166,25 +166,25 @@ Cancel(h) ==
 \* @actor: host h
 Effect(h) ==
     /\ turn[h].state = "running"
-    /\ GateOpen(h)
+    /\ LeaseValid(h)
     /\ turn' = [turn EXCEPT ![h] = [@ EXCEPT !.state = "replied"]]
     /\ UNCHANGED <<hostClock, sentAt, base, stopped, replicaVars, logVars, msgs, paused>>
 
 \* The turn is over; where its reply found the gate shut the caller is told "unknown".
 \* @actor: host h
 EndTurn(h) ==
-    /\ (turn[h].state \in {"replied", "cancelled"} \/ (turn[h].state = "running" /\ ~GateOpen(h)))
+    /\ (turn[h].state \in {"replied", "cancelled"} \/ (turn[h].state = "running" /\ ~LeaseValid(h)))
     /\ turn' = [turn EXCEPT ![h] = NoTurn]
     /\ paused' = [paused EXCEPT ![h] = FALSE]
     /\ UNCHANGED <<hostClock, sentAt, base, stopped, replicaVars, logVars, msgs>>
 
 \* The host stops for ever, and says so when nothing runs any more.
 \* @actor: host h
-SayFarewell(h) ==
+Deregister(h) ==
     /\ ~stopped[h]
     /\ turn[h].state = "none"
     /\ stopped' = [stopped EXCEPT ![h] = TRUE]
-    /\ msgs' = msgs \cup {Farewell(h)}
+    /\ msgs' = msgs \cup {Deregistration(h)}
     /\ UNCHANGED <<hostClock, sentAt, base, turn, replicaVars, logVars, paused>>
 
 -----------------------------------------------------------------------------
@@ -198,9 +198,9 @@ StartEpoch(r) ==
     /\ leads' = [leads EXCEPT ![r] = epoch + 1]
     /\ epochBegan' = [epochBegan EXCEPT ![r] = ReplicaNow(r)]
     /\ round' = [round EXCEPT ![r] = NoRound]
-    /\ lastAnswer' = [lastAnswer EXCEPT ![r] = [h \in Hosts |-> None]]
+    /\ lastReply' = [lastReply EXCEPT ![r] = [h \in Hosts |-> None]]
     /\ removed' = [removed EXCEPT ![r] = out]
-    /\ farewells' = [farewells EXCEPT ![r] = {}]
+    /\ deregistrations' = [deregistrations EXCEPT ![r] = {}]
     /\ UNCHANGED <<hostVars, replicaClock, out, declaredGone, msgs, paused>>
 
 Renewals == {<<m.from, m.number>> : m \in {x \in msgs : x.kind = "renewal"}}
@@ -210,7 +210,8 @@ ProposeRoundOf(r, items) ==
     /\ round[r].state = "none"
     /\ items # {}
     /\ round' = [round EXCEPT ![r] = [state |-> "proposed", items |-> items]]
-    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastAnswer, removed, farewells, logVars, msgs, paused>>
+    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastReply, removed, deregistrations, logVars,
+                   msgs, paused>>
 
 \* Of the renewals that reached the replica some are collected, and wait for one entry of the log.
 \* @actor: replica r
@@ -222,26 +223,26 @@ ConfirmRound(r) ==
     /\ round[r].state = "proposed"
     /\ epoch = leads[r]
     /\ round' = [round EXCEPT ![r] = [@ EXCEPT !.state = "confirmed"]]
-    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastAnswer, removed, farewells,
+    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastReply, removed, deregistrations,
                    logVars, msgs, paused>>
 
 \* One host of the round is answered, unless the replica has seen its removal.  By now the replica may
 \* have been deposed long ago.
 \* @actor: replica r
-SendAnswer(r, h) ==
+SendReply(r, h) ==
     /\ round[r].state = "confirmed"
     /\ h \notin removed[r]
     /\ \E n \in {x[2] : x \in {y \in round[r].items : y[1] = h}} :
-           /\ msgs' = msgs \cup {Answer(h, n)}
+           /\ msgs' = msgs \cup {Reply(h, n)}
            /\ round' = [round EXCEPT ![r] = [@ EXCEPT !.items = @ \ {<<h, n>>}]]
-    /\ lastAnswer' = [lastAnswer EXCEPT ![r] = [@ EXCEPT ![h] = ReplicaNow(r)]]
-    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, removed, farewells, logVars, paused>>
+    /\ lastReply' = [lastReply EXCEPT ![r] = [@ EXCEPT ![h] = ReplicaNow(r)]]
+    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, removed, deregistrations, logVars, paused>>
 
 \* @actor: replica r
 EndRound(r) ==
     /\ round[r].state # "none"
     /\ round' = [round EXCEPT ![r] = NoRound]
-    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastAnswer, removed, farewells,
+    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastReply, removed, deregistrations,
                    logVars, msgs, paused>>
 
 \* @actor: replica r
@@ -249,7 +250,7 @@ StepDown(r) ==
     /\ leads[r] # 0
     /\ leads' = [leads EXCEPT ![r] = 0]
     /\ round' = [round EXCEPT ![r] = NoRound]
-    /\ UNCHANGED <<hostVars, replicaClock, epochBegan, lastAnswer, removed, farewells, logVars, msgs, paused>>
+    /\ UNCHANGED <<hostVars, replicaClock, epochBegan, lastReply, removed, deregistrations, logVars, msgs, paused>>
 
 \* A removal commits; the leader applies it at once, a deposed one does not see it.
 \* @actor: replica r
@@ -259,16 +260,16 @@ CommitRemoval(r, h) ==
     /\ h \notin out
     /\ out' = out \cup {h}
     /\ removed' = [removed EXCEPT ![r] = @ \cup {h}]
-    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, round, lastAnswer, farewells,
+    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, round, lastReply, deregistrations,
                    epoch, declaredGone, msgs, paused>>
 
 \* @actor: replica r
-HearFarewell(r, h) ==
+RecvDeregistration(r, h) ==
     /\ leads[r] # 0
-    /\ Farewell(h) \in msgs
-    /\ h \notin farewells[r]
-    /\ farewells' = [farewells EXCEPT ![r] = @ \cup {h}]
-    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, round, lastAnswer, removed,
+    /\ Deregistration(h) \in msgs
+    /\ h \notin deregistrations[r]
+    /\ deregistrations' = [deregistrations EXCEPT ![r] = @ \cup {h}]
+    /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, round, lastReply, removed,
                    logVars, msgs, paused>>
 
 \* Gone for certain: from here on the slots of the host may be granted to others.
@@ -283,12 +284,12 @@ RemoveTombstone(r, h) ==
 Next ==
     \/ Tick
     \/ \E h \in Hosts :
-           \/ SendRenewal(h) \/ HearAnswer(h) \/ SayFarewell(h)
+           \/ SendRenewal(h) \/ RecvReply(h) \/ Deregister(h)
            \/ Admit(h) \/ Cancel(h) \/ Effect(h) \/ EndTurn(h)
     \/ \E r \in Replicas :
            \/ StartEpoch(r) \/ StepDown(r) \/ ProposeRound(r) \/ ConfirmRound(r) \/ EndRound(r)
     \/ \E r \in Replicas, h \in Hosts :
-           \/ SendAnswer(r, h) \/ CommitRemoval(r, h) \/ HearFarewell(r, h) \/ RemoveTombstone(r, h)
+           \/ SendReply(r, h) \/ CommitRemoval(r, h) \/ RecvDeregistration(r, h) \/ RemoveTombstone(r, h)
 
 Spec == Init /\ [][Next]_vars
 
@@ -306,15 +307,15 @@ TypeOK ==
 
 \* The fact that the handoff builds on: whoever is gone for certain, in the judgement of any replica,
 \* now or at an earlier time, has its gate shut, now and for ever.
-GoneImpliesGateShut ==
+GoneImpliesLeaseExpired ==
     \A h \in Hosts :
-        ((h \in declaredGone \/ \E r \in Replicas : Gone(r, h)) => ~GateOpen(h))
+        ((h \in declaredGone \/ \E r \in Replicas : Gone(r, h)) => ~LeaseValid(h))
 
 \* No effect passes the gate of a host that is gone for certain, or outside its lease.
 EffectsInsideLease ==
     [][\A h \in Hosts :
           ((turn[h].state = "running" /\ turn'[h].state = "replied")
-              => (GateOpen(h) /\ h \notin declaredGone))]_vars
+              => (LeaseValid(h) /\ h \notin declaredGone))]_vars
 
 \* An answer never shortens the lease, however late it comes.
 LeasesGrow == [][\A h \in Hosts : base'[h] >= base[h]]_vars
@@ -328,5 +329,5 @@ DrainIsGiven ==
 
 \* A turn of a host that was not paused never meets a shut gate.
 PromptTurnsEndInside ==
-    \A h \in Hosts : ((turn[h].state = "running" /\ ~paused[h]) => GateOpen(h))
+    \A h \in Hosts : ((turn[h].state = "running" /\ ~paused[h]) => LeaseValid(h))
 =============================================================================

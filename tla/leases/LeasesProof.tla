@@ -1,5 +1,5 @@
 ---------------------------- MODULE LeasesProof ----------------------------
-(* Why GoneImpliesGateShut holds for any number of hosts, replicas, epochs   *)
+(* Why GoneImpliesLeaseExpired holds for any number of hosts, replicas, epochs   *)
 (* and renewals, any length of a lease, and endless time.  Each step of      *)
 (* Leases that begins where all these lemmas hold ends where they hold:      *)
 (* `make prove` shows this from the text of the modules, and TLC checks the  *)
@@ -40,12 +40,12 @@ ProofNext ==
            /\ begun' = [begun EXCEPT ![r] = now]
            /\ UNCHANGED <<now, sends>>
     \/ \E r \in Replicas, h \in Hosts :
-           /\ SendAnswer(r, h)
+           /\ SendReply(r, h)
            /\ stamps' = [stamps EXCEPT ![r] = [@ EXCEPT ![h] = [clock |-> replicaClock[r], when |-> now]]]
            /\ UNCHANGED <<now, sends, begun>>
-    \/ /\ \/ \E h \in Hosts : HearAnswer(h) \/ SayFarewell(h) \/ Admit(h) \/ Cancel(h) \/ Effect(h) \/ EndTurn(h)
+    \/ /\ \/ \E h \in Hosts : RecvReply(h) \/ Deregister(h) \/ Admit(h) \/ Cancel(h) \/ Effect(h) \/ EndTurn(h)
           \/ \E r \in Replicas : StepDown(r) \/ ProposeRound(r) \/ ConfirmRound(r) \/ EndRound(r)
-          \/ \E r \in Replicas, h \in Hosts : CommitRemoval(r, h) \/ HearFarewell(r, h) \/ RemoveTombstone(r, h)
+          \/ \E r \in Replicas, h \in Hosts : CommitRemoval(r, h) \/ RecvDeregistration(r, h) \/ RemoveTombstone(r, h)
        /\ UNCHANGED <<now, sends, stamps, begun>>
 
 ProofSpec == ProofInit /\ [][ProofNext]_proofVars
@@ -69,9 +69,9 @@ RemovalsAreKnown ==
            /\ ((leads[r] # 0 /\ leads[r] = epoch) => out \subseteq removed[r])
     /\ \A r, q \in Replicas : ((leads[r] # 0 /\ leads[r] < leads[q]) => removed[r] \subseteq removed[q])
 
-FarewellsAreTrue ==
-    /\ \A m \in Messages("farewell") : stopped[m.from]
-    /\ \A r \in Replicas, h \in Hosts : (h \in farewells[r] => stopped[h])
+DeregistrationsAreTrue ==
+    /\ \A m \in Messages("deregistration") : stopped[m.from]
+    /\ \A r \in Replicas, h \in Hosts : (h \in deregistrations[r] => stopped[h])
 
 \* The slowest clock bounds from below what a host's clock gained since it sent a renewal.
 SendsAreOld ==
@@ -87,19 +87,19 @@ SendsAreOld ==
                   /\ hostClock[h] - sends[h][n].clock >= Slow * (now - sends[h][n].when)
 
 \* Only renewals that were sent are collected and answered, and a lease counts from an answered one.
-AnswersAreToRenewals ==
+RepliesAreToRenewals ==
     /\ \A m \in Messages("renewal") : m.number \in 1..Len(sentAt[m.from])
-    /\ \A m \in Messages("answer") : m.number \in 1..Len(sentAt[m.to])
+    /\ \A m \in Messages("reply") : m.number \in 1..Len(sentAt[m.to])
     /\ \A r \in Replicas : \A x \in round[r].items : x[2] \in 1..Len(sentAt[x[1]])
     /\ \A h \in Hosts :
-           (base[h] # None => \E m \in Messages("answer") : (m.to = h /\ base[h] = sentAt[h][m.number]))
+           (base[h] # None => \E m \in Messages("reply") : (m.to = h /\ base[h] = sentAt[h][m.number]))
 
 \* The fastest clock bounds from above what a leader's clock gained since its stamp.
 StampsAreOld ==
     \A r \in Replicas, h \in Hosts :
         /\ replicaClock[r] >= 0
         /\ (leads[r] # 0
-               => /\ Later(epochBegan[r], lastAnswer[r][h]) = Reading(stamps[r][h].clock)
+               => /\ Later(epochBegan[r], lastReply[r][h]) = Reading(stamps[r][h].clock)
                   /\ stamps[r][h].clock \in 0..replicaClock[r]
                   /\ begun[r] <= stamps[r][h].when
                   /\ stamps[r][h].when <= now
@@ -113,7 +113,7 @@ ConfirmedBeforeTheNextLeader ==
 
 \* Who knows of a removal, or leads the newest epoch, has a stamp later than every renewal that was answered.
 AnsweredBeforeTheStamp ==
-    \A r \in Replicas : \A m \in Messages("answer") :
+    \A r \in Replicas : \A m \in Messages("reply") :
         ((leads[r] # 0 /\ (m.to \in removed[r] \/ leads[r] = epoch))
             => sends[m.to][m.number].when <= stamps[r][m.to].when)
 
@@ -126,7 +126,7 @@ AdmittedInTime ==
 GoneForGood ==
     \A h \in declaredGone :
         \/ stopped[h]
-        \/ /\ \A m \in Messages("answer") : (m.to = h => HostNow(h) - sentAt[h][m.number] >= Lease)
+        \/ /\ \A m \in Messages("reply") : (m.to = h => HostNow(h) - sentAt[h][m.number] >= Lease)
            /\ \A q \in Replicas :
                   ((round[q].state = "confirmed" /\ h \notin removed[q])
                       => \A x \in round[q].items : (x[1] = h => HostNow(h) - sentAt[h][x[2]] >= Lease))

@@ -5,7 +5,7 @@
 EXTENDS Leases, TLC
 
 CONSTANTS MaxRenewals, MaxEpoch,
-          Turns, Farewells      \* whether turns run, and whether hosts may say a last word
+          Turns, Deregistrations      \* whether turns run, and whether hosts may say a last word
 
 \* Which replica leads first makes no difference.
 FirstReplica == CHOOSE r \in Replicas : \A q \in Replicas : r <= q
@@ -15,17 +15,17 @@ MCStartEpoch(r) ==
     /\ epoch < MaxEpoch
     /\ (epoch = 0 => r = FirstReplica)
     /\ StartEpoch(r)
-MCSayFarewell(h) == Farewells /\ SayFarewell(h)
+MCDeregister(h) == Deregistrations /\ Deregister(h)
 MCAdmit(h) == Turns /\ Admit(h)
 MCNext ==
     \/ Tick
     \/ \E h \in Hosts :
-           \/ MCSendRenewal(h) \/ HearAnswer(h) \/ MCSayFarewell(h)
+           \/ MCSendRenewal(h) \/ RecvReply(h) \/ MCDeregister(h)
            \/ MCAdmit(h) \/ Cancel(h) \/ Effect(h) \/ EndTurn(h)
     \/ \E r \in Replicas :
            \/ MCStartEpoch(r) \/ StepDown(r) \/ ProposeRound(r) \/ ConfirmRound(r) \/ EndRound(r)
     \/ \E r \in Replicas, h \in Hosts :
-           \/ SendAnswer(r, h) \/ CommitRemoval(r, h) \/ HearFarewell(r, h) \/ RemoveTombstone(r, h)
+           \/ SendReply(r, h) \/ CommitRemoval(r, h) \/ RecvDeregistration(r, h) \/ RemoveTombstone(r, h)
 
 MCSpec == Init /\ [][MCNext]_vars
 
@@ -33,23 +33,23 @@ MCSpec == Init /\ [][MCNext]_vars
 UnitShort == RoundedUp
 RateIgnored == Lease + 1
 TooFast == Slow..(Fast + 1)
-StandsStill == 0..Fast
+IsPaused == 0..Fast
 
 -----------------------------------------------------------------------------
 (* Situations that must be reachable: each is denied, and must be violated.  *)
 
 \* A deposed leader answers a round that was confirmed while it led.
 NeverAnsweredByDeposed ==
-    [][\A r \in Replicas, h \in Hosts : SendAnswer(r, h) => leads[r] = epoch]_vars
+    [][\A r \in Replicas, h \in Hosts : SendReply(r, h) => leads[r] = epoch]_vars
 \* Two leaders, one of them deposed, both have waited long enough for a host.
 NeverGoneInTwoEpochs ==
     ~\E r, q \in Replicas, h \in Hosts : leads[r] # leads[q] /\ Gone(r, h) /\ Gone(q, h)
 \* An answer extends a lease that has not run out.
-NeverRenewedTwice == [][\A h \in Hosts : GateOpen(h) => base'[h] = base[h]]_vars
+NeverRenewedTwice == [][\A h \in Hosts : LeaseValid(h) => base'[h] = base[h]]_vars
 \* A host slept with a turn running until its gate was shut.
-NeverPausedOverTheGate == ~\E h \in Hosts : turn[h].state = "running" /\ ~GateOpen(h)
+NeverPausedPastExpiry == ~\E h \in Hosts : turn[h].state = "running" /\ ~LeaseValid(h)
 \* A host is gone by its own word, well before the wait is over.
-NeverGoneByFarewell == ~\E r \in Replicas, h \in Hosts : Gone(r, h) /\ ~WaitIsOver(r, h)
+NeverGoneByDeregistration == ~\E r \in Replicas, h \in Hosts : Gone(r, h) /\ ~WaitIsOver(r, h)
 
 -----------------------------------------------------------------------------
 (* The view.                                                                 *)
@@ -67,15 +67,15 @@ HostView(h) ==
 ReplicaView(r) ==
     IF leads[r] = 0 THEN <<replicaClock[r] % Unit>>
     ELSE <<replicaClock[r] % Unit, leads[r],
-           [h \in Hosts |-> Age(ReplicaNow(r), Later(epochBegan[r], lastAnswer[r][h]), SafeWait)],
-           round[r], removed[r], farewells[r]>>
+           [h \in Hosts |-> Age(ReplicaNow(r), Later(epochBegan[r], lastReply[r][h]), SafeWait)],
+           round[r], removed[r], deregistrations[r]>>
 
 \* A renewal whose number is worth nothing any more, and its answer, are forgotten.
 Useful(m) ==
     CASE m.kind = "renewal" -> (HostNow(m.from) - sentAt[m.from][m.number] < Lease /\ ~stopped[m.from])
-      [] m.kind = "answer" -> /\ HostNow(m.to) - sentAt[m.to][m.number] < Lease
-                              /\ (base[m.to] = None \/ base[m.to] < sentAt[m.to][m.number])
-                              /\ ~stopped[m.to]
+      [] m.kind = "reply" -> /\ HostNow(m.to) - sentAt[m.to][m.number] < Lease
+                             /\ (base[m.to] = None \/ base[m.to] < sentAt[m.to][m.number])
+                             /\ ~stopped[m.to]
       [] OTHER -> TRUE
 
 \* For the run without the view, in which clocks would go on for ever.

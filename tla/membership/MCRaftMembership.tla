@@ -44,7 +44,7 @@ MCTimeout(r) == term[r] < MaxTerm /\ (term[r] > 0 => Begun) /\ MayStand(r, term[
 MCCall(c) == Begun /\ Raft!Call(c)
 
 (* For configs in which nobody loses power: what is written is synced before anything else happens. *)
-SyncsAtOnce == \A r \in Replicas : synced[r] # log[r] => synced'[r] = log[r]
+SyncsImmediately == \A r \in Replicas : synced[r] # log[r] => synced'[r] = log[r]
 
 MCSubmitExpiry(r, s) == s \in MayExpire /\ Raft!SubmitExpiry(r, s)
 
@@ -73,7 +73,7 @@ Took(n) == CommittedState(n).times # CommittedState(n - 1).times
 Without(n, kind) == committed[n].kind = kind /\ ~Took(n)
 
 \* A command submitted under an older epoch was committed and refused.
-NeverStaleEpochRefused == \A n \in 1..Len(committed) :
+NeverStaleEpochRejected == \A n \in 1..Len(committed) :
   ~(Without(n, "command") /\ committed[n].epoch < CommittedState(n - 1).epoch)
 
 \* A command that had taken effect was committed again and refused.
@@ -96,8 +96,8 @@ NeverFinishedByNextLeader == \A r \in Replicas :
       log[r][i].kind = "command" /\ log[r][i].term < term[r] /\ log[r][i].what \in successes)
 
 \* A read was answered after a change of leader since its call.
-NeverReadAcrossLeaders == \A m \in readAnswers :
-  floor[m.what].idx = 0 \/ CommittedState(m.idx).epoch <= CommittedState(floor[m.what].idx).epoch
+NeverReadAcrossLeaders == \A m \in readReplies :
+  bound[m.what].idx = 0 \/ CommittedState(m.idx).epoch <= CommittedState(bound[m.what].idx).epoch
 
 \* A restored cluster changed a table in its own way.
 NeverForked == \A t \in past : Newest.gen > t.gen => (t.version # Newest.version \/ t.members = Newest.members)

@@ -30,7 +30,7 @@ MCPropose(r, v) == Begun /\ (\A i \in DOMAIN log[r] : log[r][i].what # v) /\ Log
 MCKill(r) == "kill" \in Faults /\ Log!Kill(r)
 
 (* For configs in which nobody loses power: what is written is synced before anything else happens. *)
-SyncsAtOnce == \A r \in Replicas : synced[r] # log[r] => synced'[r] = log[r]
+SyncsImmediately == \A r \in Replicas : synced[r] # log[r] => synced'[r] = log[r]
 
 MCLosePower(r) == "power" \in Faults /\ Log!LosePower(r)
 

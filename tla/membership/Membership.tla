@@ -44,11 +44,11 @@ VARIABLES
   open,       \* reads called and not answered
   may,        \* for each open read: the tables that may be its answer
   after,      \* for each read: the commands of which success was told, or that a read showed, before it was called
-  got         \* for each read: its answer, a table or NoAnswer
+  got         \* for each read: its answer, a table or NoReply
 
 vars == <<called, acked, table, past, open, may, after, got>>
 
-NoAnswer == [gen |-> 0]
+NoReply == [gen |-> 0]
 
 FirstTable ==
   [gen     |-> 1,                        \* raised by restores only
@@ -94,7 +94,7 @@ Init ==
   /\ open = {}
   /\ may = [r \in Reads |-> {}]
   /\ after = [r \in Reads |-> {}]
-  /\ got = [r \in Reads |-> NoAnswer]
+  /\ got = [r \in Reads |-> NoReply]
 
 Call(c) ==
   /\ c \notin called
@@ -117,7 +117,7 @@ Apply(c) ==
   /\ BecomesTable(TableAfter(table, c))
   /\ UNCHANGED <<called, acked, open, after, got>>
 
-Answer(c) ==
+Reply(c) ==
   /\ c \in table.applied
   /\ acked' = acked \cup {c}
   /\ UNCHANGED <<called, table, past, open, may, after, got>>
@@ -129,13 +129,13 @@ Expire(s) ==
 
 ReadCall(r) ==
   /\ r \notin open
-  /\ got[r] = NoAnswer
+  /\ got[r] = NoReply
   /\ open' = open \cup {r}
   /\ may' = [may EXCEPT ![r] = {table}]
-  /\ after' = [after EXCEPT ![r] = acked \cup UNION {got[q].applied : q \in {x \in Reads : got[x] # NoAnswer}}]
+  /\ after' = [after EXCEPT ![r] = acked \cup UNION {got[q].applied : q \in {x \in Reads : got[x] # NoReply}}]
   /\ UNCHANGED <<called, acked, table, past, got>>
 
-ReadAnswer(r) ==
+ReadReply(r) ==
   /\ r \in open
   /\ \E t \in may[r] : got' = [got EXCEPT ![r] = t]
   /\ open' = open \ {r}
@@ -157,13 +157,13 @@ Restore(g) ==
   /\ open' = {}
   /\ may' = [r \in Reads |-> {}]
   /\ after' = [r \in Reads |-> {}]
-  /\ got' = [r \in Reads |-> NoAnswer]
+  /\ got' = [r \in Reads |-> NoReply]
   /\ UNCHANGED called
 
 Next ==
-  \/ \E c \in Commands : Call(c) \/ Apply(c) \/ Answer(c)
+  \/ \E c \in Commands : Call(c) \/ Apply(c) \/ Reply(c)
   \/ \E s \in Sessions : Expire(s)
-  \/ \E r \in Reads : ReadCall(r) \/ ReadAnswer(r)
+  \/ \E r \in Reads : ReadCall(r) \/ ReadReply(r)
   \/ \E g \in Generations : Restore(g)
 
 Spec == Init /\ [][Next]_vars
@@ -182,7 +182,7 @@ TypeOK ==
 LinearizableMembership ==
   /\ acked \subseteq table.applied
   /\ table.applied \subseteq called
-  /\ \A r \in Reads : (got[r] # NoAnswer) => (got[r] \in past /\ after[r] \subseteq got[r].applied)
+  /\ \A r \in Reads : (got[r] # NoReply) => (got[r] \in past /\ after[r] \subseteq got[r].applied)
 
 (* What took effect stays so, except by an operator's restore. *)
 DurableMembership ==

@@ -45,7 +45,7 @@ VARIABLES
   successes,    \* commands answered with success
   submissions,  \* what the service gave to the engine: [kind, what, epoch]
   readRequests, \* reads sent by clients
-  readAnswers,  \* their answers: [what, idx, table]
+  readReplies,  \* their answers: [what, idx, table]
   \* @owner: environment
   base,         \* the state that every replica starts from: the first one, or a restored backup
   backup,       \* a backup of some replica's state
@@ -53,7 +53,7 @@ VARIABLES
   \* @owner: ghost
   committed,    \* entries that some replica has applied
   states,       \* the state after each of them
-  floor,        \* for each read: how many entries were committed, and which commands told or shown, when it was called
+  bound,        \* for each read: how many entries were committed, and which commands told or shown, when it was called
   past          \* tables that there were before the last restore
 
 (* What ReplicatedLog calls AsTheEngine: configs and traces of the engine set it. *)
@@ -63,14 +63,14 @@ Log == INSTANCE ReplicatedLog WITH Values <- {}
 
 \* Groups of variables, to say what an action leaves alone.
 logVars == <<term, vote, meta, log, synced, role, applied, candidacies, votes, appends, confirmed, commits, committed>>
-clientVars == <<requests, successes, submissions, readRequests, readAnswers>>
+clientVars == <<requests, successes, submissions, readRequests, readReplies>>
 operatorVars == <<base, backup, reported, past>>
-serviceVars == <<state, clientVars, operatorVars, states, floor>>
+serviceVars == <<state, clientVars, operatorVars, states, bound>>
 vars == <<logVars, serviceVars>>
 
 Expired == -1
 NoBackup == [gen |-> 0]
-NoFloor == [idx |-> 0, acked |-> {}]
+NoBound == [idx |-> 0, acked |-> {}]
 
 -----------------------------------------------------------------------------
 (* The state machine. It sees nothing but the state and the entry. *)
@@ -123,7 +123,7 @@ TableOf(st) ==
 
 -----------------------------------------------------------------------------
 Submission(kind, what, epoch) == [kind |-> kind, what |-> what, epoch |-> epoch]
-ReadAnswerMessage(d, i, st) == [what |-> d, idx |-> i, table |-> TableOf(st)]
+ReadReplyMessage(d, i, st) == [what |-> d, idx |-> i, table |-> TableOf(st)]
 
 Init ==
   /\ Log!Init
@@ -132,12 +132,12 @@ Init ==
   /\ successes = {}
   /\ submissions = {}
   /\ readRequests = {}
-  /\ readAnswers = {}
+  /\ readReplies = {}
   /\ base = FirstState
   /\ backup = NoBackup
   /\ reported = 1
   /\ states = <<>>
-  /\ floor = [d \in Reads |-> NoFloor]
+  /\ bound = [d \in Reads |-> NoBound]
   /\ past = {}
 
 -----------------------------------------------------------------------------
@@ -150,7 +150,7 @@ Timeout(r) == Log!Timeout(r) /\ UNCHANGED serviceVars
 GrantVote(r, c) == Log!GrantVote(r, c) /\ UNCHANGED serviceVars
 
 \* @actor: replica r
-RefuseVote(r, c) == Log!RefuseVote(r, c) /\ UNCHANGED serviceVars
+RejectVote(r, c) == Log!RejectVote(r, c) /\ UNCHANGED serviceVars
 
 \* @actor: replica r
 BecomeLeader(r) == Log!BecomeLeader(r) /\ UNCHANGED serviceVars
@@ -167,11 +167,11 @@ Apply(r) ==
   /\ LET next == ApplyEntry(state[r], log[r][applied[r] + 1]) IN
        /\ state' = [state EXCEPT ![r] = next]
        /\ states' = IF applied[r] = Len(states) THEN Append(states, next) ELSE states
-  /\ UNCHANGED <<clientVars, operatorVars, floor>>
+  /\ UNCHANGED <<clientVars, operatorVars, bound>>
 
 Forgets(r) ==
   /\ state' = [state EXCEPT ![r] = base]
-  /\ UNCHANGED <<clientVars, operatorVars, states, floor>>
+  /\ UNCHANGED <<clientVars, operatorVars, states, bound>>
 
 \* @actor: environment
 Kill(r) == Log!Kill(r) /\ Forgets(r)
@@ -187,12 +187,12 @@ Call(c) ==
   /\ c \notin requests
   /\ \A d \in Commands : (SessionOf(d) = SessionOf(c) /\ SeqOf(d) < SeqOf(c)) => d \in requests
   /\ requests' = requests \cup {c}
-  /\ UNCHANGED <<logVars, state, successes, submissions, readRequests, readAnswers, operatorVars, states, floor>>
+  /\ UNCHANGED <<logVars, state, successes, submissions, readRequests, readReplies, operatorVars, states, bound>>
 
 Submits(sub) ==
   /\ sub \notin submissions
   /\ submissions' = submissions \cup {sub}
-  /\ UNCHANGED <<logVars, state, requests, successes, readRequests, readAnswers, operatorVars, states, floor>>
+  /\ UNCHANGED <<logVars, state, requests, successes, readRequests, readReplies, operatorVars, states, bound>>
 
 \* @actor: replica r
 Submit(r, c) ==
@@ -220,19 +220,19 @@ AppendSubmitted(r, kind, what, epoch) ==
 (* command of the session has overtaken it, nothing is known any more.     *)
 (***************************************************************************)
 \* @actor: replica r
-Answer(r, c) ==
+Reply(r, c) ==
   /\ state[r].last[SessionOf(c)] = SeqOf(c)
   /\ c \notin successes
   /\ successes' = successes \cup {c}
-  /\ UNCHANGED <<logVars, state, requests, submissions, readRequests, readAnswers, operatorVars, states, floor>>
+  /\ UNCHANGED <<logVars, state, requests, submissions, readRequests, readReplies, operatorVars, states, bound>>
 
 \* @actor: client
 ReadCall(d) ==
   /\ d \notin readRequests
   /\ readRequests' = readRequests \cup {d}
-  /\ floor' = [floor EXCEPT ![d] = [idx |-> Len(committed),
-                                    acked |-> successes \cup UNION {m.table.applied : m \in readAnswers}]]
-  /\ UNCHANGED <<logVars, state, requests, successes, submissions, readAnswers, operatorVars, states>>
+  /\ bound' = [bound EXCEPT ![d] = [idx |-> Len(committed),
+                                    acked |-> successes \cup UNION {m.table.applied : m \in readReplies}]]
+  /\ UNCHANGED <<logVars, state, requests, successes, submissions, readReplies, operatorVars, states>>
 
 (***************************************************************************)
 (* A read waits for a barrier that was appended after the read arrived.    *)
@@ -251,11 +251,11 @@ BarrierPassed(r, d) ==
     /\ log[r][i].what = d
 
 \* @actor: replica r
-ReadAnswer(r, d) ==
+ReadReply(r, d) ==
   /\ BarrierPassed(r, d)
-  /\ \A m \in readAnswers : m.what # d
-  /\ readAnswers' = readAnswers \cup {ReadAnswerMessage(d, applied[r], state[r])}
-  /\ UNCHANGED <<logVars, state, requests, successes, submissions, readRequests, operatorVars, states, floor>>
+  /\ \A m \in readReplies : m.what # d
+  /\ readReplies' = readReplies \cup {ReadReplyMessage(d, applied[r], state[r])}
+  /\ UNCHANGED <<logVars, state, requests, successes, submissions, readRequests, operatorVars, states, bound>>
 
 -----------------------------------------------------------------------------
 (* The operator. *)
@@ -264,7 +264,7 @@ ReadAnswer(r, d) ==
 TakeBackup(r) ==
   /\ backup # state[r]
   /\ backup' = state[r]
-  /\ UNCHANGED <<logVars, state, clientVars, base, reported, past, states, floor>>
+  /\ UNCHANGED <<logVars, state, clientVars, base, reported, past, states, bound>>
 
 (* The state after n committed entries. *)
 CommittedState(n) == IF n = 0 THEN base ELSE states[n]
@@ -290,25 +290,25 @@ Restore ==
      /\ successes' = {}
      /\ submissions' = {}
      /\ readRequests' = {}
-     /\ readAnswers' = {}
+     /\ readReplies' = {}
      /\ reported' = start.gen
      /\ states' = <<>>
-     /\ floor' = [d \in Reads |-> NoFloor]
+     /\ bound' = [d \in Reads |-> NoBound]
      /\ past' = past \cup TablesSinceRestore
      /\ UNCHANGED <<requests, backup>>
 
 Next ==
   \/ \E r \in Replicas : Timeout(r) \/ BecomeLeader(r) \/ Sync(r) \/ Apply(r)
   \/ \E r \in Replicas : Kill(r) \/ LosePower(r) \/ TakeBackup(r)
-  \/ \E r, c \in Replicas : GrantVote(r, c) \/ RefuseVote(r, c)
+  \/ \E r, c \in Replicas : GrantVote(r, c) \/ RejectVote(r, c)
   \/ \E r \in Replicas, i \in Indices : RecvAppend(r, i)
   \/ \E c \in Commands : Call(c)
-  \/ \E r \in Replicas, c \in Commands : Submit(r, c) \/ Answer(r, c)
+  \/ \E r \in Replicas, c \in Commands : Submit(r, c) \/ Reply(r, c)
   \/ \E r \in Replicas, s \in Sessions : SubmitExpiry(r, s)
   \/ \E r \in Replicas, e \in Epochs, c \in Commands : AppendSubmitted(r, "command", c, e)
   \/ \E r \in Replicas, e \in Epochs, s \in Sessions : AppendSubmitted(r, "expire", s, e)
   \/ \E d \in Reads : ReadCall(d)
-  \/ \E r \in Replicas, d \in Reads : AppendBarrier(r, d) \/ ReadAnswer(r, d)
+  \/ \E r \in Replicas, d \in Reads : AppendBarrier(r, d) \/ ReadReply(r, d)
   \/ Restore
 
 Spec == Init /\ [][Next]_vars
@@ -322,9 +322,9 @@ Spec == Init /\ [][Next]_vars
 Fairness ==
   /\ \A r \in Replicas : WF_vars(Sync(r)) /\ WF_vars(Apply(r))
   /\ \A r \in Replicas, i \in Indices : WF_vars(RecvAppend(r, i))
-  /\ \A r \in Replicas, c \in Commands : WF_vars(Submit(r, c)) /\ WF_vars(Answer(r, c))
+  /\ \A r \in Replicas, c \in Commands : WF_vars(Submit(r, c)) /\ WF_vars(Reply(r, c))
   /\ \A r \in Replicas, e \in Epochs, c \in Commands : WF_vars(AppendSubmitted(r, "command", c, e))
-  /\ \A r \in Replicas, d \in Reads : WF_vars(AppendBarrier(r, d)) /\ WF_vars(ReadAnswer(r, d))
+  /\ \A r \in Replicas, d \in Reads : WF_vars(AppendBarrier(r, d)) /\ WF_vars(ReadReply(r, d))
 
 FairSpec == Spec /\ Fairness
 
@@ -347,10 +347,10 @@ ReplicaAgreement == Log!ReplicaAgreement /\ \A r \in Replicas : state[r] = Commi
 (***************************************************************************)
 LinearizableMembership ==
   /\ \A c \in successes : c \in requests /\ Newest.times[c] > 0
-  /\ \A m \in readAnswers :
-       /\ m.idx \in floor[m.what].idx..Len(committed)
+  /\ \A m \in readReplies :
+       /\ m.idx \in bound[m.what].idx..Len(committed)
        /\ m.table = TableOf(CommittedState(m.idx))
-       /\ floor[m.what].acked \subseteq m.table.applied
+       /\ bound[m.what].acked \subseteq m.table.applied
 
 (* An acknowledged change survives a loss of power at all replicas. *)
 PositionOf(c) == CHOOSE n \in 0..Len(committed) :
@@ -390,7 +390,7 @@ EpochFenced ==
 (* EpochStarts of LIVERaftMembership checks that it does.                  *)
 (***************************************************************************)
 Served == \A c \in requests : c \in successes \/ Newest.last[SessionOf(c)] \notin 0..SeqOf(c)
-ReadsServed == \A d \in readRequests : \E m \in readAnswers : m.what = d
+ReadsServed == \A d \in readRequests : \E m \in readReplies : m.what = d
 CrashesEnd == <>[][\A r \in Replicas : ~Kill(r) /\ ~LosePower(r)]_vars
 LeaderStays == <>[](\E r \in Replicas : Log!EpochStarted(r) /\ \A q \in Replicas : term[q] <= term[r])
 Progress == (CrashesEnd /\ LeaderStays) => []<>(Served /\ ReadsServed)
@@ -398,10 +398,10 @@ Progress == (CrashesEnd /\ LeaderStays) => []<>(Served /\ ReadsServed)
 -----------------------------------------------------------------------------
 (* The refinement: an entry takes effect when the first replica applies it. *)
 
-Answers(d) == {m \in readAnswers : m.what = d}
-NoAnswer == [gen |-> 0]
+Replies(d) == {m \in readReplies : m.what = d}
+NoReply == [gen |-> 0]
 
-OpenReads == {d \in readRequests : Answers(d) = {}}
+OpenReads == {d \in readRequests : Replies(d) = {}}
 
 Abstract == INSTANCE Membership WITH
   called <- requests,
@@ -410,10 +410,10 @@ Abstract == INSTANCE Membership WITH
   past   <- past \cup TablesSinceRestore,
   open   <- OpenReads,
   may    <- [d \in Reads |-> IF d \in OpenReads
-                             THEN {TableOf(CommittedState(n)) : n \in floor[d].idx..Len(committed)}
+                             THEN {TableOf(CommittedState(n)) : n \in bound[d].idx..Len(committed)}
                              ELSE {}],
-  after  <- [d \in Reads |-> floor[d].acked],
-  got    <- [d \in Reads |-> IF Answers(d) = {} THEN NoAnswer ELSE (CHOOSE m \in Answers(d) : TRUE).table]
+  after  <- [d \in Reads |-> bound[d].acked],
+  got    <- [d \in Reads |-> IF Replies(d) = {} THEN NoReply ELSE (CHOOSE m \in Replies(d) : TRUE).table]
 
 RefinesMembership == Abstract!Spec
 =============================================================================

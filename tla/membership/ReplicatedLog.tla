@@ -124,7 +124,7 @@ GrantVote(r, c) ==
     /\ UNCHANGED <<log, synced, applied, candidacies, appends, confirmed, commits, committed>>
 
 \* @actor: replica r
-RefuseVote(r, c) ==
+RejectVote(r, c) ==
   \E m \in candidacies :
     /\ m.from = c
     /\ m.term > term[r]
@@ -310,7 +310,7 @@ Init ==
 
 Next ==
   \/ \E r \in Replicas : Timeout(r) \/ BecomeLeader(r) \/ Sync(r) \/ Apply(r) \/ Kill(r) \/ LosePower(r)
-  \/ \E r, c \in Replicas : GrantVote(r, c) \/ RefuseVote(r, c)
+  \/ \E r, c \in Replicas : GrantVote(r, c) \/ RejectVote(r, c)
   \/ \E r \in Replicas, i \in Indices : RecvAppend(r, i)
   \/ \E r \in Replicas, v \in Values : Propose(r, v)
 

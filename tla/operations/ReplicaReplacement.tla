@@ -15,8 +15,8 @@
 (* the rest. Messages may arrive late, repeatedly or never.                *)
 (*                                                                         *)
 (* In the code: `PysyncobjEngine.accept_replacement` (Accept),             *)
-(* `Core._finish_joining` (BecomeVoter), `Directory.meet` (Counts, Meet),  *)
-(* `Directory.heard_from` (Admitted).                                      *)
+(* `Core._finish_joining` (BecomeVoter), `Directory.register_peer` (Counts, Meet),  *)
+(* `Directory.note_peer_active` (Admitted).                                      *)
 (***************************************************************************)
 EXTENDS Integers, FiniteSets, Sequences
 

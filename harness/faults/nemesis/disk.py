@@ -11,10 +11,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from harness.cluster.processes import ServerProcess, kill_all, wait_until
-from harness.cluster.programs import MissingError
+from harness.cluster.programs import MissingProgramError
 from harness.faults import witness
 from harness.faults.schedules import FaultSpec
-from harness.faults.world import Course, NoEffectError, World, kind, names_of
+from harness.faults.world import Course, NoEffectError, World, join_names, register_fault
 
 SLOW_SYNC_MS = 60
 UNSYNCED_DEADLINE_S = 20.0
@@ -25,26 +25,26 @@ SMALLEST_LIMIT = 24 * 1024
 FULL_DEADLINE_S = 40.0
 
 
-def journal_of(replica: ServerProcess) -> Path:
+def journal_path(replica: ServerProcess) -> Path:
     """Return the file of the embedded engine's log."""
     return replica.data_dir / "journal"
 
 
-@kind
+@register_fault
 async def tail_loss(spec: FaultSpec, world: World) -> Course:
     """Power fails: replicas are killed, and their journals lose what was written and not synced (see `witness`).
 
     Syncs are slow for a moment before, so that there is something to lose. Nobody may have heard of it yet.
     """
-    async with world.taken(spec.target, world.cluster.replicas) as replicas:
-        yield names_of(replicas)
+    async with world.reserve(spec.target, world.cluster.replicas) as replicas:
+        yield join_names(replicas)
         witnesses = {replica.name: world.cluster.witness_path(replica) for replica in replicas}
 
         def synced(replica: ServerProcess) -> int:
-            return witness.synced_bytes(witnesses[replica.name], journal_of(replica))
+            return witness.synced_bytes(witnesses[replica.name], journal_path(replica))
 
         def behind() -> bool:
-            return any(synced(replica) < journal_of(replica).stat().st_size for replica in replicas)
+            return any(synced(replica) < journal_path(replica).stat().st_size for replica in replicas)
 
         async def caught() -> bool:
             """Stop the replicas while there is something to lose, before a sync ends."""
@@ -64,7 +64,7 @@ async def tail_loss(spec: FaultSpec, world: World) -> Course:
         lost = {}
         for replica in replicas:
             witness.slow_down(witnesses[replica.name], 0)
-            lost[replica.name] = lose_tail(journal_of(replica), synced(replica))
+            lost[replica.name] = lose_tail(journal_path(replica), synced(replica))
             replica.start()
         if not any(lost.values()):
             raise NoEffectError("all that was written was synced")
@@ -79,19 +79,19 @@ def lose_tail(journal: Path, synced: int) -> int:
     return size - end
 
 
-@kind
+@register_fault
 async def full_disk(spec: FaultSpec, world: World) -> Course:
     """No file of the replica may grow beyond a size that its journal reaches soon (RLIMIT_FSIZE): the replica must
     stop, and say why. Healed by a start with room again."""
-    async with world.taken(spec.target, world.cluster.replicas) as replicas:
-        yield names_of(replicas)
+    async with world.reserve(spec.target, world.cluster.replicas) as replicas:
+        yield join_names(replicas)
         replica = replicas[0]
         # The limit is for every file: the log begins anew meanwhile.
         log = replica.log_path.read_bytes()
         os.truncate(replica.log_path, 0)
         replica.may_end = True
         try:
-            limit = max(SMALLEST_LIMIT, journal_of(replica).stat().st_size + ROOM_BYTES)
+            limit = max(SMALLEST_LIMIT, journal_path(replica).stat().st_size + ROOM_BYTES)
             resource.prlimit(replica.pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
             code = await replica.wait_exit(deadline_s=FULL_DEADLINE_S)
             if code == 0 or "the disk failed" not in replica.log_path.read_text():
@@ -104,10 +104,10 @@ async def full_disk(spec: FaultSpec, world: World) -> Course:
 
 
 @contextmanager
-def small_disk(path: Path) -> Iterator[None]:
-    """Mount an empty file system of 20 MiB at `path`. Raises MissingError without root."""
+def mount_small_disk(path: Path) -> Iterator[None]:
+    """Mount an empty file system of 20 MiB at `path`. Raises MissingProgramError without root."""
     if os.getuid() != 0:
-        raise MissingError("no right to mount a small file system: run this as root")
+        raise MissingProgramError("no right to mount a small file system: run this as root")
     path.mkdir(parents=True, exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", str(path)], check=True)
     try:

@@ -15,10 +15,10 @@ from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from harness.cluster.hosts import HostProcess, store_locked
 from harness.cluster.processes import Process, ServerProcess, kill_all, wait_until
-from harness.cluster.programs import MissingError
+from harness.cluster.programs import MissingProgramError
 from harness.faults.schedules import FaultSpec
 from harness.faults.workload_host import NAMESPACE
-from harness.faults.world import LEADER_S, Course, NoEffectError, World, kind, names_of
+from harness.faults.world import LEADER_S, Course, NoEffectError, World, join_names, register_fault
 
 GATHER_S = 0.25
 GATHER_DEADLINE_S = 1.5
@@ -30,27 +30,27 @@ MEASURE_DEADLINE_S = 40.0
 TOLERANCE = 0.3
 
 
-def processes_of(spec: FaultSpec, world: World) -> Mapping[str, Process]:
+def find_processes(spec: FaultSpec, world: World) -> Mapping[str, Process]:
     """Return the processes that a fault is about, by the name of its lane."""
     groups: dict[str, Mapping[str, Process]] = {"replicas": world.cluster.replicas, "etcd": world.cluster.etcd}
     return groups.get(spec.lane, world.cluster.hosts)
 
 
-@kind
+@register_fault
 async def kill(spec: FaultSpec, world: World) -> Course:
     """Processes are killed, and start again at the end."""
-    async with world.taken(spec.target, processes_of(spec, world)) as processes:
-        yield names_of(processes)
+    async with world.reserve(spec.target, find_processes(spec, world)) as processes:
+        yield join_names(processes)
         kill_all(processes)
         yield "killed, and gone"
 
 
-@kind
+@register_fault
 async def restart(spec: FaultSpec, world: World) -> Course:
     """Processes end in order (SIGTERM) and start again at once, under their old addresses. Each is ready before the
     next one ends."""
-    async with world.taken(spec.target, processes_of(spec, world)) as processes:
-        yield names_of(processes)
+    async with world.reserve(spec.target, find_processes(spec, world)) as processes:
+        yield join_names(processes)
         codes = []
         for process in processes:
             codes.append(await world.stop(process))
@@ -59,11 +59,11 @@ async def restart(spec: FaultSpec, world: World) -> Course:
         yield f"ended with exit code {', '.join(map(str, codes))}, and ready again"
 
 
-@kind
+@register_fault
 async def pause(spec: FaultSpec, world: World) -> Course:
     """Processes are stopped by SIGSTOP, and go on at the end."""
-    async with world.taken(spec.target, processes_of(spec, world)) as processes:
-        yield names_of(processes)
+    async with world.reserve(spec.target, find_processes(spec, world)) as processes:
+        yield join_names(processes)
         try:
             if hosts := [process for process in processes if isinstance(process, HostProcess)]:
                 at_store = await _suspend_hosts(hosts, world)
@@ -97,7 +97,7 @@ async def _suspend_hosts(hosts: list[HostProcess], world: World) -> int:
         await asyncio.to_thread(lock.__exit__, None, None, None)
 
 
-@kind
+@register_fault
 async def host_removed(spec: FaultSpec, world: World) -> Course:
     """`callboard remove` of a host that runs: its slots wait for its lease; it comes back by itself as another
     incarnation."""
@@ -125,21 +125,21 @@ async def host_removed(spec: FaultSpec, world: World) -> Course:
                 return True
             if present:
                 removed.update(() if removed else present)
-                await leader.admin("RemoveHost", request)
+                await leader.call_admin("RemoveHost", request)
         return False
 
     await wait_until(gone, what=f"{name} is removed")
     yield f"incarnation {min(removed)} of {name} is no member any more"
 
 
-@kind
+@register_fault
 async def clock_rate(spec: FaultSpec, world: World) -> Course:
     """Hosts are started again with clocks that are `ppm` parts per million too fast (or too slow, if negative), by
     libfaketime. Within `rate_error_ppm` of the namespace nothing may go wrong."""
-    async with world.taken(spec.target, world.cluster.hosts) as hosts:
-        yield names_of(hosts)
+    async with world.reserve(spec.target, world.cluster.hosts) as hosts:
+        yield join_names(hosts)
         wanted = int(spec.parameters["ppm"])
-        falsified = {"LD_PRELOAD": str(libfaketime()), "FAKETIME": f"+0 x{1 + wanted / 1_000_000:.6f}"}
+        falsified = {"LD_PRELOAD": str(find_libfaketime()), "FAKETIME": f"+0 x{1 + wanted / 1_000_000:.6f}"}
         before = {host.name: host.environment for host in hosts}
         try:
             kill_all(hosts)
@@ -148,7 +148,7 @@ async def clock_rate(spec: FaultSpec, world: World) -> Course:
                 host.start()
 
             def measured() -> list[int | None]:
-                return [measured_ppm(host) for host in hosts]
+                return [measure_ppm(host) for host in hosts]
 
             what = "two readings of each host's clock"
             await wait_until(lambda: None not in measured(), deadline_s=MEASURE_DEADLINE_S, what=what)
@@ -162,16 +162,16 @@ async def clock_rate(spec: FaultSpec, world: World) -> Course:
                 host.environment = before[host.name]
 
 
-def libfaketime() -> Path:
-    """Find libfaketime. Raises MissingError."""
+def find_libfaketime() -> Path:
+    """Find libfaketime. Raises MissingProgramError."""
     places = [os.environ.get(NAMED, ""), *(f"{place}/{LIBRARY}" for place in PLACES)]
     for place in places:
         if place and Path(place).exists():
             return Path(place)
-    raise MissingError(f"no libfaketime: sudo apt-get install libfaketime, or set {NAMED} to its path")
+    raise MissingProgramError(f"no libfaketime: sudo apt-get install libfaketime, or set {NAMED} to its path")
 
 
-def measured_ppm(host: HostProcess) -> int | None:
+def measure_ppm(host: HostProcess) -> int | None:
     """Return how far off the clock of a host's present process is; None until the process has written down enough."""
     lines = [line for line in host.trace(host.started_ns) if line["kind"] == "clock"]
     real: int = lines[-1]["real_ns"] - lines[0]["real_ns"] if lines else 0

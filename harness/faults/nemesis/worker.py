@@ -11,10 +11,10 @@ from harness.cluster.hosts import store_locked
 from harness.cluster.processes import DEADLINE_S, is_frozen, wait_until
 from harness.faults.schedules import FaultSpec
 from harness.faults.web_servers import WebServer, post
-from harness.faults.world import Course, NoEffectError, World, kind
+from harness.faults.world import Course, NoEffectError, World, register_fault
 
 
-async def _whole(spec: FaultSpec, world: World) -> WebServer:
+async def _wait_for_workers(spec: FaultSpec, world: World) -> WebServer:
     """Return the web server that a fault names, once the hosts of all its workers are members."""
     server = world.cluster.hosts[spec.target]
     assert isinstance(server, WebServer), f"{spec.kind} needs a schedule with a web_server"
@@ -22,7 +22,7 @@ async def _whole(spec: FaultSpec, world: World) -> WebServer:
     return server
 
 
-async def _replaced(server: WebServer, world: World, old: set[int]) -> str:
+async def _wait_replaced(server: WebServer, world: World, old: set[int]) -> str:
     """Wait until these workers are gone, and the hosts of others have joined in their place."""
     before = server.members()
     await wait_until(lambda: not old & server.workers(), what=f"workers {sorted(old)} are gone")
@@ -32,17 +32,17 @@ async def _replaced(server: WebServer, world: World, old: set[int]) -> str:
     return f"{', '.join(sorted(server.members() - before))} joined instead"
 
 
-def _doomed(server: WebServer, world: World) -> int:
+def _pick_victim(server: WebServer, world: World) -> int:
     worker = world.random.choice(sorted(server.workers() - server.doomed))
     server.doomed.add(worker)
     return worker
 
 
-@kind
+@register_fault
 async def blocked(spec: FaultSpec, world: World) -> Course:
     """A request holds the event loop of a worker for the time of the fault, which is longer than a lease, and shorter
     than the web server waits."""
-    server = await _whole(spec, world)
+    server = await _wait_for_workers(spec, world)
     yield server.name
     try:
         name, incarnation, lease_ms = await post(server.address, "block", spec.duration_s, DEADLINE_S)
@@ -53,37 +53,37 @@ async def blocked(spec: FaultSpec, world: World) -> Course:
     yield f"incarnation {incarnation} of {name} stood still until its lease was over"
 
 
-@kind
+@register_fault
 async def hung(spec: FaultSpec, world: World) -> Course:
     """A worker is stopped by SIGSTOP, and nobody lets it go on: the web server has to kill it."""
-    server = await _whole(spec, world)
+    server = await _wait_for_workers(spec, world)
     yield server.name
-    worker, lock = _doomed(server, world), store_locked(world.cluster.directory / "state.db")
+    worker, lock = _pick_victim(server, world), store_locked(world.cluster.directory / "state.db")
     await asyncio.to_thread(lock.__enter__)  # so that the worker does not keep that lock
     try:
         os.kill(worker, signal.SIGSTOP)
         await wait_until(lambda: is_frozen(worker), what=f"worker {worker} is stopped")
     finally:
         await asyncio.to_thread(lock.__exit__, None, None, None)
-    yield f"the web server killed the frozen worker {worker}; {await _replaced(server, world, {worker})}"
+    yield f"the web server killed the frozen worker {worker}; {await _wait_replaced(server, world, {worker})}"
 
 
-@kind
+@register_fault
 async def crashed(spec: FaultSpec, world: World) -> Course:
     """A worker is killed, as if memory had run out. The web server starts another one."""
-    server = await _whole(spec, world)
+    server = await _wait_for_workers(spec, world)
     yield server.name
-    worker = _doomed(server, world)
+    worker = _pick_victim(server, world)
     os.kill(worker, signal.SIGKILL)
-    yield f"worker {worker} is killed; {await _replaced(server, world, {worker})}"
+    yield f"worker {worker} is killed; {await _wait_replaced(server, world, {worker})}"
 
 
-@kind
+@register_fault
 async def reloaded(spec: FaultSpec, world: World) -> Course:
     """The web server gets SIGHUP, and replaces all workers: uvicorn one after the other, gunicorn all at once."""
-    server = await _whole(spec, world)
+    server = await _wait_for_workers(spec, world)
     yield server.name
     old = server.workers()
     server.doomed |= old
     os.kill(server.pid, signal.SIGHUP)
-    yield f"all workers have ended; {await _replaced(server, world, old)}"
+    yield f"all workers have ended; {await _wait_replaced(server, world, old)}"

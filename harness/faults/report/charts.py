@@ -32,14 +32,14 @@ def step_of(span: float, about: int) -> float:
     return min((factor * power for factor in (1, 2, 5, 10)), key=lambda step: abs(step - rough))
 
 
-def number(value: float) -> str:
+def fmt(value: float) -> str:
     """Short, for coordinates."""
     return f"{value:.1f}".rstrip("0").rstrip(".")
 
 
 @define(eq=False)
 class Chart:
-    """Build it from the top down, then `svg`. Times are seconds since the beginning of the run."""
+    """Build it from the top down, then `to_svg`. Times are seconds since the beginning of the run."""
 
     first_s: float
     last_s: float
@@ -59,54 +59,54 @@ class Chart:
         """Any element."""
         self._parts.append(part)
 
-    def name(self, y: float, text: str) -> None:
+    def draw_name(self, y: float, text: str) -> None:
         """A name at the left, ending where the chart begins."""
-        self._names.append(f'<text class="name" x="{LEFT - 8}" y="{number(y)}" text-anchor="end">{escape(text)}</text>')
+        self._names.append(f'<text class="name" x="{LEFT - 8}" y="{fmt(y)}" text-anchor="end">{escape(text)}</text>')
 
-    def bar(self, span: tuple[float, float], y: float, height: float, colour: str, title: str) -> None:
+    def draw_bar(self, span: tuple[float, float], y: float, height: float, colour: str, title: str) -> None:
         """A bar along time, never invisibly thin."""
-        self.outlined(span, y, height, f'fill="{colour}" rx="2"', title)
+        self.draw_styled_bar(span, y, height, f'fill="{colour}" rx="2"', title)
 
-    def outlined(self, span: tuple[float, float], y: float, height: float, look: str, title: str) -> None:
+    def draw_styled_bar(self, span: tuple[float, float], y: float, height: float, look: str, title: str) -> None:
         """A bar whose look is given as attributes."""
         x = self.x(span[0])
         width = max(self.x(span[1]) - x, 1.5)
-        place = f'x="{number(x)}" y="{number(y)}" width="{number(width)}" height="{number(height)}"'
+        place = f'x="{fmt(x)}" y="{fmt(y)}" width="{fmt(width)}" height="{fmt(height)}"'
         self.add(f"<rect {place} {look}><title>{escape(title)}</title></rect>")
 
-    def text(self, at_s: float, y: float, text: str, *, anchor: str = "start", style: str = "") -> None:
+    def draw_text(self, at_s: float, y: float, text: str, *, anchor: str = "start", style: str = "") -> None:
         """Words inside the chart, beside an instant."""
         shift = {"start": 4, "end": -4}.get(anchor, 0)
-        place = f'x="{number(self.x(at_s) + shift)}" y="{number(y)}"'
+        place = f'x="{fmt(self.x(at_s) + shift)}" y="{fmt(y)}"'
         self.add(f'<text {place} text-anchor="{anchor}" class="{style}">{escape(text)}</text>')
 
-    def beside(self, span: tuple[float, float], y: float, text: str) -> None:
+    def draw_bar_label(self, span: tuple[float, float], y: float, text: str) -> None:
         """Words beside a bar, on the side where there is room, or inside it."""
         room = 6.2 * len(text) + 8
         if self.x(span[1]) + room < RIGHT:
-            self.text(span[1], y, text)
+            self.draw_text(span[1], y, text)
         elif self.x(span[0]) - room > LEFT:
-            self.text(span[0], y, text, anchor="end")
+            self.draw_text(span[0], y, text, anchor="end")
         else:
-            self.text(max(span[0], self.first_s), y, text)
+            self.draw_text(max(span[0], self.first_s), y, text)
 
-    def dots(self, points: Iterable[tuple[float, float]], colour: str) -> None:
+    def draw_dots(self, points: Iterable[tuple[float, float]], colour: str) -> None:
         """Many points (seconds, y) in one element."""
-        path = "".join(f"M{number(self.x(at_s))} {number(y)}h0" for at_s, y in points)
+        path = "".join(f"M{fmt(self.x(at_s))} {fmt(y)}h0" for at_s, y in points)
         if path:
             self.add(f'<path class="dots" stroke="{colour}" d="{path}"/>')
 
-    def level(self, y: float, text: str) -> None:
+    def draw_level(self, y: float, text: str) -> None:
         """A line across, with its value at the left."""
-        self.add(f'<path class="grid" d="M{LEFT} {number(y)}H{RIGHT}"/>')
-        self._names.append(f'<text x="{LEFT - 8}" y="{number(y + 4)}" text-anchor="end">{escape(text)}</text>')
+        self.add(f'<path class="grid" d="M{LEFT} {fmt(y)}H{RIGHT}"/>')
+        self._names.append(f'<text x="{LEFT - 8}" y="{fmt(y + 4)}" text-anchor="end">{escape(text)}</text>')
 
-    def svg(self) -> str:
+    def to_svg(self) -> str:
         """The whole chart."""
         bottom = self.height
         back = "".join(
-            f'<rect class="{band.style}" x="{number(self.x(band.first_s))}" y="0" '
-            f'width="{number(max(self.x(band.last_s) - self.x(band.first_s), 0.8))}" height="{number(bottom)}" '
+            f'<rect class="{band.style}" x="{fmt(self.x(band.first_s))}" y="0" '
+            f'width="{fmt(max(self.x(band.last_s) - self.x(band.first_s), 0.8))}" height="{fmt(bottom)}" '
             f'fill="{band.colour}"><title>{escape(band.title)}</title></rect>'
             for band in self.bands
             if band.last_s >= self.first_s and band.first_s <= self.last_s
@@ -115,15 +115,15 @@ class Chart:
         step = step_of(self.last_s - self.first_s, TICKS_ABOUT)
         at_s = math.ceil(self.first_s / step) * step
         while at_s <= self.last_s + 1e-9:
-            x = number(self.x(at_s))
-            ticks.append(f'<path class="grid" d="M{x} 0V{number(bottom)}"/>')
-            ticks.append(f'<text x="{x}" y="{number(bottom + 14)}" text-anchor="middle">{at_s:g} s</text>')
+            x = fmt(self.x(at_s))
+            ticks.append(f'<path class="grid" d="M{x} 0V{fmt(bottom)}"/>')
+            ticks.append(f'<text x="{x}" y="{fmt(bottom + 14)}" text-anchor="middle">{at_s:g} s</text>')
             at_s = round(at_s + step, 6)
         return (
-            f'<div class="scroll"><svg viewBox="0 0 {WIDTH} {number(bottom + 20)}" role="img" '
+            f'<div class="scroll"><svg viewBox="0 0 {WIDTH} {fmt(bottom + 20)}" role="img" '
             f'aria-label="{escape(self.label)}" '
             f'data-left="{LEFT}" data-right="{RIGHT}" data-first="{self.first_s:.6f}" data-last="{self.last_s:.6f}">'
             f"{back}{''.join(ticks)}{''.join(self._parts)}{''.join(self._names)}"
-            f'<path class="axis" d="M{LEFT} {number(bottom)}H{RIGHT}"/>'
-            f'<line class="cross" y1="0" y2="{number(bottom)}" style="visibility:hidden"/></svg></div>'
+            f'<path class="axis" d="M{LEFT} {fmt(bottom)}H{RIGHT}"/>'
+            f'<line class="cross" y1="0" y2="{fmt(bottom)}" style="visibility:hidden"/></svg></div>'
         )

@@ -16,7 +16,7 @@ class Markup(str):
     __slots__ = ()
 
 
-def document(title: str, body: str) -> str:
+def render_document(title: str, body: str) -> str:
     """A whole page."""
     style, script = ((HERE / name).read_text() for name in ("style.css", "page.js"))
     return (
@@ -27,7 +27,7 @@ def document(title: str, body: str) -> str:
     )
 
 
-def section(name: str, title: str, about: str, body: str) -> str:
+def render_section(name: str, title: str, about: str, body: str) -> str:
     """A part of a page; nothing if it has nothing to show."""
     if not body:
         return ""
@@ -35,14 +35,14 @@ def section(name: str, title: str, about: str, body: str) -> str:
     return f'<section id="{name}"><h2>{escape(title)}</h2>{said}{body}</section>'
 
 
-def navigation(sections: Iterable[tuple[str, str, str]]) -> str:
+def render_navigation(sections: Iterable[tuple[str, str, str]]) -> str:
     """Links to the parts (name, title, content) that are there."""
     return (
         "<nav>" + "".join(f'<a href="#{name}">{escape(title)}</a>' for name, title, body in sections if body) + "</nav>"
     )
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[Cell]]) -> str:
+def render_table(head: Sequence[str], rows: Iterable[Sequence[Cell]]) -> str:
     """Numbers to the right, everything else to the left; empty without rows."""
     cells = list(rows)
     if not cells:
@@ -51,23 +51,23 @@ def table(head: Sequence[str], rows: Iterable[Sequence[Cell]]) -> str:
     top = "".join(
         f"<th{' class=number' if numeric[place] else ''}>{escape(name)}</th>" for place, name in enumerate(head)
     )
-    body = "".join("<tr>" + "".join(map(_cell, row)) + "</tr>" for row in cells)
+    body = "".join("<tr>" + "".join(map(_render_cell, row)) + "</tr>" for row in cells)
     return f'<div class="scroll"><table><thead><tr>{top}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
-def _cell(value: Cell) -> str:
+def _render_cell(value: Cell) -> str:
     if isinstance(value, str):
         return f"<td>{value if isinstance(value, Markup) else escape(value)}</td>"
     return f'<td class="number">{value:,}</td>'
 
 
-def badge(verdict: str) -> Markup:
+def render_badge(verdict: str) -> Markup:
     """A coloured word."""
     style = {"valid": "passed", "passed": "passed", "unknown": "unknown", "control": "control"}.get(verdict, "failed")
     return Markup(f'<span class="verdict {style}">{escape(verdict)}</span>')
 
 
-def cards(entries: Iterable[tuple[str, str]]) -> str:
+def render_cards(entries: Iterable[tuple[str, str]]) -> str:
     """Figures (value, name) to see first."""
     return (
         '<div class="cards">'
@@ -76,6 +76,6 @@ def cards(entries: Iterable[tuple[str, str]]) -> str:
     )
 
 
-def preformatted(lines: Iterable[str]) -> str:
+def render_preformatted(lines: Iterable[str]) -> str:
     """Lines as they are."""
     return "<pre>" + "\n".join(map(escape, lines)) + "</pre>"

@@ -9,10 +9,10 @@ from typing import Any
 from attrs import frozen
 
 from callboard.core.state.slot_records import slot_of
-from harness.checkers.activations import Turn, turns_of
+from harness.checkers.activations import Turn, group_turns
 from harness.checkers.history import Operation
 from harness.faults.report.charts import Chart
-from harness.faults.report.view import ABSOLUTE, View, legend
+from harness.faults.report.view import ABSOLUTE, View, render_legend
 from harness.faults.schedules import SLOT_BITS
 
 LANE = 30.0
@@ -23,7 +23,7 @@ ACTOR = re.compile(r"\b(?:Journal|list)/(k\d+)\b")
 
 
 @frozen
-class Right:
+class HeldGrant:
     """An incarnation's right to a slot, as the host itself wrote it down."""
 
     host: str
@@ -34,19 +34,19 @@ class Right:
     ended: str
 
 
-def rights(view: View, actor: str) -> list[Right]:
+def list_grants(view: View, actor: str) -> list[HeldGrant]:
     """Rights to an actor's slot: from the grant to the end, or to the end of the process."""
     kind, actor_id = actor.split("/")
     slot = slot_of(kind, actor_id, SLOT_BITS)
-    found: list[Right] = []
+    found: list[HeldGrant] = []
     held: dict[tuple[str, int], tuple[int, float]] = {}
 
     def end(place: tuple[str, int], at_s: float, reason: str) -> None:
         if place in held:
-            found.append(Right(*place, *held.pop(place), at_s, reason))
+            found.append(HeldGrant(*place, *held.pop(place), at_s, reason))
 
     for note in sorted(view.history.notes, key=lambda one: one.at_ns):
-        at_s, fields = view.seconds(note.at_ns), note.fields
+        at_s, fields = view.to_seconds(note.at_ns), note.fields
         if note.kind in {"granted", "ended"} and 0 <= slot - fields["first"] < fields["count"]:
             place = (fields["host"], fields["incarnation"])
             end(place, at_s, fields.get("reason", "granted again"))
@@ -60,9 +60,9 @@ def rights(view: View, actor: str) -> list[Right]:
     return found
 
 
-def lanes(view: View, first: Sequence[str] = ()) -> str:
+def render_lanes(view: View, first: Sequence[str] = ()) -> str:
     """Those actors that moved most, after those in `first`."""
-    by_actor = turns_of(view.history)
+    by_actor = group_turns(view.history)
 
     def places(actor: str) -> int:
         return len({(turn.host, turn.incarnation) for turn in by_actor[actor]})
@@ -72,26 +72,26 @@ def lanes(view: View, first: Sequence[str] = ()) -> str:
     chosen = chosen[:LANES_MAX]
     if not chosen:
         return ""
-    chart = view.chart(LANE * len(chosen) + 6, "who owned and who served actors")
+    chart = view.make_chart(LANE * len(chosen) + 6, "who owned and who served actors")
     for row, actor in enumerate(chosen):
-        _lane(view, chart, actor, by_actor[actor], 4 + row * LANE)
-    return chart.svg() + legend((view.host_colour(host), host) for host in view.hosts())
+        _draw_lane(view, chart, actor, by_actor[actor], 4 + row * LANE)
+    return chart.to_svg() + render_legend((view.host_colour(host), host) for host in view.hosts())
 
 
-def _lane(view: View, chart: Chart, actor: str, turns: Sequence[Turn], y: float) -> None:
-    chart.name(y + 15, actor)
-    for right in rights(view, actor):
-        title = f"{actor}: right of {right.host}/{right.incarnation}, fence {right.fence}"
-        title += f"; ended: {right.ended}" if right.ended else ""
-        look = f'fill="{view.host_colour(right.host)}" fill-opacity="0.45" rx="2"'
-        chart.outlined((right.first_s, right.last_s), y, 11, look, title)
-        if chart.x(right.last_s) - chart.x(right.first_s) > 20:
-            chart.text(right.first_s, y + 9.5, str(right.fence), style="name")
+def _draw_lane(view: View, chart: Chart, actor: str, turns: Sequence[Turn], y: float) -> None:
+    chart.draw_name(y + 15, actor)
+    for grant in list_grants(view, actor):
+        title = f"{actor}: right of {grant.host}/{grant.incarnation}, fence {grant.fence}"
+        title += f"; ended: {grant.ended}" if grant.ended else ""
+        look = f'fill="{view.host_colour(grant.host)}" fill-opacity="0.45" rx="2"'
+        chart.draw_styled_bar((grant.first_s, grant.last_s), y, 11, look, title)
+        if chart.x(grant.last_s) - chart.x(grant.first_s) > 20:
+            chart.draw_text(grant.first_s, y + 9.5, str(grant.fence), style="name")
     served: dict[str, list[Turn]] = {}
     for turn in turns:
         served.setdefault(turn.host, []).append(turn)
     for host, ones in served.items():
-        path = "".join(f"M{chart.x(view.seconds(turn.begun_ns)):.1f} {y + 14:.0f}v9" for turn in ones)
+        path = "".join(f"M{chart.x(view.to_seconds(turn.begun_ns)):.1f} {y + 14:.0f}v9" for turn in ones)
         chart.add(
             f'<path d="{path}" stroke="{view.host_colour(host)}" stroke-width="1"><title>turns in {host}</title></path>'
         )
@@ -100,12 +100,12 @@ def _lane(view: View, chart: Chart, actor: str, turns: Sequence[Turn], y: float)
 # -- excerpts --------------------------------------------------------------------------------------------
 
 
-def named_actors(explanations: Iterable[str]) -> list[str]:
+def find_named_actors(explanations: Iterable[str]) -> list[str]:
     """Actors that explanations speak of."""
     return list(dict.fromkeys(f"Journal/{found}" for line in explanations for found in ACTOR.findall(line)))
 
 
-def _nearest(operations: list[Operation], times_ns: list[float]) -> list[Operation]:
+def _find_nearest(operations: list[Operation], times_ns: list[float]) -> list[Operation]:
     """The operations that began or ended closest to one of these times, in the order of their calls."""
 
     def distance_ns(one: Operation) -> float:
@@ -114,10 +114,10 @@ def _nearest(operations: list[Operation], times_ns: list[float]) -> list[Operati
     return sorted(sorted(operations, key=distance_ns)[:EXCERPT_ROWS_MAX], key=lambda one: one.called_ns)
 
 
-def excerpt(view: View, result: dict[str, Any]) -> str:
+def render_excerpt(view: View, result: dict[str, Any]) -> str:
     """A close look at the moments and the actor that a checker named: turns by host, and operations."""
     lines = result["explanation"]
-    actors = named_actors(lines)
+    actors = find_named_actors(lines)
     times = [float(found[1]) for line in lines for found in ABSOLUTE.finditer(line)]
     if not actors or not times:
         return ""
@@ -126,58 +126,62 @@ def excerpt(view: View, result: dict[str, Any]) -> str:
     first_ns, last_ns = first_ns - margin_ns, last_ns + margin_ns
     actor = actors[0]
     turns = [
-        turn for turn in turns_of(view.history).get(actor, ()) if turn.ended_ns >= first_ns and turn.begun_ns <= last_ns
+        turn
+        for turn in group_turns(view.history).get(actor, ())
+        if turn.ended_ns >= first_ns and turn.begun_ns <= last_ns
     ]
     operations = [
         one
         for one in view.history.operations
-        if actor in named_actors([one.key]) and one.called_ns <= last_ns and (one.returned_ns or last_ns) >= first_ns
+        if actor in find_named_actors([one.key])
+        and one.called_ns <= last_ns
+        and (one.returned_ns or last_ns) >= first_ns
     ]
-    operations = _nearest(operations, [view.first_ns + at_ms * 1e6 for at_ms in times])
-    asked = (note.fields for note in view.history.notes_of("passed") if result["checker"] == "gate")
+    operations = _find_nearest(operations, [view.first_ns + at_ms * 1e6 for at_ms in times])
+    asked = (note.fields for note in view.history.iter_notes("passed") if result["checker"] == "lease_check")
     accesses = [each for each in asked if each["actor"] == actor and first_ns <= each["asked_ns"] <= last_ns]
-    gates = sorted({(each["host"], each["incarnation"]) for each in accesses})
+    accessors = sorted({(each["host"], each["incarnation"]) for each in accesses})
     rows = len({(turn.host, turn.incarnation) for turn in turns}) + len(operations)
     chart = Chart(
-        view.seconds(int(first_ns)),
-        view.seconds(int(last_ns)),
-        EXCERPT_ROW * (rows + len(gates)) + 8,
+        view.to_seconds(int(first_ns)),
+        view.to_seconds(int(last_ns)),
+        EXCERPT_ROW * (rows + len(accessors)) + 8,
         f"{actor}, closely",
         view.bands,
     )
     _close_up(view, chart, turns, operations)
-    for row, (host, incarnation) in enumerate(gates, rows):
+    for row, (host, incarnation) in enumerate(accessors, rows):
         y = 4 + row * EXCERPT_ROW
-        chart.name(y + 12, f"gate {host}/{incarnation}")
+        chart.draw_name(y + 12, f"gate {host}/{incarnation}")
         last = [each for each in accesses if (each["host"], each["incarnation"]) == (host, incarnation)][-1]
-        at_s, words = view.seconds(last["asked_ns"]), f"its last access here, under fence {last['fence']}"
-        chart.bar((at_s, at_s), y + 2, EXCERPT_ROW - 6, view.host_colour(host), words)
-        chart.beside((at_s, at_s), y + 12, words)
+        at_s, words = view.to_seconds(last["asked_ns"]), f"its last access here, under fence {last['fence']}"
+        chart.draw_bar((at_s, at_s), y + 2, EXCERPT_ROW - 6, view.host_colour(host), words)
+        chart.draw_bar_label((at_s, at_s), y + 12, words)
     for at_ms in times:
-        chart.bar((at_ms / 1000, at_ms / 1000), 0, chart.height, "var(--fail)", f"{at_ms:.3f} ms, named above")
-    return f"<h3>{actor} around it (lines: times named above; numbers beside turns: fences)</h3>" + chart.svg()
+        chart.draw_bar((at_ms / 1000, at_ms / 1000), 0, chart.height, "var(--fail)", f"{at_ms:.3f} ms, named above")
+    return f"<h3>{actor} around it (lines: times named above; numbers beside turns: fences)</h3>" + chart.to_svg()
 
 
 def _close_up(view: View, chart: Chart, turns: Sequence[Turn], operations: Sequence[Operation]) -> None:
     hosts = sorted({(turn.host, turn.incarnation) for turn in turns})
     y = 4.0
     for host, incarnation in hosts:
-        chart.name(y + 12, f"turns {host}/{incarnation}")
+        chart.draw_name(y + 12, f"turns {host}/{incarnation}")
         for turn in turns:
             if (turn.host, turn.incarnation) == (host, incarnation):
-                begun_s, ended_s = view.seconds(turn.begun_ns), view.seconds(turn.ended_ns)
+                begun_s, ended_s = view.to_seconds(turn.begun_ns), view.to_seconds(turn.ended_ns)
                 title = f"turn in {host}/{incarnation}, fence {turn.fence}, {begun_s:.4f} to {ended_s:.4f} s"
-                chart.bar((begun_s, ended_s), y + 2, EXCERPT_ROW - 6, view.host_colour(host), title)
+                chart.draw_bar((begun_s, ended_s), y + 2, EXCERPT_ROW - 6, view.host_colour(host), title)
                 if len(turns) <= 40:
-                    chart.text(ended_s, y + 12, str(turn.fence))
+                    chart.draw_text(ended_s, y + 12, str(turn.fence))
         y += EXCERPT_ROW
     for one in operations:
-        begun_s = view.seconds(one.called_ns)
-        ended_s = view.seconds(one.returned_ns) if one.returned_ns is not None else chart.last_s
+        begun_s = view.to_seconds(one.called_ns)
+        ended_s = view.to_seconds(one.returned_ns) if one.returned_ns is not None else chart.last_s
         words = f"{one.function}({'' if one.argument is None else one.argument}) {one.outcome.value}"
-        chart.name(y + 12, f"process {one.process}")
+        chart.draw_name(y + 12, f"process {one.process}")
         title = f"{words}, {begun_s:.4f} s to {'no answer' if one.returned_ns is None else f'{ended_s:.4f} s'}"
         look = f'fill="var(--{one.outcome.value})" fill-opacity="0.55" rx="2"'
-        chart.outlined((begun_s, ended_s), y + 3, EXCERPT_ROW - 8, look, title)
-        chart.beside((begun_s, ended_s), y + 12, words)
+        chart.draw_styled_bar((begun_s, ended_s), y + 3, EXCERPT_ROW - 8, look, title)
+        chart.draw_bar_label((begun_s, ended_s), y + 12, words)
         y += EXCERPT_ROW

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from harness.checkers.history import Operation
-from harness.faults.report.view import View, legend
+from harness.faults.report.view import View, render_legend
 
 HEIGHT = 190.0
 TOP = 26.0
@@ -15,19 +15,19 @@ COLOURS = [(f"var(--{name})", words) for name, words in OUTCOMES]
 GROUPS = (("Calls of actors", "list/"), ("Marks of hosts", "mark/"))
 
 
-def latencies(view: View) -> str:
+def plot_latencies(view: View) -> str:
     """A dot for each operation, by outcome; those of unknown outcome stand at the top."""
     parts = []
     for title, kind in GROUPS:
         operations = [one for one in view.history.operations if one.key.startswith(kind)]
         if operations:
-            parts.append(f"<h3>{title}</h3>" + _latency(view, operations, title))
-    return "".join(parts) + legend(COLOURS)
+            parts.append(f"<h3>{title}</h3>" + _plot_latency(view, operations, title))
+    return "".join(parts) + render_legend(COLOURS)
 
 
-def _latency(view: View, operations: Sequence[Operation], title: str) -> str:
-    chart = view.chart(HEIGHT, f"latency of {title}")
-    taken = [ms for one in operations if (ms := _took_ms(one)) is not None]
+def _plot_latency(view: View, operations: Sequence[Operation], title: str) -> str:
+    chart = view.make_chart(HEIGHT, f"latency of {title}")
+    taken = [ms for one in operations if (ms := _duration_ms(one)) is not None]
     low, high = 0.5, max(20.0, *taken) if taken else 20.0
 
     def y(ms: float) -> float:
@@ -36,18 +36,18 @@ def _latency(view: View, operations: Sequence[Operation], title: str) -> str:
 
     level = 1
     while level < high:
-        chart.level(y(level), f"{level} ms" if level < 1000 else f"{level // 1000} s")
+        chart.draw_level(y(level), f"{level} ms" if level < 1000 else f"{level // 1000} s")
         level *= 10
-    chart.name(14, "no answer")
+    chart.draw_name(14, "no answer")
     for outcome, _ in OUTCOMES:
         points = []
         for one in operations:
             if one.outcome.value == outcome:
-                ms = _took_ms(one)
-                points.append((view.seconds(one.called_ns), 10.0 if ms is None else y(ms)))
-        chart.dots(points, f"var(--{outcome})")
-    return chart.svg()
+                ms = _duration_ms(one)
+                points.append((view.to_seconds(one.called_ns), 10.0 if ms is None else y(ms)))
+        chart.draw_dots(points, f"var(--{outcome})")
+    return chart.to_svg()
 
 
-def _took_ms(operation: Operation) -> float | None:
+def _duration_ms(operation: Operation) -> float | None:
     return None if operation.returned_ns is None else (operation.returned_ns - operation.called_ns) / 1e6

@@ -10,12 +10,21 @@ from typing import Any
 
 from harness.checkers.history import History
 from harness.checkers.processes import FAILURE
-from harness.faults.report.document import Markup, badge, cards, document, navigation, preformatted, section, table
-from harness.faults.report.owners import excerpt, lanes, named_actors
-from harness.faults.report.plots import latencies
-from harness.faults.report.timeline import timeline
+from harness.faults.report.document import (
+    Markup,
+    render_badge,
+    render_cards,
+    render_document,
+    render_navigation,
+    render_preformatted,
+    render_section,
+    render_table,
+)
+from harness.faults.report.owners import find_named_actors, render_excerpt, render_lanes
+from harness.faults.report.plots import plot_latencies
+from harness.faults.report.timeline import render_timeline
 from harness.faults.report.view import View
-from harness.faults.schedules import SHORT, again
+from harness.faults.schedules import SHORT, format_replay_command
 from harness.faults.verdicts import MEANING
 
 PAGE = "report.html"
@@ -26,21 +35,21 @@ def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
     """The whole page, from what `RunReport.write` returns and the history."""
     view = View(history)
     schedule = results["schedule"]
-    silent = {"valid", "unknown"} if any(history.notes_of(FAILURE)) else {"valid"}
+    silent = {"valid", "unknown"} if any(history.iter_notes(FAILURE)) else {"valid"}
     found = [result for result in results["results"] if result["verdict"] not in silent]
-    explained = named_actors(line for result in found for line in result["explanation"])
+    explained = find_named_actors(line for result in found for line in result["explanation"])
     parts = [
-        ("findings", "What was found", _findings(view, results, found)),
-        ("timeline", "Timeline", timeline(view)),
-        ("latency", "Latency", latencies(view)),
-        ("owners", "Owners", lanes(view, explained)),
-        ("verdicts", "Verdicts", _verdicts(results)),
-        ("faults", "Faults", _faults(view)),
-        ("files", "Files and commands", _files(directory)),
+        ("findings", "What was found", _render_findings(view, results, found)),
+        ("timeline", "Timeline", render_timeline(view)),
+        ("latency", "Latency", plot_latencies(view)),
+        ("owners", "Owners", render_lanes(view, explained)),
+        ("verdicts", "Verdicts", _render_verdicts(results)),
+        ("faults", "Faults", _render_faults(view)),
+        ("files", "Files and commands", _render_files(directory)),
     ]
-    body = _head(results, history) + navigation(parts)
-    body += "".join(section(name, title, _ABOUT.get(name, ""), content) for name, title, content in parts)
-    return document(f"{schedule['name']}: {'passed' if results['passed'] else 'failed'}", body)
+    body = _render_head(results, history) + render_navigation(parts)
+    body += "".join(render_section(name, title, _ABOUT.get(name, ""), content) for name, title, content in parts)
+    return render_document(f"{schedule['name']}: {'passed' if results['passed'] else 'failed'}", body)
 
 
 _ABOUT = {
@@ -53,95 +62,96 @@ _ABOUT = {
 }
 
 
-def cluster_of(schedule: dict[str, Any]) -> str:
+def describe_cluster(schedule: dict[str, Any]) -> str:
     """The cluster of a run, the seed of its schedule, its seeded bug, and the times that are not the suite's usual."""
     shown = {name: schedule[name] for name in ("engine", "replicas", "hosts", "seed", "bug") if schedule[name] != ""}
     shown |= {name: value for name, value in schedule["times"].items() if value != getattr(SHORT, name)}
     return ", ".join(f"{name} {value}" for name, value in shown.items())
 
 
-def remarks(figures: dict[str, Any]) -> Iterator[str]:
-    """Say how far a run, or a campaign, has put failovers to the test. `figures`: see `runner.figures_of`."""
-    hosts, replicas = figures["failovers of hosts judged"], figures["failovers of replicas or etcd judged"]
+def iter_remarks(stats: dict[str, Any]) -> Iterator[str]:
+    """Say how far a run, or a campaign, has put failovers to the test. `stats`: see `runner.compute_stats`."""
+    hosts, replicas = stats["failovers of hosts judged"], stats["failovers of replicas or etcd judged"]
     yield f"Failovers that were judged: {hosts} of hosts, {replicas} of replicas or etcd."
     if not (hosts and replicas):
         yield "A fault has to outlast the bound on its failover with no other fault beside it."
         yield "It has to hit one host, or a minority of the replicas and no caller."
         yield "The host has to have served a call since the last fault, and be no web worker."
         yield 'To judge both: make faults ONLY="leader-stays or host-crashes"'
-    if stalls := figures["stalls of the computer"]:
+    if stalls := stats["stalls of the computer"]:
         yield f"Stalls of the computer: {stalls}. A stall lengthens bounds on times, and can hide a slow failover."
 
 
-def waited_s(history: History) -> float:
+def longest_wait_s(history: History) -> float:
     """Return the longest time for which one caller called actors without getting an answer."""
-    return max((note.at_ns - int(note.fields["since_ns"]) for note in history.notes_of("waited")), default=0) / 1e9
+    return max((note.at_ns - int(note.fields["since_ns"]) for note in history.iter_notes("waited")), default=0) / 1e9
 
 
-def _head(results: dict[str, Any], history: History) -> str:
-    schedule, figures = results["schedule"], results["figures"]
-    verdict = badge("passed" if results["passed"] else "failed")
+def _render_head(results: dict[str, Any], history: History) -> str:
+    schedule, stats = results["schedule"], results["stats"]
+    verdict = render_badge("passed" if results["passed"] else "failed")
     if schedule["expect"]:
-        verdict = Markup(badge("control") + verdict)
+        verdict = Markup(render_badge("control") + verdict)
     effective, failed = (sum(bool(getattr(each, of)) for each in history.faults) for of in ("effect", "problem"))
     idle = len(history.faults) - effective - failed
     missed = f", {idle} found no target" if idle else ""
     entries = [
-        (f"{figures['live_s']:.0f} s", "live cluster"),
+        (f"{stats['live_s']:.0f} s", "live cluster"),
         (f"{len(history.operations):,}", "operations"),
-        (f"{waited_s(history):.1f} s", "longest wait of a caller"),
+        (f"{longest_wait_s(history):.1f} s", "longest wait of a caller"),
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
-        *((str(figures[name]), name) for name in ("moves of actors", "new leader epochs", "stale accesses refused")),
+        *((str(stats[name]), name) for name in ("moves of actors", "new leader epochs", "stale accesses refused")),
     ]
     about = f"<p>The idea of this run: {escape(schedule['about'])}</p>" if schedule["about"] else ""
-    return f'<h1>{verdict}{schedule["name"]}</h1>{about}<p class="soft">{cluster_of(schedule)}</p>{cards(entries)}'
+    cluster = describe_cluster(schedule)
+    return f'<h1>{verdict}{schedule["name"]}</h1>{about}<p class="soft">{cluster}</p>{render_cards(entries)}'
 
 
-def _findings(view: View, results: dict[str, Any], found: list[dict[str, Any]]) -> str:
+def _render_findings(view: View, results: dict[str, Any], found: list[dict[str, Any]]) -> str:
     expected = results["schedule"]["expect"]
     parts = []
     if expected:
         parts.append(f"<p>A control: something is broken on purpose, and {', '.join(expected)} must find it.</p>")
     problems = [problem for problem in results["problems"] if problem not in {result["checker"] for result in found}]
     if problems:
-        parts.append(preformatted(problems))
+        parts.append(render_preformatted(problems))
     for result in found:
-        title = f"<h3>{badge(result['verdict'])} {result['checker']}</h3>"
-        parts.append(title + preformatted(result["explanation"]) + excerpt(view, result))
+        title = f"<h3>{render_badge(result['verdict'])} {result['checker']}</h3>"
+        parts.append(title + render_preformatted(result["explanation"]) + render_excerpt(view, result))
     return "".join(parts)
 
 
-def _verdicts(results: dict[str, Any]) -> str:
+def _render_verdicts(results: dict[str, Any]) -> str:
     rows = [
         (
-            badge(result["verdict"]),
+            render_badge(result["verdict"]),
             MEANING[result["checker"]],
             result["checker"],
-            ", ".join(f"{name} {value}" for name, value in result["figures"].items()),
+            ", ".join(f"{name} {value}" for name, value in result["stats"].items()),
         )
         for result in results["results"]
     ]
-    below = "".join(f"<p>{escape(remark)}</p>" for remark in remarks(results["figures"]))
-    return table(("verdict", "what must hold", "checker", "looked at"), rows) + below
+    below = "".join(f"<p>{escape(remark)}</p>" for remark in iter_remarks(results["stats"]))
+    return render_table(("verdict", "what must hold", "checker", "looked at"), rows) + below
 
 
-def _faults(view: View) -> str:
+def _render_faults(view: View) -> str:
     rows = [
         (
-            f"{view.seconds(fault.begun_ns):.1f} s",
+            f"{view.to_seconds(fault.begun_ns):.1f} s",
             fault.kind,
             " ".join([fault.target, *(f"{name}={value}" for name, value in fault.parameters.items())]),
             fault.effect or f"none: {fault.problem or 'it found no target'}",
         )
         for fault in view.faults()
     ]
-    return table(("begins", "fault", "hit", "proof of its effect"), rows)
+    return render_table(("begins", "fault", "hit", "proof of its effect"), rows)
 
 
-def _files(directory: Path) -> str:
+def _render_files(directory: Path) -> str:
     commands = [
         "# the same faults again",
-        again(directory / "schedule.json"),
+        format_replay_command(directory / "schedule.json"),
         "# the same history checked again",
         f".venv/bin/python -m harness.faults {shlex.quote(str(directory))}",
     ]
@@ -149,4 +159,4 @@ def _files(directory: Path) -> str:
     for path in sorted(path for path in directory.rglob("*") if path.is_file() and path.suffix in SHOWN_FILES):
         name = path.relative_to(directory)
         links.append(f'<a href="{name}">{name}</a> ({path.stat().st_size // 1024 + 1} KiB)')
-    return preformatted(commands) + "<p>" + ", ".join(links) + "</p>"
+    return render_preformatted(commands) + "<p>" + ", ".join(links) + "</p>"

@@ -11,8 +11,8 @@ from textwrap import wrap
 from harness.checkers.activations import TURN
 from harness.checkers.history import Outcome, load
 from harness.faults.report.charts import step_of
-from harness.faults.report.run import PAGE, remarks, waited_s
-from harness.faults.report.timeline import states
+from harness.faults.report.run import PAGE, iter_remarks, longest_wait_s
+from harness.faults.report.timeline import collect_states
 from harness.faults.report.view import View
 from harness.faults.verdicts import MEANING
 
@@ -22,33 +22,33 @@ HEIGHTS = " ▁▂▃▄▅▆▇█"
 STATES = {-1: " ", 0: "─"}
 
 
-def told(run: Path) -> Iterator[str]:
+def describe_run(run: Path) -> Iterator[str]:
     """Lines about a run, from the results and the history in its folder."""
     results, history = json.loads((run / "results.json").read_text()), load(run / "history.json")
-    yield from picture(view := View(history))
+    yield from draw_timeline(view := View(history))
     yield from ("", "What was injected, and what proves it:")
     for fault in view.faults():
         proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
-        text = f"{view.seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
+        text = f"{view.to_seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
         yield from wrap(text, WIDTH, subsequent_indent=" " * 8)
     ended = Counter(operation.outcome for operation in history.operations if operation.key.startswith("list/"))
     yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {ended.total():,} calls of actors were answered.")
     yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
-    yield f"  The longest wait of a caller for an answer, failed calls included: {waited_s(history):.1f} s."
-    moves, refused = (results["figures"][name] for name in ("moves of actors", "stale accesses refused"))
-    yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {refused}."
+    yield f"  The longest wait of a caller for an answer, failed calls included: {longest_wait_s(history):.1f} s."
+    moves, rejected = (results["stats"][name] for name in ("moves of actors", "stale accesses refused"))
+    yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {rejected}."
     yield from ("", "Verdicts:")
     for each in results["results"]:
         text = f"  {each['verdict']:7} {each['checker']}: {MEANING[each['checker']]}"
         yield from wrap(text, WIDTH, subsequent_indent=" " * 12)
-    for remark in remarks(results["figures"]):
+    for remark in iter_remarks(results["stats"]):
         yield from wrap(remark, WIDTH)
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"The page about all this: {run / PAGE}")
 
 
-def picture(view: View) -> Iterator[str]:
+def draw_timeline(view: View) -> Iterator[str]:
     """A row for each fault, for each replica, and for each host, over time."""
 
     def cell(at_s: float) -> int:
@@ -68,12 +68,14 @@ def picture(view: View) -> Iterator[str]:
     yield f"{'seconds':>{NAME}} {axis}"
     for fault in view.faults():
         name = f"{fault.kind} {fault.target}".partition(" (")[0]
-        yield row(name, [(view.seconds(fault.begun_ns), view.seconds(fault.ended_ns), "▒" if fault.effect else "·")])
-    for replica, spans in states(view).items():
+        yield row(
+            name, [(view.to_seconds(fault.begun_ns), view.to_seconds(fault.ended_ns), "▒" if fault.effect else "·")]
+        )
+    for replica, spans in collect_states(view).items():
         spans.sort(key=lambda span: span[2] not in STATES)  # a leadership is drawn last, so that a short one shows
         yield row(replica, ((first_s, last_s, STATES.get(state, "█")) for first_s, last_s, state in spans))
     turns = Counter(
-        (note.fields["host"], cell(view.seconds(note.fields["begun_ns"]))) for note in view.history.notes_of(TURN)
+        (note.fields["host"], cell(view.to_seconds(note.fields["begun_ns"]))) for note in view.history.iter_notes(TURN)
     )
     most = max(turns.values(), default=1)
     for host in view.hosts():

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from harness.faults.report.charts import Chart
-from harness.faults.report.view import View, colour_of, legend
+from harness.faults.report.view import View, colour_of, render_legend
 
 ROW = 20
 POLLED_S = 1.6
 """A replica that was not heard of for so long did not answer."""
 
 
-def timeline(view: View) -> str:
+def render_timeline(view: View) -> str:
     """One row for each fault and each replica."""
-    faults, replicas = view.faults(), states(view)
-    chart = view.chart(24 + ROW * (len(faults) + len(replicas)) + 8, "faults and replicas over time")
+    faults, replicas = view.faults(), collect_states(view)
+    chart = view.make_chart(24 + ROW * (len(faults) + len(replicas)) + 8, "faults and replicas over time")
     for name, first_s, last_s in view.phases():
-        chart.text(first_s + (last_s - first_s) / 2, 14, name, anchor="middle")
+        chart.draw_text(first_s + (last_s - first_s) / 2, 14, name, anchor="middle")
     y = 24.0
     for fault in faults:
         proof = f"effect: {fault.effect}" if fault.effect else "no proven effect"
@@ -23,13 +23,13 @@ def timeline(view: View) -> str:
         colour = colour_of(fault)
         look = f'fill="{colour}" stroke="{colour}" rx="2"'
         look += "" if fault.effect else ' fill-opacity="0.25" stroke-dasharray="3 2"'
-        first_s, last_s = view.seconds(fault.begun_ns), view.seconds(fault.ended_ns)
-        chart.outlined((first_s, last_s), y + 3, ROW - 7, look, title)
-        chart.beside((first_s, last_s), y + 14, fault.target)
-        chart.name(y + 14, fault.kind.replace("_", " ")[:22])
+        first_s, last_s = view.to_seconds(fault.begun_ns), view.to_seconds(fault.ended_ns)
+        chart.draw_styled_bar((first_s, last_s), y + 3, ROW - 7, look, title)
+        chart.draw_bar_label((first_s, last_s), y + 14, fault.target)
+        chart.draw_name(y + 14, fault.kind.replace("_", " ")[:22])
         y += ROW
     for replica, spans in replicas.items():
-        _replica(chart, replica, spans, y)
+        _draw_replica(chart, replica, spans, y)
         y += ROW
     colours = [
         ("var(--network)", "fault of links"),
@@ -38,14 +38,14 @@ def timeline(view: View) -> str:
         ("var(--ok)", "leading (number: epoch)"),
         ("var(--line)", "answers"),
     ]
-    return chart.svg() + legend(colours)
+    return chart.to_svg() + render_legend(colours)
 
 
-def states(view: View) -> dict[str, list[tuple[float, float, int]]]:
+def collect_states(view: View) -> dict[str, list[tuple[float, float, int]]]:
     """By replica: from when to when (in seconds) it led, in which epoch; 0 if it only answered, -1 if it was down."""
     found: dict[str, list[tuple[float, float, int]]] = {}
-    for note in sorted(view.history.notes_of("replica"), key=lambda note: str(note.fields["replica"])):
-        spans, at_s = found.setdefault(note.fields["replica"], []), view.seconds(note.at_ns)
+    for note in sorted(view.history.iter_notes("replica"), key=lambda note: str(note.fields["replica"])):
+        spans, at_s = found.setdefault(note.fields["replica"], []), view.to_seconds(note.at_ns)
         epoch = note.fields["epoch"] if note.fields["alive"] and note.fields["leads"] else 0
         state = epoch if note.fields["alive"] else -1
         follows = bool(spans) and at_s - spans[-1][1] < POLLED_S
@@ -57,12 +57,12 @@ def states(view: View) -> dict[str, list[tuple[float, float, int]]]:
     return found
 
 
-def _replica(chart: Chart, replica: str, spans: list[tuple[float, float, int]], y: float) -> None:
-    chart.name(y + 14, replica)
+def _draw_replica(chart: Chart, replica: str, spans: list[tuple[float, float, int]], y: float) -> None:
+    chart.draw_name(y + 14, replica)
     for first_s, last_s, state in spans:
         if state > 0:
-            chart.bar((first_s, last_s), y + 4, ROW - 9, "var(--ok)", f"{replica} leading, epoch {state}")
+            chart.draw_bar((first_s, last_s), y + 4, ROW - 9, "var(--ok)", f"{replica} leading, epoch {state}")
             if chart.x(last_s) - chart.x(first_s) > 16:
-                chart.text(first_s, y + 13.5, str(state), style="on")
+                chart.draw_text(first_s, y + 13.5, str(state), style="on")
         elif state == 0:
-            chart.bar((first_s, last_s), y + 8, 3, "var(--line)", f"{replica} answers")
+            chart.draw_bar((first_s, last_s), y + 8, 3, "var(--line)", f"{replica} answers")

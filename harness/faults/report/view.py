@@ -26,17 +26,17 @@ class View:
 
     def __attrs_post_init__(self) -> None:
         self.first_ns, last_ns = self.history.span_ns()
-        self.last_s = max(self.seconds(last_ns), 0.001)
-        self.bands = [*self._phases(), *(self.band(fault) for fault in self.history.faults)]
+        self.last_s = max(self.to_seconds(last_ns), 0.001)
+        self.bands = [*self._phases(), *(self.make_band(fault) for fault in self.history.faults)]
 
-    def seconds(self, at_ns: int) -> float:
+    def to_seconds(self, at_ns: int) -> float:
         """Since the run began."""
         return (at_ns - self.first_ns) / 1e9
 
-    def band(self, fault: Fault) -> Band:
+    def make_band(self, fault: Fault) -> Band:
         """A fault behind a chart."""
         title = f"{fault.kind} on {fault.target}"
-        return Band(self.seconds(fault.begun_ns), self.seconds(fault.ended_ns), colour_of(fault), title)
+        return Band(self.to_seconds(fault.begun_ns), self.to_seconds(fault.ended_ns), colour_of(fault), title)
 
     def faults(self) -> list[Fault]:
         """Faults in the order in which they began."""
@@ -44,8 +44,8 @@ class View:
 
     def phases(self) -> list[tuple[str, float, float]]:
         """Name, begin and end."""
-        notes = list(self.history.notes_of("phase"))
-        begins = [self.seconds(note.at_ns) for note in notes]
+        notes = list(self.history.iter_notes("phase"))
+        begins = [self.to_seconds(note.at_ns) for note in notes]
         ends = [*begins[1:], self.last_s]
         return [(note.fields["phase"], begins[place], ends[place]) for place, note in enumerate(notes)]
 
@@ -54,20 +54,20 @@ class View:
             if name != "during":
                 yield Band(first_s, last_s, "", f"phase {name}", "phase")
 
-    def chart(self, height: float, label: str) -> Chart:
+    def make_chart(self, height: float, label: str) -> Chart:
         """One for the whole run."""
         return Chart(0.0, self.last_s, height, label, self.bands)
 
     def hosts(self) -> list[str]:
         """Hosts that were granted slots, in order."""
-        return sorted({note.fields["host"] for note in self.history.notes_of("granted")})
+        return sorted({note.fields["host"] for note in self.history.iter_notes("granted")})
 
     def host_colour(self, host: str) -> str:
         """The same in all charts."""
         hosts = self.hosts()
         return f"var(--h{hosts.index(host) % HOST_COLOURS})" if host in hosts else "var(--other)"
 
-    def relative(self, text: str) -> str:
+    def make_times_relative(self, text: str) -> str:
         """An explanation with times since the beginning of the run."""
 
         def shifted(found: re.Match[str]) -> str:
@@ -83,7 +83,7 @@ def colour_of(fault: Fault) -> str:
     return "var(--hosts)" if fault.target.startswith("h") else "var(--replicas)"
 
 
-def legend(entries: Iterable[tuple[str, str]]) -> str:
+def render_legend(entries: Iterable[tuple[str, str]]) -> str:
     """Colours with names."""
     items = "".join(f'<span><i style="background:{colour}"></i>{name}</span>' for colour, name in entries)
     return f'<div class="legend">{items}</div>'

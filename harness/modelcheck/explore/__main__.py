@@ -10,11 +10,11 @@ from typing import Any
 import click
 
 from harness.modelcheck.execute import execute
-from harness.modelcheck.explain import steps_of
-from harness.modelcheck.explore.content import graph_page, specified_name, tour_page
-from harness.modelcheck.graph import state_graph
+from harness.modelcheck.explain import parse_steps
+from harness.modelcheck.explore.content import build_graph_page, build_tour_page, specified_name
+from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
-from harness.modelcheck.plan import config_task
+from harness.modelcheck.plan import make_config_task
 from harness.modelcheck.tools import TlaError, find_tools
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -23,9 +23,9 @@ TOURS = {
     "MCUpstreamBarrier_BadLeaderForgets": "Dapr today: a new leader knows nobody",
     "MCUpstreamBarrier_BadSameVersion": "Dapr today: two tables with one number",
     "MCExclusiveHandoff_ReachHandoffAcrossLeaderChange": "Exclusive: a slot moves while the leader changes",
-    "MCExclusiveHandoff_ReachServedBesideZombie": "Exclusive: a restarted host serves beside its former life",
+    "MCExclusiveHandoff_ReachServedWithZombie": "Exclusive: a restarted host serves beside its former life",
     "MCExclusiveHandoff_ReachGrantAfterLeaseRanOut": "Exclusive: a silent host is removed, and its lease runs out",
-    "MCRetainedActors_ReachServedBesideTurn": "Exclusive: an actor finishes its turn while its slot moves",
+    "MCRetainedActors_ReachServedDuringTurn": "Exclusive: an actor finishes its turn while its slot moves",
     "MCLeases_BadRoundedUp": "Leases: a wait that is one unit too short",
 }
 GRAPHS = {
@@ -34,14 +34,14 @@ GRAPHS = {
 }
 
 
-def pages(tours: dict[str, str], graphs: dict[str, str]) -> list[dict[str, Any]]:
+def build_pages(tours: dict[str, str], graphs: dict[str, str]) -> list[dict[str, Any]]:
     """Let TLC write the states of configs: `tours` violate a property, `graphs` have neither view nor symmetry.
 
     Raises:
         TlaError: TLC cannot run, or a config has another outcome.
     """
     suite = load_suite(REPOSITORY / "tla")
-    tasks = [config_task(suite.config(name)) for name in tours]
+    tasks = [make_config_task(suite.config(name)) for name in tours]
     found = []
     for outcome in execute(tasks, find_tools(), REPOSITORY / ".build" / "modelcheck", 1):
         name = outcome.task.name
@@ -51,12 +51,12 @@ def pages(tours: dict[str, str], graphs: dict[str, str]) -> list[dict[str, Any]]
         end = config.why if config.kind == "reachability" else f"{config.violates} does not hold here."
         module = config.source.with_suffix(".tla")
         click.echo(f"{name}: a tour of {len(outcome.run.output.trace)} states")
-        found.append(tour_page(name, tours[name], module, steps_of(outcome.run.output.trace), end))
+        found.append(build_tour_page(name, tours[name], module, parse_steps(outcome.run.output.trace), end))
     for name, title in graphs.items():
         click.echo(f"{name}: all states")
         config = suite.config(name)
-        graph = state_graph(config_task(config).job, specified_name)
-        found.append(graph_page(name, title, config.source.with_suffix(".tla"), graph))
+        graph = build_state_graph(make_config_task(config).job, specified_name)
+        found.append(build_graph_page(name, title, config.source.with_suffix(".tla"), graph))
     return found
 
 
@@ -73,7 +73,7 @@ def main() -> None:
     """Write a page that steps through models of the specification: tours of counterexamples first."""
     target = REPOSITORY / ".build" / "explore.html"
     try:
-        write(target, pages(TOURS, GRAPHS))
+        write(target, build_pages(TOURS, GRAPHS))
     except TlaError as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(2)

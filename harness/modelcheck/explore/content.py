@@ -10,7 +10,7 @@ from typing import Any
 
 from harness.modelcheck.explain import Step
 from harness.modelcheck.graph import Graph
-from harness.modelcheck.modules import whole_text
+from harness.modelcheck.modules import read_whole_text
 from harness.modelcheck.tlamodule import parse_module
 from harness.modelcheck.values import State, Value
 
@@ -23,26 +23,31 @@ def specified_name(name: str) -> str:
     return name.removeprefix("MC")
 
 
-def graph_page(name: str, title: str, module: Path, graph: Graph) -> dict[str, Any]:
+def build_graph_page(name: str, title: str, module: Path, graph: Graph) -> dict[str, Any]:
     """A model to walk through: every state of it."""
     steps = [(edge.source, edge.action, edge.target) for edge in graph.edges]
-    return _page(name, title, module, graph.states, steps, tour=False) | {"initial": graph.initial[0]}
+    return _build_page(name, title, module, graph.states, steps, tour=False) | {"initial": graph.initial[0]}
 
 
-def tour_page(name: str, title: str, module: Path, steps: Sequence[Step], end: str) -> dict[str, Any]:
+def build_tour_page(name: str, title: str, module: Path, steps: Sequence[Step], end: str) -> dict[str, Any]:
     """One behaviour, from its beginning to its end. `end`: what the last state shows."""
     moves = [(at - 1, specified_name(step.action), at) for at, step in enumerate(steps) if at]
-    return _page(name, title, module, [step.values for step in steps], moves, tour=True) | {"initial": 0, "end": end}
+    return _build_page(name, title, module, [step.values for step in steps], moves, tour=True) | {
+        "initial": 0,
+        "end": end,
+    }
 
 
-def _page(
+def _build_page(
     name: str, title: str, module: Path, states: Sequence[State], steps: Iterable[tuple[int, str, int]], *, tour: bool
 ) -> dict[str, Any]:
-    text = whole_text(module)
-    parsed, said = parse_module(text), _comments(text)
+    text = read_whole_text(module)
+    parsed, said = parse_module(text), _read_comments(text)
     variables = sorted(states[0], key=parsed.variables.index)
     values: dict[str, int] = {}  # as text: in Python TRUE equals 1
-    rows = [[values.setdefault(json.dumps(_plain(state[each])), len(values)) for each in variables] for state in states]
+    rows = [
+        [values.setdefault(json.dumps(_to_json(state[each])), len(values)) for each in variables] for state in states
+    ]
     actions: dict[str, int] = {}
     moves = [[source, actions.setdefault(action, len(actions)), target] for source, action, target in steps]
     return {
@@ -59,7 +64,7 @@ def _page(
     }
 
 
-def _comments(text: str) -> Mapping[str, str]:
+def _read_comments(text: str) -> Mapping[str, str]:
     """The comment beside a variable, or above a definition."""
     found: dict[str, str] = {}
     above: list[str] = []
@@ -75,12 +80,12 @@ def _comments(text: str) -> Mapping[str, str]:
     return found
 
 
-def _plain(value: Value) -> Any:
+def _to_json(value: Value) -> Any:
     """A value for JSON: a set is {"set": [...]}, a record {"record": {...}}, a function over 1..n an array."""
     if isinstance(value, frozenset):
-        return {"set": [_plain(each) for each in sorted(value, key=repr)]}
+        return {"set": [_to_json(each) for each in sorted(value, key=repr)]}
     if isinstance(value, Mapping):
-        return {"record": {str(key): _plain(each) for key, each in value.items()}}
+        return {"record": {str(key): _to_json(each) for key, each in value.items()}}
     if isinstance(value, tuple):
-        return [_plain(each) for each in value]
+        return [_to_json(each) for each in value]
     return value

@@ -16,8 +16,8 @@ import click
 from attrs import frozen
 
 from harness.cluster.processes import REPOSITORY
-from harness.faults.nemesis.disk import small_disk
-from harness.runbooks.drill.cluster import HOST_NAMES, NEWCOMER, REPLICA_NAMES, DrillCluster, prepared
+from harness.faults.nemesis.disk import mount_small_disk
+from harness.runbooks.drill.cluster import HOST_NAMES, NEWCOMER, REPLICA_NAMES, DrillCluster, prepare_cluster
 from harness.runbooks.drill.faults import FAULTS, Fault
 
 LOG_LINES = 6
@@ -41,29 +41,29 @@ def _choose(names: Sequence[str], chance: random.Random) -> Chosen:
     return chosen
 
 
-async def drill(directory: Path, chosen: Chosen, wait_s: float) -> Round:
+async def run_drill(directory: Path, chosen: Chosen, wait_s: float) -> Round:
     """Start a cluster, inject the faults, wait, and look once. Raises TimeoutError or ProcessError."""
     victims = {fault.name: victim for fault, victim in chosen}
-    async with prepared(directory, {victims.get("host-crashes", "")}) as cluster:
+    async with prepare_cluster(directory, {victims.get("host-crashes", "")}) as cluster:
         if "disk-full" in victims:
-            cluster.cleanup.enter_context(small_disk(directory / victims["disk-full"] / "data"))
+            cluster.cleanup.enter_context(mount_small_disk(directory / victims["disk-full"] / "data"))
         cluster.group.start()
-        await cluster.ready(*REPLICA_NAMES)
+        await cluster.wait_ready(*REPLICA_NAMES)
         for name in HOST_NAMES:
             cluster.processes[name].start()
-        await cluster.serving(*HOST_NAMES)
+        await cluster.wait_serving(*HOST_NAMES)
         logged = {name: len(_log(cluster, name)) for name in cluster.processes}
-        async with cluster.scraper().running() as prometheus:
+        async with cluster.make_scraper().run_in_background() as prometheus:
             await asyncio.sleep(prometheus.interval_s)
             for fault, victim in chosen:
                 await fault.inject(cluster, victim)
             await asyncio.sleep(wait_s)
             before = {name: len(_log(cluster, name)) for name in cluster.processes}
-            doctor, members = await asyncio.gather(cluster.operate("doctor"), cluster.operate("members"))
+            doctor, members = await asyncio.gather(cluster.run_cli("doctor"), cluster.run_cli("members"))
         alerts = await prometheus.alerts()
-        mistakes = mistakes_of(doctor, chosen, cluster.addresses)
+        mistakes = find_mistakes(doctor, chosen, cluster.addresses)
         if not any(fault.finding for fault, _ in chosen):
-            mistakes += [f"an alert without need: {each}" for each in (*alerts, *await prometheus.fired())]
+            mistakes += [f"an alert without need: {each}" for each in (*alerts, *await prometheus.list_fired())]
             mistakes += [f"noise in a log: {line}" for name, at in before.items() for line in _log(cluster, name)[at:]]
         parts = {
             "The cluster": "\n".join(f"{name} at {at}" for name, at in cluster.addresses.items() if name != NEWCOMER)
@@ -73,7 +73,7 @@ async def drill(directory: Path, chosen: Chosen, wait_s: float) -> Round:
             "$ callboard members": members,
         }
         for name in cluster.processes:
-            if lines := _newest(_log(cluster, name)[logged[name] :]):
+            if lines := _select_newest_lines(_log(cluster, name)[logged[name] :]):
                 parts[f"New in the log of {name}"] = "\n".join(lines)
         return Round("\n\n".join(f"== {title}\n{text}" for title, text in parts.items()), mistakes)
 
@@ -83,13 +83,13 @@ def _log(cluster: DrillCluster, name: str) -> list[str]:
     return path.read_text(errors="replace").splitlines() if path.exists() else []
 
 
-def _newest(lines: Sequence[str]) -> list[str]:
+def _select_newest_lines(lines: Sequence[str]) -> list[str]:
     """The newest lines that differ in more than their numbers, without the frames of tracebacks."""
     kinds = {re.sub(r"\d{3,}|[\d.:T-]{8,}|/\d+", "", line): at for at, line in enumerate(lines) if line[:1].strip()}
     return [textwrap.shorten(lines[at], 400) for at in sorted(kinds.values())[-LOG_LINES:]]
 
 
-def mistakes_of(doctor: str, chosen: Chosen, addresses: Mapping[str, str]) -> list[str]:
+def find_mistakes(doctor: str, chosen: Chosen, addresses: Mapping[str, str]) -> list[str]:
     """Compare doctor's findings with the faults: each fault needs a finding, and each finding a fault."""
     findings = [" ".join(each.split()) for each in re.findall(r"^\d+\. (.*?)^ +->", doctor, re.MULTILINE | re.DOTALL)]
     expected = {
@@ -124,12 +124,12 @@ def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed:
         raise click.UsageError("disk-full needs root, because it mounts a small file system")
     if len(possible) < len(FAULTS) and (each or not faults):
         click.echo("Without root, disk-full is left out.")
-    drawn = chance.sample([name for name in possible if FAULTS[name].finding], 2 if two else 1)
+    generated = chance.sample([name for name in possible if FAULTS[name].finding], 2 if two else 1)
     wrong = 0
-    for names in [[name] for name in possible] if each else [faults or drawn]:
+    for names in [[name] for name in possible] if each else [faults or generated]:
         chosen = _choose(names, chance)
-        with tempfile.TemporaryDirectory(prefix="drill-") as folder:
-            found = asyncio.run(drill(Path(folder), chosen, wait_s))
+        with tempfile.TemporaryDirectory(prefix="drill-") as directory:
+            found = asyncio.run(run_drill(Path(directory), chosen, wait_s))
         told = "; ".join(f"{fault.name}: {victim} {fault.story}" for fault, victim in chosen)
         verdict = "\n".join(f"WRONG: {line}" for line in found.mistakes) or "right"
         if found.mistakes or not each:
@@ -138,10 +138,10 @@ def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed:
             click.echo(f"{told} -- {verdict}")
             wrong += bool(found.mistakes)
         else:
-            answer = REPOSITORY / ".build" / "drill-answer.txt"
-            answer.parent.mkdir(parents=True, exist_ok=True)
-            answer.write_text(f"{told} -- {verdict}\n")
-            click.echo(f"What has happened? The answer is in {answer}.")
+            reply = REPOSITORY / ".build" / "drill-answer.txt"
+            reply.parent.mkdir(parents=True, exist_ok=True)
+            reply.write_text(f"{told} -- {verdict}\n")
+            click.echo(f"What has happened? The answer is in {reply}.")
     sys.exit(1 if wrong else 0)
 
 

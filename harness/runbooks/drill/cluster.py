@@ -19,12 +19,22 @@ from attrs import define, field
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from harness.cluster.alerts import HOSTS, Scraper, Target
-from harness.cluster.certificates import DAY, Authority, replica
+from harness.cluster.certificates import DAY, CertificateAuthority, replica_identity
 from harness.cluster.hosts import RUN
-from harness.cluster.processes import ADMIN, HOST, Cluster, PortLease, Process, command, dialled, kill_all, wait_until
-from harness.faults.links import Link, proxied
+from harness.cluster.processes import (
+    ADMIN,
+    HOST,
+    Cluster,
+    PortLease,
+    Process,
+    kill_all,
+    open_channel,
+    run_command,
+    wait_until,
+)
+from harness.faults.links import Link, run_proxies
 from harness.runbooks.drill.process import NAMESPACE, VARIABLE
 
 PROGRAM = "harness.runbooks.drill.process"
@@ -41,7 +51,7 @@ class DrillCluster:
     directory: Path
     group: Cluster
     cleanup: AsyncExitStack
-    authority: Authority = field(factory=Authority)
+    ca: CertificateAuthority = field(factory=CertificateAuthority)
     processes: dict[str, Process] = field(factory=dict)
     addresses: dict[str, str] = field(factory=dict)
     links: dict[tuple[str, str], Link] = field(factory=dict)
@@ -52,40 +62,40 @@ class DrillCluster:
     def __attrs_post_init__(self) -> None:
         self.operator = self.certify("ada")
 
-    def certify(self, name: str, valid: dt.timedelta = DAY, authority: Authority | None = None) -> list[str]:
+    def certify(self, name: str, valid: dt.timedelta = DAY, ca: CertificateAuthority | None = None) -> list[str]:
         """Write the TLS files of a replica, a host or the operator. Returns the flags that name them."""
-        identity: Identity = replica(name) if name in REPLICA_NAMES else HostIdentity(NAMESPACE, name)
+        identity: Identity = replica_identity(name) if name in REPLICA_NAMES else HostIdentity(NAMESPACE, name)
         identity = OperatorIdentity(name) if name == "ada" else identity
-        files = (authority or self.authority).write(self.directory / name, identity, HOST, valid=valid)
-        files.ca.write_bytes(self.authority.certificate_pem)
+        files = (ca or self.ca).write(self.directory / name, identity, HOST, valid=valid)
+        files.ca.write_bytes(self.ca.certificate_pem)
         return [f"--tls-ca-file={files.ca}", f"--tls-cert-file={files.certificate}", f"--tls-key-file={files.key}"]
 
-    async def operate(self, *arguments: str) -> str:
+    async def run_cli(self, *arguments: str) -> str:
         """Run a command of callboard as the operator. Returns what it prints, and its exit code."""
-        done = await command(*arguments, f"--address={','.join(self.group.addresses)}", *self.operator)
+        done = await run_command(*arguments, f"--address={','.join(self.group.addresses)}", *self.operator)
         return f"{done.stdout}{done.stderr}(exit code {done.returncode})"
 
-    def order(self, name: str, order: str) -> None:
+    def inject(self, name: str, order: str) -> None:
         """Let a process fall ill; `harness.runbooks.drill.process` knows the orders."""
         Path(self.processes[name].environment[VARIABLE]).write_text(order)
         os.kill(self.processes[name].pid, signal.SIGUSR1)
 
-    def meanwhile(self, work: Coroutine[Any, Any, None]) -> None:
+    def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         """Go on with a fault until the drill ends."""
         self.cleanup.callback(asyncio.ensure_future(work).cancel)
 
     async def members(self) -> dict[str, admin_pb2.Member]:
         """The members that the first replica with a quorum knows."""
-        files = self.authority.write(self.directory / "watcher", ClientIdentity(NAMESPACE, "watcher"))
+        files = self.ca.write(self.directory / "watcher", ClientIdentity(NAMESPACE, "watcher"))
         request = admin_pb2.ListMembersRequest(linearizable=True).SerializeToString()
         for address in self.group.addresses:
             with suppress(StatusError):
-                async with dialled(address, RenewedCertificates(files)) as channel:
+                async with open_channel(address, CertificateReloader(files)) as channel:
                     reply = await channel.unary(f"{ADMIN}ListMembers", request, timeout_ms=2000)
                     return {each.name: each for each in admin_pb2.ListMembersReply.FromString(reply).members}
         return {}
 
-    async def serving(self, *names: str, after: int = 0) -> int:
+    async def wait_serving(self, *names: str, after: int = 0) -> int:
         """Wait until these hosts are members with incarnations above `after`, and have released what others own.
         Returns the newest incarnation."""
         found: dict[str, admin_pb2.Member] = {}
@@ -99,9 +109,9 @@ class DrillCluster:
         await wait_until(joined, what=f"{', '.join(names)} serve")
         return max(each.incarnation for each in found.values())
 
-    async def ready(self, *names: str) -> None:
+    async def wait_ready(self, *names: str) -> None:
         """Wait until these replicas lead, or follow a leader."""
-        tls = self.authority.context(self.directory)
+        tls = self.ca.context(self.directory)
 
         async def all_ready() -> bool:
             await asyncio.sleep(0.2)
@@ -109,9 +119,9 @@ class DrillCluster:
 
         await wait_until(all_ready, what=f"{', '.join(names)} are ready")
 
-    def scraper(self) -> Scraper:
+    def make_scraper(self) -> Scraper:
         """Prometheus, with the certificate of a client."""
-        tls = self.authority.context(self.directory / "prometheus", ClientIdentity(NAMESPACE, "prometheus"))
+        tls = self.ca.context(self.directory / "prometheus", ClientIdentity(NAMESPACE, "prometheus"))
         return Scraper(lambda: self.targets, tls)
 
     def add_replicas(self) -> None:
@@ -122,7 +132,7 @@ class DrillCluster:
             server.command += [f"--raft-dial={','.join(dial)}"] if dial else []
             server.environment[VARIABLE] = str(self.directory / server.name / "order")
             self.processes[server.name] = server
-            self.targets.append(Target.of(server))
+            self.targets.append(Target.for_replica(server))
 
     def add_host(self, name: str, metrics_port: int, *, has_parent: bool) -> None:
         """Make the process of a host. `has_parent`: `callboard run` starts it."""
@@ -142,7 +152,7 @@ class DrillCluster:
 
 
 @asynccontextmanager
-async def prepared(directory: Path, with_parent: set[str]) -> AsyncIterator[DrillCluster]:
+async def prepare_cluster(directory: Path, with_parent: set[str]) -> AsyncIterator[DrillCluster]:
     """Give the body a cluster none of whose processes runs yet. `with_parent`: hosts that `callboard run` starts."""
     async with AsyncExitStack() as cleanup:
         group, lease = Cluster(directory=directory, flags=["--slot-bits=6"], program=[PROGRAM]), PortLease(8)
@@ -156,7 +166,7 @@ async def prepared(directory: Path, with_parent: set[str]) -> AsyncIterator[Dril
             upstream |= {
                 (by, server.name): f"{HOST}:{server.ports.consensus}" for by in REPLICA_NAMES if by > server.name
             }
-        cluster.links = await cleanup.enter_async_context(proxied(directory, upstream))
+        cluster.links = await cleanup.enter_async_context(run_proxies(directory, upstream))
         cluster.add_replicas()
         for name, port in zip(hosts, lease.ports[len(hosts) :], strict=True):
             cluster.add_host(name, port, has_parent=name in with_parent)

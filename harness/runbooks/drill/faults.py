@@ -10,7 +10,7 @@ from functools import partial
 
 from attrs import frozen
 
-from harness.cluster.certificates import Authority
+from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.hosts import store_locked
 from harness.faults.links import Link, to_each
 from harness.runbooks.drill.cluster import HOST_NAMES, NEWCOMER, REPLICA_NAMES, DrillCluster
@@ -34,11 +34,11 @@ class Fault:
     story: str
 
 
-async def _order(order: str, cluster: DrillCluster, victim: str) -> None:
-    cluster.order(victim, order)
+async def _send(order: str, cluster: DrillCluster, victim: str) -> None:
+    cluster.inject(victim, order)
 
 
-async def _nothing(_cluster: DrillCluster, _victim: str) -> None:
+async def _do_nothing(_cluster: DrillCluster, _victim: str) -> None:
     pass
 
 
@@ -59,28 +59,28 @@ async def _pause(cluster: DrillCluster, victim: str) -> None:
             cluster.processes[victim].resume()
             await asyncio.sleep(RUNNING_S)
 
-    cluster.meanwhile(again_and_again())
+    cluster.run_in_background(again_and_again())
 
 
 async def _flap(cluster: DrillCluster, victim: str) -> None:
-    newest = await cluster.serving(victim)
+    newest = await cluster.wait_serving(victim)
     for _ in range(LOSSES):
         cluster.processes[victim].kill()
         cluster.processes[victim].start()
-        newest = await cluster.serving(victim, after=newest)
+        newest = await cluster.wait_serving(victim, after=newest)
 
 
 async def _crash(cluster: DrillCluster, victim: str) -> None:
-    cluster.order(victim, "crash")
+    cluster.inject(victim, "crash")
     await cluster.processes[victim].wait_exit()
 
 
-def _links(cluster: DrillCluster, victim: str, others: tuple[str, ...]) -> list[Link]:
+def _find_links(cluster: DrillCluster, victim: str, others: tuple[str, ...]) -> list[Link]:
     return [link for ends, link in cluster.links.items() if victim in ends and set(ends) - {victim} <= set(others)]
 
 
 async def _cut_from_replicas(cluster: DrillCluster, victim: str) -> None:
-    await to_each(_links(cluster, victim, REPLICA_NAMES), Link.silence)
+    await to_each(_find_links(cluster, victim, REPLICA_NAMES), Link.silence)
 
 
 async def _cut_from_callers(cluster: DrillCluster, victim: str) -> None:
@@ -91,11 +91,11 @@ async def _expire(cluster: DrillCluster, victim: str) -> None:
     """TLS looks at certificates only when a connection begins, so the connections to replicas end too."""
     cluster.certify(victim, dt.timedelta(seconds=CERTIFICATE_S))
     await asyncio.sleep(CERTIFICATE_S + 1)
-    await to_each(_links(cluster, victim, REPLICA_NAMES), Link.end_connections)
+    await to_each(_find_links(cluster, victim, REPLICA_NAMES), Link.end_connections)
 
 
-async def _stranger(cluster: DrillCluster, victim: str) -> None:
-    cluster.certify(victim, authority=Authority())
+async def _join_untrusted(cluster: DrillCluster, victim: str) -> None:
+    cluster.certify(victim, ca=CertificateAuthority())
     cluster.processes[victim].start()
 
 
@@ -105,7 +105,7 @@ async def _fill_disk(cluster: DrillCluster, victim: str) -> None:
 
 
 async def _cordon(cluster: DrillCluster, _victim: str) -> None:
-    await asyncio.gather(*(cluster.operate("cordon", name, f"--namespace={NAMESPACE}") for name in HOST_NAMES))
+    await asyncio.gather(*(cluster.run_cli("cordon", name, f"--namespace={NAMESPACE}") for name in HOST_NAMES))
 
 
 async def _lock_store(cluster: DrillCluster, _victim: str) -> None:
@@ -114,20 +114,20 @@ async def _lock_store(cluster: DrillCluster, _victim: str) -> None:
 
 async def _restart_all(cluster: DrillCluster, _victim: str) -> None:
     for name in (*REPLICA_NAMES, *HOST_NAMES):
-        newest = await cluster.serving(*HOST_NAMES)
+        newest = await cluster.wait_serving(*HOST_NAMES)
         await cluster.processes[name].stop()
         cluster.processes[name].start()
         if name in HOST_NAMES:
-            await cluster.serving(name, after=newest)
+            await cluster.wait_serving(name, after=newest)
         else:
-            await cluster.ready(name)
+            await cluster.wait_ready(name)
 
 
-def _of_host(name: str, inject: Callable[[DrillCluster, str], Awaitable[None]], finding: str, story: str) -> Fault:
+def _on_host(name: str, inject: Callable[[DrillCluster, str], Awaitable[None]], finding: str, story: str) -> Fault:
     return Fault(name, HOST_NAMES, inject, finding, story)
 
 
-def _of_replica(name: str, inject: Callable[[DrillCluster, str], Awaitable[None]], finding: str, story: str) -> Fault:
+def _on_replica(name: str, inject: Callable[[DrillCluster, str], Awaitable[None]], finding: str, story: str) -> Fault:
     return Fault(name, REPLICA_NAMES, inject, finding, story)
 
 
@@ -136,30 +136,30 @@ _REPLICA = "^(The replica|Replica VICTIM) at ADDRESS "
 _CLOCK = r"^The clock of \w+ VICTIM (of namespace \w+ )?is 3,(59\d|600) s ahead"
 # fmt: off
 FAULTS = {each.name: each for each in (
-    _of_host("host-killed", _kill, _HOST + "vanished .* does not run now", "is killed"),
-    _of_host("host-crashes", _crash, _HOST + "vanished .* its process ended", "crashes under `callboard run`"),
-    _of_host("host-flaps", _flap, _HOST + "comes and goes", "is killed and started again, three times"),
-    _of_host("host-frozen", _freeze, _HOST + "says nothing: it is frozen", "is stopped by SIGSTOP"),
-    _of_host("host-paused", _pause, _HOST + "the process was frozen", "is stopped for three seconds, again and again"),
-    _of_host("turn-blocks", partial(_order, "block"), _HOST + "turns of Cart.add blocked", "sleeps in Cart.add"),
-    _of_host("code-computes", partial(_order, "compute"), _HOST + "outside of turns computes", "computes in its loop"),
-    _of_host("actor-raises", partial(_order, "raise"), _HOST + "Cart.add: KeyError", "raises KeyError in Cart.add"),
-    _of_host("host-cut-off", _cut_from_replicas, _HOST + "no replica takes it", "loses its network to the replicas"),
-    _of_host("host-unreachable", _cut_from_callers, _HOST + "do not reach it", "is behind a firewall for other hosts"),
-    _of_host("host-certificate", _expire, _HOST + "certificate has expired", "has an expiring certificate"),
-    _of_host("host-clock", partial(_order, "clock"), _CLOCK, "has a clock that jumps an hour ahead"),
-    Fault("foreign-host", (NEWCOMER,), _stranger, "refused .*'host shop/VICTIM'", "has a certificate of others"),
-    _of_replica("replica-killed", _kill, _REPLICA + "does not run", "is killed"),
-    _of_replica("replica-frozen", _freeze, _REPLICA + "accepts connections, but says nothing", "is stopped by SIGSTOP"),
-    _of_replica("replica-cut-off", _cut_from_replicas, "^Replica.* VICTIM .*no link", "loses its links to the others"),
-    _of_replica("replica-certificate", _expire, _REPLICA + ".*certificate that expired", "has an expiring certificate"),
-    _of_replica("replica-clock", partial(_order, "clock"), _CLOCK, "has a clock that jumps an hour ahead"),
-    _of_replica("disk-slow", partial(_order, "slow disk"), "^The disk of replica VICTIM is slow", "syncs slowly"),
-    _of_replica("disk-full", _fill_disk, "^The disk of replica VICTIM is nearly full", "has half a MiB of disk left"),
+    _on_host("host-killed", _kill, _HOST + "vanished .* does not run now", "is killed"),
+    _on_host("host-crashes", _crash, _HOST + "vanished .* its process ended", "crashes under `callboard run`"),
+    _on_host("host-flaps", _flap, _HOST + "comes and goes", "is killed and started again, three times"),
+    _on_host("host-frozen", _freeze, _HOST + "says nothing: it is frozen", "is stopped by SIGSTOP"),
+    _on_host("host-paused", _pause, _HOST + "the process was frozen", "is stopped for three seconds, again and again"),
+    _on_host("turn-blocks", partial(_send, "block"), _HOST + "turns of Cart.add blocked", "sleeps in Cart.add"),
+    _on_host("code-computes", partial(_send, "compute"), _HOST + "outside of turns computes", "computes in its loop"),
+    _on_host("actor-raises", partial(_send, "raise"), _HOST + "Cart.add: KeyError", "raises KeyError in Cart.add"),
+    _on_host("host-cut-off", _cut_from_replicas, _HOST + "no replica takes it", "loses its network to the replicas"),
+    _on_host("host-unreachable", _cut_from_callers, _HOST + "do not reach it", "is behind a firewall for other hosts"),
+    _on_host("host-certificate", _expire, _HOST + "certificate has expired", "has an expiring certificate"),
+    _on_host("host-clock", partial(_send, "clock"), _CLOCK, "has a clock that jumps an hour ahead"),
+    Fault("foreign-host", (NEWCOMER,), _join_untrusted, "refused .*'host shop/VICTIM'", "has a certificate of others"),
+    _on_replica("replica-killed", _kill, _REPLICA + "does not run", "is killed"),
+    _on_replica("replica-frozen", _freeze, _REPLICA + "accepts connections, but says nothing", "is stopped by SIGSTOP"),
+    _on_replica("replica-cut-off", _cut_from_replicas, "^Replica.* VICTIM .*no link", "loses its links to the others"),
+    _on_replica("replica-certificate", _expire, _REPLICA + ".*certificate that expired", "has an expiring certificate"),
+    _on_replica("replica-clock", partial(_send, "clock"), _CLOCK, "has a clock that jumps an hour ahead"),
+    _on_replica("disk-slow", partial(_send, "slow disk"), "^The disk of replica VICTIM is slow", "syncs slowly"),
+    _on_replica("disk-full", _fill_disk, "^The disk of replica VICTIM is nearly full", "has half a MiB of disk left"),
     Fault("all-cordoned", ("an operator",), _cordon, "are cordoned or draining", "cordons all hosts"),
     Fault("store-locked", ("a program",), _lock_store, "^The state store .* locked", "locks the state store"),
     Fault("rolling-restart", ("the operator",), _restart_all, "", "restarts all replicas and hosts, in order"),
-    Fault("none", ("nobody",), _nothing, "", "does anything"),
+    Fault("none", ("nobody",), _do_nothing, "", "does anything"),
 )}
 """Two faults are injected in this order: none keeps a later one from being injected. `rolling-restart` runs alone."""
 # fmt: on

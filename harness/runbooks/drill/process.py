@@ -33,7 +33,7 @@ COMPUTE_S, COMPUTE_EVERY_S = 3.0, 2.0
 orders: set[str] = set()
 
 
-def obey(*_: object) -> None:
+def apply_fault(*_: object) -> None:
     """Carry out the order in the file. Clock and disk are changed where Python asks the kernel: libfaketime would break
     the timed waits of gRPC's library too."""
     order = Path(os.environ[VARIABLE]).read_text()
@@ -92,15 +92,15 @@ async def _call(host: Host) -> None:
             await asyncio.sleep(CALL_EVERY_S)
 
 
-async def _host(name: str, folder: Path, options: dict[str, Any]) -> None:
-    tls = folder / name
+async def _run_host(name: str, directory: Path, options: dict[str, Any]) -> None:
+    tls = directory / name
     async with Host(
         listen=options["listen"],
         cluster=options["cluster"],
         actors=[Cart],
         name=name,
         namespace=NAMESPACE,
-        store=SqliteStore(folder / "state.db"),
+        store=SqliteStore(directory / "state.db"),
         tls=HostTls(tls / "ca.pem", tls / "certificate.pem", tls / "key.pem"),
         settings=HostSettings(metrics=options["metrics"], calls=CallSettings(dial=options["dial"])),
     ) as host:
@@ -111,9 +111,9 @@ async def _host(name: str, folder: Path, options: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGUSR1, obey)
+    signal.signal(signal.SIGUSR1, apply_fault)
     if sys.argv[1] == "host":
-        run(_host(sys.argv[2], Path(sys.argv[3]), json.loads(sys.argv[4])))
+        run(_run_host(sys.argv[2], Path(sys.argv[3]), json.loads(sys.argv[4])))
     else:
         from callboard.cli.main import main
 

@@ -23,7 +23,7 @@ from callboard.cli.printing import (
     warn,
 )
 from callboard.cli.query import (
-    RefusedError,
+    RejectedError,
     UnknownError,
     call_cluster,
     make_stream_call,
@@ -73,7 +73,7 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
     content, state = fetch_backup(options) if data_dir is None else _salvage(data_dir)
     if not state.namespaces and not state.native:
         source = data_dir or "the cluster"
-        raise RefusedError(f"{source} has no namespaces: there is nothing to back up, and {file} was not written")
+        raise RejectedError(f"{source} has no namespaces: there is nothing to back up, and {file} was not written")
     if file == STANDARD_STREAM:
         sys.stdout.buffer.write(content)
         sys.stdout.flush()
@@ -90,22 +90,22 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
     elif state.successor:
         # A job that still has the former addresses has to fail, or it replaces all useful backups by this state.
         moved = f"The cluster has moved: use --address {','.join(state.successor.addresses)}"
-        raise RefusedError(f"{file} has only the last state of a group that has ended. {moved}")
+        raise RejectedError(f"{file} has only the last state of a group that has ended. {moved}")
     else:
         _record(state, options)
 
 
 def _salvage(data_dir: Path) -> tuple[bytes, ReplicatedState]:
-    """Return the backup of a stopped replica, as bytes and decoded. Raises RefusedError."""
+    """Return the backup of a stopped replica, as bytes and decoded. Raises RejectedError."""
     replayed = ReplicatedStateMachine()
     try:
         written_ms, is_cut = salvage(data_dir, replayed)
     except (EngineError, ValueError) as error:
-        raise RefusedError(f"nothing was written: {error}") from None
+        raise RejectedError(f"nothing was written: {error}") from None
     if replayed.halted is not None:
-        raise RefusedError(f"nothing was written: {replayed.halted}")
+        raise RejectedError(f"nothing was written: {replayed.halted}")
     if replayed.state.restoring:
-        raise RefusedError(
+        raise RejectedError(
             f"nothing was written: {data_dir} has only a part of a backup, whose restore was interrupted"
         )
     if is_cut:
@@ -124,7 +124,7 @@ def _record(state: ReplicatedState, options: dict[str, Any]) -> None:
     request = admin_pb2.RecordBackupRequest(made_ms=state.last_backup_ms)
     try:
         call_cluster(make_unary_call("RecordBackup", request, admin_pb2.ChangeReply, options), options)
-    except (RefusedError, UnknownError) as error:
+    except (RejectedError, UnknownError) as error:
         warn(f"the backup is complete, but the cluster may not count it as its last one: {error.message}")
 
 
@@ -139,29 +139,29 @@ def fetch_backup(
     try:
         return content, decode_state(content)
     except ValueError as error:
-        raise RefusedError(f"nothing was written: {error}") from None
+        raise RejectedError(f"nothing was written: {error}") from None
 
 
 def _read_backup(file: Path) -> tuple[bytes, ReplicatedState]:
-    """Return a backup, as bytes and decoded. Raises click.UsageError without a file, else RefusedError."""
+    """Return a backup, as bytes and decoded. Raises click.UsageError without a file, else RejectedError."""
     try:
         content = sys.stdin.buffer.read() if file == STANDARD_STREAM else file.read_bytes()
         return content, decode_state(content)
     except OSError as error:
         raise click.UsageError(f"cannot read {file}: {error.strerror}") from None
     except ValueError as error:
-        raise RefusedError(f"{file}: {error}") from None
+        raise RejectedError(f"{file}: {error}") from None
 
 
 def _describe_backup(state: ReplicatedState) -> dict[str, int | str]:
     """Describe a backup. Native hosts are counted apart: a restore does not bring them back, they join again."""
-    native_hosts = sum(len(native.members) for native in state.native.values())
+    python_hosts = sum(len(host_namespace.members) for host_namespace in state.native.values())
     return {
         "made": format_timestamp(state.last_backup_ms),
         "namespaces": len(state.namespaces) + len(state.native),
-        "members": sum(len(namespace.members) for namespace in state.namespaces.values()) + native_hosts,
-        "native members (hosts in Python)": native_hosts,
-        "marked hosts": sum(len(native.marks) for native in state.native.values()),
+        "members": sum(len(namespace.members) for namespace in state.namespaces.values()) + python_hosts,
+        "native members (hosts in Python)": python_hosts,
+        "marked hosts": sum(len(host_namespace.marks) for host_namespace in state.native.values()),
         "generation": state.generation,
         "epoch": state.epoch,
         "applied index": state.applied_index,
@@ -226,7 +226,9 @@ def restore(file: Path, at_least_generation: int, output: str, **options: Any) -
     print_facts(title, {**_describe_backup(state), "generation": reply.generation}, output)
     if reply.restored_before:
         warn(f"this cluster was restored from {file} before. {TO_AN_EMPTY_CLUSTER}.")
-    elif hosts := [f"{name}/{host}" for name, native in state.native.items() for host in native.members]:
+    elif hosts := [
+        f"{name}/{host}" for name, host_namespace in state.native.items() for host in host_namespace.members
+    ]:
         warn(
             "the cluster does not miss a host that never joins again.\n"
             f"The backup had {format_names(hosts)}.\n"
@@ -241,7 +243,7 @@ def restore_from(
     take the backup. Raises what `call_cluster` does."""
     content, state = _read_backup(file)
     if not state.namespaces and not state.native and not successor:
-        raise RefusedError(f"{file} has no namespaces: there is nothing to restore")
+        raise RejectedError(f"{file} has no namespaces: there is nothing to restore")
     chunks = [
         admin_pb2.RestoreChunk(content=content[start : start + CHUNK_BYTES])
         for start in range(0, len(content), CHUNK_BYTES)
@@ -274,7 +276,7 @@ def _translate_errors() -> Iterator[None]:
     try:
         yield
     except EngineError as error:
-        raise RefusedError(str(error)) from None
+        raise RejectedError(str(error)) from None
 
 
 def _read_ticket(file: Path) -> replace.Ticket:

@@ -31,7 +31,7 @@ from callboard.transport.identity import (
     read_certificate,
 )
 
-AUTHORITY_DAYS = 3650
+CA_DAYS = 3650
 KEY_USAGES = (
     "digital_signature",
     "content_commitment",
@@ -47,7 +47,7 @@ Owner: TypeAlias = ReplicaIdentity | HostIdentity | ClientIdentity | OperatorIde
 
 
 @frozen
-class Authority:
+class CertificateAuthority:
     """Issues certificates for processes of callboard."""
 
     certificate: x509.Certificate
@@ -83,9 +83,7 @@ class Authority:
     metavar="OWNER=ADDRESS",
     help="Where browsers and Prometheus look for a replica or host: r1=10.0.0.1, shop/h1=h1.example.",
 )
-@click.option(
-    "--days", type=click.IntRange(1, AUTHORITY_DAYS), default=365, show_default=True, help="Days of validity."
-)
+@click.option("--days", type=click.IntRange(1, CA_DAYS), default=365, show_default=True, help="Days of validity.")
 def certificates(  # noqa: PLR0917 - one parameter per option
     directory: Path,
     replicas: Sequence[str],
@@ -117,12 +115,12 @@ def certificates(  # noqa: PLR0917 - one parameter per option
         raise click.UsageError("name at least one --replica, --host, --client or --operator")
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        authority = _ensure_authority(directory / "ca")
+        ca = _ensure_ca(directory / "ca")
         for owner, names in wanted.items():
             stem = _build_stem(directory, owner)
             if _exists(stem, names):
                 continue
-            authority.issue(stem, owner, sorted(names), days)
+            ca.issue(stem, owner, sorted(names), days)
         usages = [_format_usage(directory, owner) for owner in wanted]
     except OSError as error:
         raise click.ClickException(f"cannot use {error.filename or directory}: {error.strerror}") from None
@@ -165,7 +163,7 @@ def _exists(stem: Path, names: set[str]) -> bool:
     if not file.exists():
         return False
     try:
-        problem = "" if names <= (facts := read_certificate(file.read_bytes())).names else facts.named()
+        problem = "" if names <= (facts := read_certificate(file.read_bytes())).names else facts.describe_names()
     except ValueError:
         problem = "it is no certificate"
     if problem:
@@ -174,7 +172,7 @@ def _exists(stem: Path, names: set[str]) -> bool:
     return True
 
 
-def _ensure_authority(stem: Path) -> Authority:
+def _ensure_ca(stem: Path) -> CertificateAuthority:
     """Read the authority, or make it if there is none. Raises OSError and click.ClickException."""
     files = Path(f"{stem}.pem"), Path(f"{stem}.key")
     if any(file.exists() for file in files):
@@ -185,15 +183,15 @@ def _ensure_authority(stem: Path) -> Authority:
             found = None
         if not isinstance(found, ec.EllipticCurvePrivateKey) or found.public_key() != certificate.public_key():
             raise click.ClickException(f"{files[0]} and {files[1]} are not the files that this command makes")
-        return Authority(certificate, found)
+        return CertificateAuthority(certificate, found)
     key = ec.generate_private_key(ec.SECP256R1())
-    end = dt.datetime.now(dt.UTC) + dt.timedelta(AUTHORITY_DAYS)
+    end = dt.datetime.now(dt.UTC) + dt.timedelta(CA_DAYS)
     name = f"callboard authority {secrets.token_hex(4)}"
     certificate = (
         _make_builder(name, key, end, may_issue=True).issuer_name(_make_common_name(name)).sign(key, hashes.SHA256())
     )
     _write(stem, certificate, key)
-    return Authority(certificate, key)
+    return CertificateAuthority(certificate, key)
 
 
 def _make_builder(

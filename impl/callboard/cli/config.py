@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from callboard.cli.printing import print_facts
-from callboard.cli.query import RefusedError
+from callboard.cli.query import RejectedError
 
 
 def read_config(context: click.Context, _parameter: click.Parameter, file: Path | None) -> Path | None:
@@ -93,7 +93,7 @@ def check(file: Path) -> None:
     from callboard.cli.main import load_command
     from callboard.cli.serve import build_settings  # it needs this module for its own flag
     from callboard.server.health import list_certificate_problems
-    from callboard.system import ComputerClock
+    from callboard.system import SystemClock
 
     arguments = ["--config", str(file)]
     try:
@@ -101,9 +101,9 @@ def check(file: Path) -> None:
             settings = build_settings(context, context.params)
     except click.UsageError as error:  # with the usage of this command, not that of `serve`
         raise click.UsageError(error.format_message()) from None
-    problems = list_certificate_problems(settings, ComputerClock())
+    problems = list_certificate_problems(settings, SystemClock())
     if problems:
-        raise RefusedError("; ".join(problems))
+        raise RejectedError("; ".join(problems))
     tls = "TLS" if settings.tls or settings.sentry else "without TLS"
     facts = {
         "engine": settings.engine.name,

@@ -25,17 +25,17 @@ from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.hosts.messages import Hello
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings
-from callboard.host.runtime.driver import say_farewell
+from callboard.host.runtime.driver import deregister
 from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings, ServerSettings
+from callboard.server.settings import HostServiceSettings, ServerSettings
 from callboard.util.addresses import LOOPBACK, REPLICA_DEFAULT, parse_host_port
 
 STREAMS_MAX = 500
 """Few enough for the usual limit of open files."""
 DEBUGGED = HandoffSettings(lease_ms=120_000, failure_timeout_ms=150_000)
 """Another cluster that gets the same state store waits for such a lease, so it is not longer."""
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 """Pause between two looks for dead hosts."""
 AFTER_ALL_CONNECTIONS = 1 << 32
 """A leader refuses a connection that is older than the host's last one. Nobody knows the number of that one here."""
@@ -79,7 +79,7 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
         healthz_port=console_port,
         metrics_enabled=False,  # the console's port has them too
         sidecars=SidecarSettings(streams_max=STREAMS_MAX),
-        native=NativeSettings(streams_max=STREAMS_MAX, handoff=DEBUGGED, for_development=True),
+        host_service=HostServiceSettings(streams_max=STREAMS_MAX, handoff=DEBUGGED, for_development=True),
         engine=PysyncobjSettings(peers=(Peer("dev", LOOPBACK, 0),), data_dir=data_dir, listen_port=0),
     )
     program = Parent(settle_ms=0) if command else None
@@ -88,7 +88,7 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
         await replica.wait_for_leader_epoch()
         address = f"{LOOPBACK}:{replica.grpc_port}"
         seen = dict[int, Hello]()
-        await say_farewells(replica, address, seen)  # for hosts that were killed together with their server
+        await deregister_all(replica, address, seen)  # for hosts that were killed together with their server
         _print_banner(replica, address, data_dir, command)
         looking = asyncio.ensure_future(_watch_dead_hosts(replica, address, seen))
         try:
@@ -120,8 +120,8 @@ async def _watch_dead_hosts(replica: Replica, address: str, seen: dict[int, Hell
     waiting = set[str]()
     while True:
         waiting = announce_waits(replica.state, waiting)
-        await asyncio.sleep(LOOK_S)
-        await say_farewells(replica, address, seen)
+        await asyncio.sleep(POLL_INTERVAL_S)
+        await deregister_all(replica, address, seen)
 
 
 def announce_waits(state: ReplicatedState, announced: set[str]) -> set[str]:
@@ -139,7 +139,7 @@ def announce_waits(state: ReplicatedState, announced: set[str]) -> set[str]:
     return set(waits_ms)
 
 
-async def say_farewells(replica: Replica, address: str, seen: dict[int, Hello]) -> None:
+async def deregister_all(replica: Replica, address: str, seen: dict[int, Hello]) -> None:
     """Say farewell for each host that is dead: it has no stream, and nobody listens at its address, or its successor
     does. (A host that stops listens until it has saved all state.) `seen`: by incarnation, the hosts that were members
     when this was called before."""
@@ -152,7 +152,7 @@ async def say_farewells(replica: Replica, address: str, seen: dict[int, Hello]) 
             seen[member.incarnation] = hello
             awaited.add(member.incarnation)
         awaited |= namespace.tombstones.keys()
-        if (runner := replica.leader_epoch.native_runners.get(name)) is None:
+        if (runner := replica.leader_epoch.leader_runners.get(name)) is None:
             return  # the namespace is new: its runner comes in a moment
         connected |= {lease.incarnation for lease in runner.leases() if lease.connected}
     for incarnation in seen.keys() - awaited:
@@ -160,8 +160,8 @@ async def say_farewells(replica: Replica, address: str, seen: dict[int, Hello]) 
     in_use = {hello.host.address for incarnation, hello in seen.items() if incarnation in connected}
     silent = [hello for incarnation, hello in seen.items() if incarnation not in connected]
     dead = [each for each in silent if each.host.address in in_use or not await is_listening(each.host.address)]
-    farewells = (say_farewell(each, cluster=[address], certificates=None, timeout_ms=10_000) for each in dead)
-    await asyncio.gather(*farewells)
+    deregistrations = (deregister(each, cluster=[address], certificates=None, timeout_ms=10_000) for each in dead)
+    await asyncio.gather(*deregistrations)
 
 
 async def is_listening(address: str) -> bool:

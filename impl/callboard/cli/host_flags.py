@@ -9,8 +9,8 @@ import click
 from callboard.cli.types import Decorator, DurationMs, NamedAddresses, stack_decorators
 from callboard.core.durations import format_duration_ms
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, HandoffSettings
-from callboard.server.settings import NativeSettings
-from callboard.util.addresses import joined
+from callboard.server.settings import HostServiceSettings
+from callboard.util.addresses import join_host_port
 
 TIMES = {
     "lease": "How long a host may serve after its last renewal.",
@@ -36,7 +36,7 @@ def make_time_flags(defaults: HandoffSettings | None = None) -> Decorator:
     return stack_decorators(*flags)
 
 
-NATIVE_FLAGS = stack_decorators(
+HOST_FLAGS = stack_decorators(
     make_time_flags(HandoffSettings()),
     click.option(
         "--clock-rate-error-ppm",
@@ -62,15 +62,15 @@ NATIVE_FLAGS = stack_decorators(
 )
 
 
-def build_native_settings(flags: dict[str, Any]) -> NativeSettings:
+def build_host_service_settings(flags: dict[str, Any]) -> HostServiceSettings:
     """Check the flags against each other. Raises click.UsageError with the arithmetic."""
     times = {name: flags[name] for name in (f"{each.replace('-', '_')}_ms" for each in TIMES)}
     handoff = HandoffSettings(**times, rate_error_ppm=flags["rate_error_ppm"])
-    problem = handoff.problem()
+    problem = handoff.find_problem()
     if problem is not None:
         raise click.UsageError(f"--{', --'.join(TIMES)} do not fit: {problem}")
-    return NativeSettings(
+    return HostServiceSettings(
         slot_bits=flags["slot_bits"],
         handoff=handoff,
-        replicas=tuple((name, joined(host, port)) for name, host, port in flags["dial"]),
+        replicas=tuple((name, join_host_port(host, port)) for name, host, port in flags["dial"]),
     )

@@ -16,15 +16,15 @@ from callboard.cli.doctor.replica_rules import describe_fence_waits, find_types_
 from callboard.cli.host_flags import make_time_flags
 from callboard.cli.printing import build_table, escape_unprintable, format_duration, format_names, print_reply, warn
 from callboard.cli.query import (
-    RefusedError,
+    RejectedError,
     UnknownError,
     add_watch_option,
-    ask_confirmed,
     call_cluster,
     describe_namespace,
     make_unary_call,
-    print_confirmed,
+    print_read_result,
     query_options,
+    read_linearizable,
     require_one_cluster,
 )
 from callboard.cli.types import DurationMs, Label, Name
@@ -116,13 +116,13 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
 @query_options
 def list_namespaces(output: str, **options: Any) -> None:
     """Show all namespaces."""
-    reply, unconfirmed = ask_confirmed("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options)
+    reply, unconfirmed = read_linearizable("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options)
 
     def show(console: Console) -> None:
         rows = [_format_row(each) for each in reply.namespaces]
         console.print(build_table(rows) if rows else "there are no namespaces")
 
-    print_confirmed(reply, unconfirmed, output, show)
+    print_read_result(reply, unconfirmed, output, show)
 
 
 def _format_row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
@@ -287,7 +287,7 @@ def drain(
             still = _list_still_serving(namespace, names, options)
             if not still:
                 break
-            problem: click.ClickException = RefusedError("; ".join(still))
+            problem: click.ClickException = RejectedError("; ".join(still))
         except UnknownError as error:  # a leader is being elected, for example
             problem = error
         if time.monotonic() > deadline:
@@ -309,13 +309,13 @@ def _fetch_policy(namespace: str, options: dict[str, Any]) -> str:
 def _select_members(
     namespace: str, host: str | None, labels: Sequence[tuple[str, str]], options: dict[str, Any]
 ) -> list[admin_pb2.Member]:
-    """Return the member HOST, or all members with the labels. Raises RefusedError if there are none."""
+    """Return the member HOST, or all members with the labels. Raises RejectedError if there are none."""
     members = _list_members(namespace, options).members
     wanted = set(labels)
     found = [each for each in members if (each.name == host if host else wanted <= set(each.host.labels.items()))]
     if not found:
         who = f"no host {host} is" if host else f"no host with {_format_labels(labels)} is"
-        raise RefusedError(f"{who} a member of namespace {namespace}: {_format_names(members)}")
+        raise RejectedError(f"{who} a member of namespace {namespace}: {_format_names(members)}")
     return found
 
 
@@ -335,7 +335,7 @@ def _format_names(members: Sequence[admin_pb2.Member]) -> str:
 
 
 def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
-    """Raise RefusedError unless `host` is a member, has a mark or was a member within the last day."""
+    """Raise RejectedError unless `host` is a member, has a mark or was a member within the last day."""
     reply = _list_members(namespace, options)
     if any(not each.host.address for each in reply.members):
         return  # they are sidecars, and the leader refuses the change for that reason
@@ -344,7 +344,7 @@ def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
         text = (
             f"nothing was changed: no host {host} is a member of namespace {namespace}: {_format_names(reply.members)}"
         )
-        raise RefusedError(f"{text}. If it starts later, add --before-start")
+        raise RejectedError(f"{text}. If it starts later, add --before-start")
     if host not in {each.name for each in reply.members}:
         warn(f"no host {host} is a member of namespace {namespace} now: {_format_names(reply.members)}")
 
@@ -425,7 +425,7 @@ def remove(host: str, namespace: str, request_id: str | None, output: str, **opt
     request = admin_pb2.RemoveHostRequest(namespace=namespace, host=host, request_id=_ensure_request_id(request_id))
     reply = _change("RemoveHost", request, options)
     if reply.text:
-        raise RefusedError(f"nothing was removed: {reply.text}")
+        raise RejectedError(f"nothing was removed: {reply.text}")
     _print_change(reply, f"{host} is removed", output)
 
 

@@ -33,11 +33,11 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.admin.service import SERVICE
 from callboard.server.hosts.history import list_recent_losses
-from callboard.transport import NO_ANSWER, Channel, Code, ConnectFailure, StatusError
+from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, StatusError
+from callboard.transport.grpc_transport import NO_CONNECTION, GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
-from callboard.transport.over_grpc import NO_CONNECTION, GrpcWire
-from callboard.transport.tls import ClientTlsFiles, RenewedCertificates
-from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, moved_addresses, with_advice
+from callboard.transport.tls import CertificateReloader, ClientTlsFiles
+from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice, parse_redirect
 from callboard.util.futures import TimeLimit
 
 _WAIT = DurationMs("1ms", "1h")
@@ -51,7 +51,7 @@ Call = Callable[[Channel], Awaitable[Reply]]
 """A call of the admin service over a channel."""
 
 
-class RefusedError(click.ClickException):
+class RejectedError(click.ClickException):
     """A replica refused the request. Exit code 1."""
 
     exit_code = 1
@@ -114,7 +114,7 @@ def add_watch_option(function: Callable[..., None]) -> Callable[..., None]:
                 with contextlib.suppress(click.exceptions.Exit):
                     try:
                         function(**options)
-                    except (RefusedError, UnknownError) as error:
+                    except (RejectedError, UnknownError) as error:
                         error.show()
                 time.sleep(watch_ms / 1000)
         except KeyboardInterrupt:
@@ -129,13 +129,13 @@ def open_channel(address: str, options: dict[str, Any], expects: ServingIdentity
         for name in ("tls_cert_file", "tls_key_file"):
             if options[name] is not None:
                 raise click.UsageError(f"--{name.replace('_', '-')} has no effect without --tls-ca-file")
-        return GrpcWire().dial(address, message_bytes=MESSAGE_BYTES_MAX)
+        return GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES_MAX)
     try:
         files = ClientTlsFiles(options["tls_ca_file"], options["tls_cert_file"], options["tls_key_file"])
-        certificates = RenewedCertificates(files)
+        certificates = CertificateReloader(files)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    return GrpcWire().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates, expects=expects)
+    return GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates, expects=expects)
 
 
 def make_unary_call(
@@ -147,8 +147,8 @@ def make_unary_call(
         timeout_ms = options["timeout_ms"]
         reply, asked = reply_class(), request
         while True:
-            answer = await channel.unary(f"/{SERVICE}/{method}", asked.SerializeToString(), timeout_ms=timeout_ms)
-            reply.MergeFromString(answer)
+            response = await channel.unary(f"/{SERVICE}/{method}", asked.SerializeToString(), timeout_ms=timeout_ms)
+            reply.MergeFromString(response)
             if not isinstance(reply, admin_pb2.ListMembersReply) or not reply.next:
                 return reply
             asked = admin_pb2.ListMembersRequest.FromString(request.SerializeToString())
@@ -204,7 +204,7 @@ def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = Tr
     busy: if they cannot answer, and if `waits`, it is asked again `retry_connect`.
 
     Raises:
-        RefusedError: a replica refused the request.
+        RejectedError: a replica refused the request.
         UnknownError: no replica answered, has a quorum, or leads if only the leader can answer.
         click.UsageError: files of TLS cannot be read.
     """
@@ -225,20 +225,20 @@ def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = Tr
                 continue
             if code is Code.UNIMPLEMENTED:
                 text = "another service than a replica's answers there, or an older version"
-            elif ONLY_THE_LEADER not in text and code not in NO_ANSWER:
-                raise RefusedError(f"{address}: {code}: {text}") from None
+            elif ONLY_THE_LEADER not in text and code not in NO_REPLY:
+                raise RejectedError(f"{address}: {code}: {text}") from None
             elif error.sent and not any(words in text for words in _NOT_DONE):
                 may_be_done = True
             elif ONLY_THE_LEADER in text:
                 followers.append(address)
-            problems.setdefault(with_advice(text), []).append(address)
+            problems.setdefault(add_advice(text), []).append(address)
     causes = "; ".join(f"{', '.join(addresses)}: {text}" for text, addresses in problems.items())
     if all(ONLY_THE_LEADER in text for text in problems):
         advice = "Give the addresses of all replicas with --address"
         if all(text.endswith(LEADER_NOT_KNOWN) for text in problems):
             advice = "Repeat the command after an election; if none succeeds, `callboard doctor` says why"
         raise UnknownError(f"the leader was not reached: {causes}. {advice}")
-    if all(moved_addresses(text) for text in problems):
+    if all(parse_redirect(text) for text in problems):
         raise UnknownError(f"{causes}. Give the new addresses with --address", may_be_done=may_be_done)
     raise UnknownError(f"no replica could answer: {causes}", may_be_done=may_be_done)
 
@@ -261,7 +261,7 @@ def _find_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator[
 
 
 def require_one_cluster(options: dict[str, Any], outcome: str = "nothing was changed") -> None:
-    """Raise RefusedError if the replicas that answer within a second, and know a leader, belong to several clusters.
+    """Raise RejectedError if the replicas that answer within a second, and know a leader, belong to several clusters.
 
     Asks nobody if there is only one address. Raises click.UsageError if files of TLS cannot be read.
     """
@@ -276,7 +276,7 @@ def require_one_cluster(options: dict[str, Any], outcome: str = "nothing was cha
                 clusters.setdefault(reply.engine_details.get("cluster_id", ""), []).append(address)
     if len(clusters) > 1:
         found = "; ".join(f"{', '.join(addresses)} to {name}" for name, addresses in clusters.items())
-        raise RefusedError(f"{outcome}: the replicas belong to different clusters: {found}")
+        raise RejectedError(f"{outcome}: the replicas belong to different clusters: {found}")
 
 
 def _get_runner() -> asyncio.Runner:
@@ -296,7 +296,7 @@ async def _call_replica(address: str, call: Call[Reply], options: dict[str, Any]
         await channel.close()
 
 
-def ask_confirmed(
+def read_linearizable(
     method: str, request: Any, reply_class: type[ReplyMessage], options: dict[str, Any]
 ) -> tuple[ReplyMessage, str]:
     """Ask as `call_cluster` does, and have a quorum confirm the reply. Raises the same errors.
@@ -311,13 +311,13 @@ def ask_confirmed(
     request.linearizable = False
     try:
         reply = call_cluster(make_unary_call(method, request, reply_class, options), options)
-    except RefusedError as error:
+    except RejectedError as error:
         raise UnknownError(f"{unconfirmed}. What one replica knows may be old: {error.message}") from None
     return reply, f"no quorum confirms this, it may be old: {unconfirmed}"
 
 
-def print_confirmed(reply: Message, unconfirmed: str, output: str, show: Callable[[Console], None]) -> None:
-    """Print what `ask_confirmed` returned. If no quorum confirmed it: with a warning, and exit code 3."""
+def print_read_result(reply: Message, unconfirmed: str, output: str, show: Callable[[Console], None]) -> None:
+    """Print what `read_linearizable` returned. If no quorum confirmed it: with a warning, and exit code 3."""
     if unconfirmed:
         warn(unconfirmed)
     print_reply(reply, output, show)
@@ -331,7 +331,7 @@ def print_confirmed(reply: Message, unconfirmed: str, output: str, show: Callabl
 def status(output: str, **options: Any) -> None:
     """Show role, leader, engine and namespaces of a replica."""
     request = admin_pb2.StatusRequest(health=True)
-    reply, unconfirmed = ask_confirmed("Status", request, admin_pb2.StatusReply, options)
+    reply, unconfirmed = read_linearizable("Status", request, admin_pb2.StatusReply, options)
     for certificate in reply.health.certificates:
         for problem in certificate.problems:
             warn(f"the certificate {certificate.file} for {certificate.use} {problem}")
@@ -350,8 +350,8 @@ def status(output: str, **options: Any) -> None:
             "last backup": format_timestamp(reply.last_backup_ms) if reply.last_backup_ms else "none",
         }
         for peer in reply.health.peers:
-            if peer.trouble and not peer.connected:
-                facts[f"no link to {peer.replica_id}"] = peer.trouble
+            if peer.last_error and not peer.connected:
+                facts[f"no link to {peer.replica_id}"] = peer.last_error
         if reply.restore_awaited:
             facts["admits nobody"] = reply.restore_awaited
         console.print(build_facts_table("replica", reply.replica_id, facts))
@@ -360,7 +360,7 @@ def status(output: str, **options: Any) -> None:
                 "", build_table([_format_namespace(item, leads=reply.leading) for item in reply.namespaces]), sep="\n"
             )
 
-    print_confirmed(reply, unconfirmed, output, show)
+    print_read_result(reply, unconfirmed, output, show)
 
 
 def describe_namespace(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
@@ -389,10 +389,10 @@ def _format_namespace(item: admin_pb2.NamespaceStatus, *, leads: bool) -> dict[s
 def members(output: str, namespace: str, **options: Any) -> None:
     """Show the hosts, and those that were lost in the last day."""
     request = admin_pb2.ListMembersRequest(namespace=namespace)
-    reply, unconfirmed = ask_confirmed("ListMembers", request, admin_pb2.ListMembersReply, options)
+    reply, unconfirmed = read_linearizable("ListMembers", request, admin_pb2.ListMembersReply, options)
     for address in options["addresses"][1:]:
         if not reply.leading and not unconfirmed:
-            with contextlib.suppress(RefusedError, UnknownError):
+            with contextlib.suppress(RejectedError, UnknownError):
                 call = make_unary_call("ListMembers", request, admin_pb2.ListMembersReply, options)
                 reply = call_cluster(call, options | {"addresses": [address]}, waits=False)
 
@@ -408,7 +408,7 @@ def members(output: str, namespace: str, **options: Any) -> None:
             marks = [name for name in ("cordoned", "draining", "weight") if getattr(each, name)]
             console.print(f"marked, but no member of namespace {each.namespace}: {each.name} ({', '.join(marks)})")
 
-    print_confirmed(reply, unconfirmed, output, show)
+    print_read_result(reply, unconfirmed, output, show)
 
 
 def _format_losses(host: admin_pb2.HostDepartures) -> str:
@@ -451,7 +451,7 @@ def _format_row(member: admin_pb2.Member) -> dict[str, str]:
 def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **options: Any) -> None:
     """Show which host owns actor ID of type TYPE."""
     request = admin_pb2.LookupRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
-    reply, unconfirmed = ask_confirmed("Lookup", request, admin_pb2.LookupReply, options)
+    reply, unconfirmed = read_linearizable("Lookup", request, admin_pb2.LookupReply, options)
 
     def show(console: Console) -> None:
         granted = "yes" if reply.granted else "not yet: see callboard handoff"
@@ -465,4 +465,4 @@ def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **option
         }
         console.print(build_table([row]))
 
-    print_confirmed(reply, unconfirmed, output, show)
+    print_read_result(reply, unconfirmed, output, show)

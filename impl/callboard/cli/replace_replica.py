@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from callboard.cli.files import require_unused, write_durably
-from callboard.cli.query import RefusedError, UnknownError, call_cluster, connection_options, make_unary_call
+from callboard.cli.query import RejectedError, UnknownError, call_cluster, connection_options, make_unary_call
 from callboard.cli.types import ReplicaId
 from callboard.consensus.interface import EngineError
 from callboard.consensus.pysyncobj_engine.replace import decode_ticket
@@ -47,7 +47,7 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
                 make_unary_call("ReplaceReplica", request, admin_pb2.ReplaceReplicaReply, options),
                 {**options, "addresses": (address,)},
             )
-        except (RefusedError, UnknownError) as error:
+        except (RejectedError, UnknownError) as error:
             raise UnknownError(f"{name} has not accepted the ticket: {error.message}. Repeat this command") from None
     _await_quorum(tuple(survivors.values()), options, begun)
     pause_s = time.monotonic() - begun
@@ -67,7 +67,7 @@ def _is_ticket(file: Path) -> bool:
 
 
 def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
-    """Return the addresses of all other replicas by id. Raises RefusedError if one does not answer, or has a link to
+    """Return the addresses of all other replicas by id. Raises RejectedError if one does not answer, or has a link to
     the lost replica."""
     found: dict[str, admin_pb2.StatusReply] = {}
     addresses: dict[str, str] = {}
@@ -85,10 +85,10 @@ def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
         raise UnknownError("no replica answered: name the others with --address")
     peers = {peer.replica_id for reply in found.values() for peer in reply.health.peers}
     if replica_id not in peers:
-        raise RefusedError(f"{replica_id} is not one of {', '.join(sorted(peers | found.keys()))}")
+        raise RejectedError(f"{replica_id} is not one of {', '.join(sorted(peers | found.keys()))}")
     for name, reply in found.items():
         if replica_id in {peer.replica_id for peer in reply.health.peers if peer.connected}:
-            raise RefusedError(
+            raise RejectedError(
                 f"{replica_id} runs, and {name} is connected with it. Stop it first if it is to be replaced"
             )
     empty = sorted(name for name, reply in found.items() if reply.health.never_met)
@@ -96,7 +96,7 @@ def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     if empty or missing:
         how = "started with an empty directory" if empty else "did not answer, or is missing from --address"
         cause = f"{', '.join(empty or missing)} {how}"
-        raise RefusedError(
+        raise RejectedError(
             f"all other replicas have to accept the change, and {cause}. If several disks are lost, "
             "`callboard resize` moves a cluster that has a quorum; `callboard doctor` says how to save one without"
         )

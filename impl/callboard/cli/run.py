@@ -25,11 +25,11 @@ import msgspec
 
 from callboard.cli.dependent import CANNOT_RUN, wrap_command
 from callboard.cli.types import DurationMs
-from callboard.host.runtime.driver import say_farewell
+from callboard.host.runtime.driver import deregister
 from callboard.host.supervisor import MESSAGE_BYTES_MAX, VARIABLE, HostRegistration
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.transport.tls import RenewedCertificates, TlsFiles
+from callboard.transport.tls import CertificateReloader, TlsFiles
 
 PR_SET_CHILD_SUBREAPER = 36
 SI_KERNEL = 0x80
@@ -137,16 +137,16 @@ class Parent:
         dead = [each for each in hosts.values() if each.hello]
         if dead:
             await asyncio.sleep(self._settle_ms / 1000)
-            await asyncio.gather(*(_farewell(each, died) for each in dead))
+            await asyncio.gather(*(_deregistration(each, died) for each in dead))
 
 
-async def _farewell(dead: HostRegistration, died: float) -> None:
+async def _deregistration(dead: HostRegistration, died: float) -> None:
     """Say farewell for one host, and print whether a leader heard it."""
     try:
-        hello = convert.hello_record(host_pb2.Hello.FromString(dead.hello))
-        certificates = RenewedCertificates(TlsFiles(*map(Path, dead.tls))) if dead.tls else None
+        hello = convert.decode_hello(host_pb2.Hello.FromString(dead.hello))
+        certificates = CertificateReloader(TlsFiles(*map(Path, dead.tls))) if dead.tls else None
         # Leases are rarely longer than 10 s, and decide then.
-        heard = await say_farewell(hello, cluster=dead.cluster, certificates=certificates, timeout_ms=10_000)
+        heard = await deregister(hello, cluster=dead.cluster, certificates=certificates, timeout_ms=10_000)
         problem = "" if heard else "no leader answered the farewell"
     except ValueError as error:
         problem = str(error)

@@ -22,7 +22,7 @@ from attrs import Attribute
 
 from callboard.cli.config import CONFIG_FLAG
 from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, build_sentry_settings, build_sidecar_settings
-from callboard.cli.host_flags import NATIVE_FLAGS, build_native_settings
+from callboard.cli.host_flags import HOST_FLAGS, build_host_service_settings
 from callboard.cli.logs import LEVELS, configure_logging
 from callboard.cli.types import (
     Decorator,
@@ -34,7 +34,7 @@ from callboard.cli.types import (
     ReplicaId,
     stack_decorators,
 )
-from callboard.consensus.interface import EngineError, EngineSettings, Peer, own_flags
+from callboard.consensus.interface import EngineError, EngineSettings, Peer, list_engine_flags
 from callboard.consensus.memory import MemorySettings
 from callboard.core.durations import format_duration_ms
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
@@ -45,8 +45,8 @@ from callboard.server.startup import start_when_possible
 from callboard.system import System
 from callboard.transport.listener import DESCRIPTORS_RESERVED, AddressError, raise_descriptor_limit
 from callboard.transport.tls import TlsFiles
-from callboard.transport.tls_terminator import FILES_OF_A_CLIENT
-from callboard.util.addresses import first_exposed, is_ip_address, is_loopback, is_unspecified
+from callboard.transport.tls_terminator import FILES_PER_CLIENT
+from callboard.util.addresses import find_exposed_host, is_ip_address, is_loopback, is_unspecified
 from callboard.util.signals import on_signal
 
 log = structlog.get_logger(__name__)
@@ -152,7 +152,7 @@ def _make_engine_flag(engine: type[EngineSettings], setting: Attribute[Any]) -> 
 
 
 ENGINE_FLAGS = stack_decorators(
-    *(_make_engine_flag(engine, each) for engine in ENGINES.values() for each in own_flags(engine))
+    *(_make_engine_flag(engine, each) for engine in ENGINES.values() for each in list_engine_flags(engine))
 )
 
 LISTEN_FLAGS = stack_decorators(
@@ -239,7 +239,7 @@ LOG_FLAGS = stack_decorators(
 
 @click.command(cls=GoStyleCommand, context_settings={"max_content_width": 110})
 @stack_decorators(CONFIG_FLAG, IDENTITY_FLAGS, LISTEN_FLAGS, SECURITY_FLAGS, SENTRY_FLAGS, SIDECAR_FLAGS)
-@stack_decorators(NATIVE_FLAGS, ENGINE_FLAGS, LOG_FLAGS)
+@stack_decorators(HOST_FLAGS, ENGINE_FLAGS, LOG_FLAGS)
 @click.pass_context
 def serve(context: click.Context, /, **flags: Any) -> None:
     """Run one replica of the placement server. It ends at SIGINT or SIGTERM."""
@@ -274,7 +274,7 @@ def build_settings(context: click.Context, flags: dict[str, Any]) -> ServerSetti
     engine = _build_engine_settings(context, flags, tls)
     advertise_host, advertise_port = flags["advertise_address"] or (_find_own_host(engine, address, flags), 0)
     if not source:
-        _refuse_open_plaintext(engine, flags["replica_id"])
+        _reject_open_plaintext(engine, flags["replica_id"])
     settings = ServerSettings(
         replica_id=flags["replica_id"],
         listen_address=address,
@@ -294,14 +294,14 @@ def build_settings(context: click.Context, flags: dict[str, Any]) -> ServerSetti
         keepalive_time_ms=flags["keepalive_time"],
         keepalive_timeout_ms=flags["keepalive_timeout"],
         sidecars=build_sidecar_settings(flags),
-        native=build_native_settings(flags),
+        host_service=build_host_service_settings(flags),
         engine=engine,
     )
-    _refuse_shared_port(settings)
+    _reject_shared_port(settings)
     return settings
 
 
-def _refuse_shared_port(settings: ServerSettings) -> None:
+def _reject_shared_port(settings: ServerSettings) -> None:
     """Refuse two listeners on one port. A replica waits for a port that is in use, so it would wait for itself."""
     listeners = [
         ("--port", settings.listen_address, settings.port),
@@ -317,13 +317,13 @@ def _refuse_shared_port(settings: ServerSettings) -> None:
             raise click.UsageError(f"{use} and {other_use} are both {port}: each needs a port of its own")
 
 
-def _refuse_open_plaintext(engine: EngineSettings, replica_id: str) -> None:
+def _reject_open_plaintext(engine: EngineSettings, replica_id: str) -> None:
     """Refuse plain text between replicas on several computers. The engine does so too, but only when it starts:
     `callboard config check` does not start it."""
     others = [peer.host for peer in engine.peers if peer.replica_id != replica_id]
     if not engine.links or not others or engine.tls is not None or engine.allow_plaintext:
         return
-    exposed = first_exposed((engine.listen_host, *others))
+    exposed = find_exposed_host((engine.listen_host, *others))
     if exposed is not None:
         raise click.UsageError(f"replicas would talk over {exposed} without TLS: --raft-allow-plaintext allows that")
 
@@ -361,12 +361,12 @@ def _select_certificate_source(context: click.Context, flags: dict[str, Any]) ->
     return None
 
 
-def _refuse_flags_of_others(context: click.Context, engine: type[EngineSettings]) -> None:
+def _reject_flags_of_others(context: click.Context, engine: type[EngineSettings]) -> None:
     """Refuse flags of other engines. They would have no effect, and an operator may rely on them for security."""
     others = set() if engine.links else {"raft_tls_ca_file", "raft_tls_cert_file", "raft_tls_key_file"}
     for other in ENGINES.values():
         if other is not engine:
-            others |= {f"{other.name}_{each.name}" for each in own_flags(other)}
+            others |= {f"{other.name}_{each.name}" for each in list_engine_flags(other)}
     for each in context.command.params:
         if each.name in others and _is_given(context, each.name):
             text = f"{each.opts[0]} has no effect with --engine {engine.name}: refusing to start without it"
@@ -394,7 +394,7 @@ def _build_engine_settings(context: click.Context, flags: dict[str, Any], tls: T
             raise click.UsageError(f"--inmem-store-enabled=true contradicts --engine {engine.name}")
         log.warning("--inmem-store-enabled=true selects the memory engine: nothing survives this process")
         engine = MemorySettings
-    _refuse_flags_of_others(context, engine)
+    _reject_flags_of_others(context, engine)
     cluster: tuple[tuple[str, str, int], ...] = flags["initial_cluster"]
     replica_id: str = flags["replica_id"]
     by_id = {name: (host, port) for name, host, port in cluster}
@@ -418,7 +418,7 @@ def _build_engine_settings(context: click.Context, flags: dict[str, Any], tls: T
             listen_port=listen_port,
             tls=_select_raft_tls(flags, tls) if engine.links else None,
             allow_plaintext=flags["raft_allow_plaintext"],
-            **{each.name: flags[f"{engine.name}_{each.name}"] for each in own_flags(engine)},
+            **{each.name: flags[f"{engine.name}_{each.name}"] for each in list_engine_flags(engine)},
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from None
@@ -433,8 +433,8 @@ def run(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]] = 
     """Serve until a signal, a failure, or the end of `beside`, which runs beside the started replica. Returns the exit
     code, which may be that of `beside`."""
     allowed = raise_descriptor_limit()
-    files_of_a_client = FILES_OF_A_CLIENT if settings.tls or settings.sentry else 1
-    streams_max = max(settings.sidecars.streams_max, settings.native.streams_max)
+    files_of_a_client = FILES_PER_CLIENT if settings.tls or settings.sentry else 1
+    streams_max = max(settings.sidecars.streams_max, settings.host_service.streams_max)
     enough_for = max(0, allowed - DESCRIPTORS_RESERVED) // files_of_a_client
     if enough_for < min(streams_max, 1000):  # few clusters come near `streams_max`
         log.warning("`ulimit -Hn` leaves room for only so many hosts and sidecars: raise it", allowed=enough_for)
@@ -459,7 +459,7 @@ async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable
 
     for number in (signal.SIGINT, signal.SIGTERM):
         on_signal(number, partial(stop, number))
-    if not settings.native.for_development:  # `callboard dev` ends with its terminal
+    if not settings.host_service.for_development:  # `callboard dev` ends with its terminal
         text = "SIGHUP is ignored: a replica notices renewed certificates by itself, and other settings need a restart"
         on_signal(signal.SIGHUP, partial(log.warning, text))
     try:
@@ -471,7 +471,7 @@ async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable
 async def _serve_until_done(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]]) -> int:
     """Serve until `beside` ends or the replica cannot go on, and return the exit code."""
     async with AsyncExitStack() as closing:
-        sentry = SentryIdentity(settings.sentry, System().wire) if settings.sentry is not None else None
+        sentry = SentryIdentity(settings.sentry, System().transport) if settings.sentry is not None else None
         if sentry is not None:
             closing.push_async_callback(sentry.close)
         replica = await start_when_possible(settings, sentry)

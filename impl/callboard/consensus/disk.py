@@ -19,9 +19,9 @@ TEMPORARY_SUFFIX = ".tmp"
 LOCK_FILE = "lock"
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 """The error numbers of opening a file while the process, or the computer, has too many open. The condition passes."""
-REFUSALS_FILE = "refused-callers"
+REJECTIONS_FILE = "refused-callers"
 """The replica's list of the callers that it refused."""
-WITHOUT_STATE = frozenset({LOCK_FILE, REFUSALS_FILE, "lost+found"})
+WITHOUT_STATE = frozenset({LOCK_FILE, REJECTIONS_FILE, "lost+found"})
 """A data directory with only these names counts as empty."""
 IDENTITY_FILES = {"pysyncobj": "identity", "etcd": "identity.json"}
 """The file that makes a data directory a replica's, by the name of the engine."""
@@ -47,7 +47,7 @@ class Handle(Protocol):
 class Disk(Protocol):
     """One flat directory. Names are relative to it. Everything raises OSError on failure."""
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         """The files that exist, in any order."""
 
     def read(self, name: str) -> bytes:
@@ -96,7 +96,7 @@ class RealDisk:
         self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._descriptor)
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         return [path.name for path in self._directory.iterdir()]
 
     def read(self, name: str) -> bytes:
@@ -154,12 +154,12 @@ def write_atomically(disk: Disk, name: str, data: bytes) -> None:
     replace_file(disk, name, data).close()
 
 
-def remove_leftovers(disk: Disk) -> None:
+def remove_stale_files(disk: Disk) -> None:
     """Remove the temporary files of writes that a crash cut short."""
-    leftovers = [name for name in disk.names() if name.endswith(TEMPORARY_SUFFIX)]
-    for name in leftovers:
+    stale_files = [name for name in disk.list_files() if name.endswith(TEMPORARY_SUFFIX)]
+    for name in stale_files:
         disk.remove(name)
-    if leftovers:
+    if stale_files:
         disk.sync_directory()
 
 
@@ -205,12 +205,12 @@ def prepare_directory(directory: Path) -> None:
 
 def require_empty(directory: str, names: Iterable[str], identity_file: str) -> None:
     """Raise EngineStartError unless a directory without `identity_file` counts as empty. `names`: of its files."""
-    strangers = sorted(set(names) - WITHOUT_STATE - {identity_file + TEMPORARY_SUFFIX})
+    unknown = sorted(set(names) - WITHOUT_STATE - {identity_file + TEMPORARY_SUFFIX})
     for engine, file in IDENTITY_FILES.items():
-        if file in strangers:
+        if file in unknown:
             raise EngineStartError(f"{directory} is that of a replica with --engine {engine}")
-    if strangers:
+    if unknown:
         raise EngineStartError(
-            f"{directory} holds {', '.join(strangers[:3])} but no file {identity_file}: "
+            f"{directory} holds {', '.join(unknown[:3])} but no file {identity_file}: "
             "it is not empty and not a replica's"
         )

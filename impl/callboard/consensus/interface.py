@@ -6,9 +6,9 @@ the same conformance suite (tests/consensus/conformance.py).
 
 What an engine promises:
 
-* **Linearizable.** `propose` takes effect at one instant between its call and its return; after `confirm_read`
+* **Linearizable.** `propose` takes effect at one instant between its call and its return; after `read_barrier`
   returns, the local state machine has applied every command whose `propose` returned anywhere before
-  `confirm_read` was called.
+  `read_barrier` was called.
 * **Outcomes never lie.** `propose` returns only for a command that is committed and applied here. It raises
   `NotApplied` only when the command can never take effect, and `OutcomeUnknown` when this replica does not know.
 * **Durable before acknowledged.** What `propose` acknowledged survives the death of every replica, and the
@@ -35,7 +35,7 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 from attrs import Attribute, field, fields, frozen
 from attrs.validators import ge
 
-from callboard.transport.tls import ClientTlsFiles, RenewedCertificates, TlsFiles
+from callboard.transport.tls import CertificateReloader, ClientTlsFiles, TlsFiles
 from callboard.util.log_throttle import NotYetError
 
 NOT_JOINED = "not joined yet"
@@ -94,7 +94,7 @@ class Leadership:
     """The leader, as one replica sees it. `term` orders the leaders of one replica group; it never reaches hosts.
 
     `is_local` means that this replica may propose: it was elected and has not learnt otherwise. It is a hint
-    and no proof; `Engine.confirm_read` and a committed `propose` are proof.
+    and no proof; `Engine.read_barrier` and a committed `propose` are proof.
     """
 
     leader: str | None
@@ -103,7 +103,7 @@ class Leadership:
 
 
 @frozen
-class Applied:
+class ApplyResult:
     """The answer to an acknowledged proposal: its position in the log and what `StateMachine.apply` returned.
 
     If `apply` raised, `result` is that exception.
@@ -168,7 +168,7 @@ class EngineStatus:
     durable: bool
     peers_connected: tuple[str, ...]
     details: tuple[tuple[str, str], ...] = ()
-    troubles: tuple[tuple[str, LinkFailure], ...] = ()
+    problems: tuple[tuple[str, LinkFailure], ...] = ()
     """(replica id, reason) of peers to which this replica has no link, as far as it knows the reason."""
     never_met: tuple[str, ...] = ()
     """Replicas that a new group waits for before it can begin."""
@@ -224,7 +224,7 @@ class Replacement:
 
 
 @runtime_checkable
-class ReplacesReplicas(Protocol):
+class SupportsReplacement(Protocol):
     """An engine that keeps its own data directories, and can replace one that was lost while the others serve."""
 
     def propose_replacement(self, replica_id: str) -> Replacement:
@@ -270,7 +270,7 @@ class Engine(Protocol):
     async def wait_failed(self) -> EngineFailed:
         """Return only when the engine has stopped itself, with the reason. Cancel-safe."""
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         """Append `command` to the log and wait until it is committed and applied here.
 
         Raises:
@@ -278,7 +278,7 @@ class Engine(Protocol):
             OutcomeUnknown: timeout, lost leadership, or shutdown after the command was sent on.
         """
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:
+    async def read_barrier(self, *, timeout_ms: int) -> int:
         """Make local reads linearizable: see the contract. Returns the applied index.
 
         Works on every replica. Calls that overlap share one confirmation that starts after all of them.
@@ -326,7 +326,7 @@ class EngineSettings:
         replica_id: str,
         state_machine: StateMachine,
         *,
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
         random: Random,
         trace: Callable[[str, dict[str, Any]], None] | None,
     ) -> Engine:
@@ -353,6 +353,6 @@ class EngineSettings:
         return self.data_dir
 
 
-def own_flags(engine: type[EngineSettings]) -> list[Attribute[Any]]:
+def list_engine_flags(engine: type[EngineSettings]) -> list[Attribute[Any]]:
     """Return the fields of an engine's settings that are flags."""
     return [each for each in fields(engine) if "flag" in each.metadata]

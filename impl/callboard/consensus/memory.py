@@ -11,9 +11,9 @@ from typing import Any, ClassVar
 
 from attrs import frozen
 
-from callboard.consensus.feeding import LeadershipFeed, apply_safely
+from callboard.consensus.common import LeadershipFeed, apply_safely
 from callboard.consensus.interface import (
-    Applied,
+    ApplyResult,
     EngineFailed,
     EngineLimits,
     EngineSettings,
@@ -73,17 +73,17 @@ class MemoryEngine:
         await asyncio.get_running_loop().create_future()
         raise AssertionError("unreachable: nobody resolves that future")
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:  # noqa: ARG002 - never waits
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:  # noqa: ARG002 - never waits
         if not self._running:
             raise NotApplied("the engine is not running")
         if len(command) > self.limits.command_bytes:
             raise NotApplied(f"the command has {len(command)} bytes, the limit is {self.limits.command_bytes}")
         self._applied_index += 1
-        return Applied(
+        return ApplyResult(
             index=self._applied_index, result=apply_safely(self._state_machine, self._applied_index, command)
         )
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:  # noqa: ARG002 - never waits
+    async def read_barrier(self, *, timeout_ms: int) -> int:  # noqa: ARG002 - never waits
         if not self._running:
             raise ReadFailed("the engine is not running")
         return self._applied_index

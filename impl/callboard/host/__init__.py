@@ -12,7 +12,7 @@ monitoring. Below them, each layer imports only later ones: `runtime`, `client`,
 `common`.
 """
 
-from callboard.core.state.slot_records import StoreFloor
+from callboard.core.state.slot_records import StoreOwnership
 from callboard.core.state.versions import Policy
 from callboard.host.actor.base import Actor, ActorContext, DeactivationReason
 from callboard.host.actor.definition import method
@@ -81,7 +81,7 @@ __all__ = [
     "StateError",
     "StateStore",
     "StoreError",
-    "StoreFloor",
+    "StoreOwnership",
     "StoreTakenError",
     "StoreUnavailableError",
     "Stored",

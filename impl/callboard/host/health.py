@@ -6,14 +6,14 @@ from collections import Counter, deque
 
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.common.errors import StoreTakenError
-from callboard.host.common.limits import Figures
+from callboard.host.common.limits import Stats
 from callboard.host.membership import Membership
 from callboard.host.runtime.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.host.settings import Endpoint
 from callboard.protos.generated import actors_pb2
 from callboard.system import Clock
 from callboard.transport.identity import HostIdentity
-from callboard.transport.tls import TlsFiles, examined
+from callboard.transport.tls import TlsFiles, check_own_certificate
 
 RECENT_MS = 60_000
 """The report counts the turns and failed calls of this time."""
@@ -31,7 +31,7 @@ class Health:
         tls: TlsFiles | None,
         clock: Clock,
         membership: Membership,
-        figures: Figures,
+        stats: Stats,
         pool: ConnectionPool,
     ) -> None:
         self._namespace = namespace
@@ -39,7 +39,7 @@ class Health:
         self._tls = tls
         self._clock = clock
         self._membership = membership
-        self._figures = figures
+        self._stats = stats
         self._pool = pool
         self._samples = deque([(clock.now_ms(), 0, Counter[str]())], maxlen=RECENT_MS // SAMPLE_MS)
         """Times, with the host's turns and failed calls until then."""
@@ -54,7 +54,7 @@ class Health:
         """Remember the host's counts now and then, so that a report can leave out what is older than RECENT_MS."""
         now_ms = self._clock.now_ms()
         if now_ms - self._samples[-1][0] >= SAMPLE_MS:
-            self._samples.append((now_ms, turns, self._figures.failed_calls.copy()))
+            self._samples.append((now_ms, turns, self._stats.failed_calls.copy()))
 
     def inspect_certificate(self) -> tuple[int, list[str]]:
         """When the host's certificate expires, in seconds since 1970 (0 without one), and a sentence for each of its
@@ -62,17 +62,17 @@ class Health:
         if self._tls is None:
             return 0, []
         identity = HostIdentity(self._namespace, self._endpoint.name)
-        not_after_s, problems = examined(self._tls, self._clock.wall_ms() / 1000, identity)
+        not_after_s, problems = check_own_certificate(self._tls, self._clock.wall_ms() / 1000, identity)
         return not_after_s, [f"the certificate of {identity}, {self._tls.certificate}, {each}" for each in problems]
 
     def report(self) -> actors_pb2.HostHealth:
         """The answer to `callboard doctor`."""
-        figures, now_ms = self._figures, self._clock.now_ms()
+        stats, now_ms = self._stats, self._clock.now_ms()
         # Samples come with renewals, which are rare with long leases and stop without a replica.
         _, turns, failed = next((each for each in self._samples if now_ms - each[0] <= RECENT_MS), self._samples[-1])
-        failed_ms, store_trouble = figures.store_trouble
+        failed_ms, store_error = stats.store_error
         if now_ms - failed_ms >= RECENT_MS:
-            store_trouble = ""
+            store_error = ""
         return actors_pb2.HostHealth(
             namespace=self._namespace,
             name=self._endpoint.name,
@@ -82,25 +82,21 @@ class Health:
             certificate_problems=self.inspect_certificate()[1],
             stalls=[
                 actors_pb2.Stall(
-                    ago_ms=now_ms - each.ended_ms,
-                    ms=each.ms,
-                    cause=each.cause,
-                    method=each.method,
-                    processor_ms=each.processor_ms,
+                    ago_ms=now_ms - each.ended_ms, ms=each.ms, cause=each.cause, method=each.method, cpu_ms=each.cpu_ms
                 )
                 for each in list_recent_stalls(now_ms)
             ],
-            turns=figures.turns - turns,
+            turns=stats.turns - turns,
             failed=[
                 actors_pb2.FailedCalls(
                     reason=reason,
                     count=count,
-                    last=": ".join(figures.last_failed[reason]),
-                    store_taken=figures.last_failed[reason][1] == StoreTakenError.__name__,
+                    last=": ".join(stats.last_failed[reason]),
+                    store_taken=stats.last_failed[reason][1] == StoreTakenError.__name__,
                 )
-                for reason, count in (figures.failed_calls - failed).most_common()
+                for reason, count in (stats.failed_calls - failed).most_common()
             ],
-            store_trouble=self._membership.runner.store_trouble or store_trouble,
-            store_taken=figures.store_taken and bool(store_trouble) and not self._membership.runner.store_trouble,
+            store_error=self._membership.runner.store_error or store_error,
+            store_taken=stats.store_taken and bool(store_error) and not self._membership.runner.store_error,
             unreached=self._pool.list_unreachable(),
         )

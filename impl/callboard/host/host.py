@@ -16,7 +16,7 @@ from callboard.core.hosts.host_events import Stopped, TableInstalled
 from callboard.core.hosts.messages import Hello
 from callboard.core.state.table_view import TableView
 from callboard.core.state.versions import Policy
-from callboard.host import supervisor as parent
+from callboard.host import supervisor
 from callboard.host.actor import notebooks
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import build_actor_types
@@ -41,10 +41,10 @@ from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport.identity import HostIdentity
 from callboard.transport.listener import AddressError
-from callboard.transport.tls import RenewedCertificates, TlsFileError, log_problems
+from callboard.transport.tls import CertificateReloader, TlsFileError, find_log_problems
 from callboard.util.addresses import parse_host_port
-from callboard.util.log_throttle import LastingTrouble, NotYetError
-from callboard.util.signals import cancelled_by_signals, on_signal
+from callboard.util.log_throttle import LogThrottle, NotYetError
+from callboard.util.signals import cancel_on_signals, on_signal
 from callboard.version import VERSION
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 Result = TypeVar("Result")
-OPEN_AGAIN_S = 1.0
+REOPEN_S = 1.0
 """Between two attempts to open a state store whose server does not answer yet."""
 TURNS_NAMED_AFTER_S = 2.0
 """A host that leaves logs the turns that it waits for, unless it is gone within this time (usually 1.5 s)."""
@@ -102,7 +102,7 @@ class Host:
         self._system = system or System()
         self.namespace = check_namespace(namespace)
         try:
-            self.policy = convert.policy_of(policy)
+            self.policy = convert.parse_policy(policy)
         except ValueError as error:
             raise SettingError(str(error)) from None
         self._endpoint = Endpoint(listen, advertise, name)
@@ -110,7 +110,7 @@ class Host:
         check_store(self.store)
         self._cluster = parse_cluster(cluster)
         self._tls = tls
-        self._certificates = RenewedCertificates(tls, HostIdentity(self.namespace, self.name)) if tls else None
+        self._certificates = CertificateReloader(tls, HostIdentity(self.namespace, self.name)) if tls else None
         self._kinds = build_actor_types(actors)
         self._began = self._has_store = False
         self._interrupted = False
@@ -125,7 +125,7 @@ class Host:
             certificates=self._certificates,
             system=self._system,
             watch=self._watch,
-            carry_out=self.carry_out,
+            apply_effect=self.apply_effect,
             load=self.report_load,
             on_loop_end=self.kill,
         )
@@ -147,7 +147,7 @@ class Host:
             tls=tls,
             clock=self._system.clock,
             membership=self.membership,
-            figures=self.runtime.figures,
+            stats=self.runtime.stats,
             pool=self.client.pool,
         )
         self._service = ActorService(
@@ -177,7 +177,7 @@ class Host:
     # -- life cycle --------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        with cancelled_by_signals():
+        with cancel_on_signals():
             await self.start()
         return self
 
@@ -217,7 +217,7 @@ class Host:
         """
         if self._began:
             raise RuntimeError(f"host {self.name} was started before: make another Host, which can use the same store")
-        if parent.is_dead():
+        if supervisor.is_dead():
             raise HostStoppedError("`callboard run` or `callboard dev`, which started this program, was killed")
         self.client.bind_loop()
         self._open_stores.append(self.store)  # first: a host that stops meanwhile must not close it
@@ -239,7 +239,7 @@ class Host:
             self._health.bind_loop()
             await self._service.start()
             if self._tls is not None:
-                watching = log_problems(lambda: self._health.inspect_certificate()[1], log.warning)
+                watching = find_log_problems(lambda: self._health.inspect_certificate()[1], log.warning)
                 self._watching_certificate = asyncio.ensure_future(watching)
             description = host_pb2.HostDescription(
                 address=self.address,
@@ -250,22 +250,22 @@ class Host:
                 callboard_version=VERSION,
                 process_id=self._system.process_id(),
             )
-            await self.membership.start(convert.host_record(self.name, description, process="-"))
+            await self.membership.start(convert.build_host_record(self.name, description, process="-"))
         except BaseException:
             await self.kill()
             raise
 
     async def _open_store(self) -> str:
         """Open the store, as soon as its server answers, and return the store's id. Raises StoreUnavailableError."""
-        trouble = LastingTrouble(after_s=0)
+        throttle = LogThrottle(after_s=0)
         while True:
             try:
                 return await self.store.open()
             except NotYetError as error:
-                if trouble.failed(self._system.clock.now_ms() / 1000):
+                if throttle.record_failure(self._system.clock.now_ms() / 1000):
                     text = "this host cannot start before its state store answers, and tries again"
                     log.warning(text, host=self.name, reason=str(error))
-            await asyncio.sleep(OPEN_AGAIN_S)
+            await asyncio.sleep(REOPEN_S)
 
     async def leave(self) -> bool:
         """Give all actors to other hosts, wait for their last turns, and leave. Calls wait for the new owners.
@@ -282,7 +282,7 @@ class Host:
                 done = await self.membership.leave(self.settings.leave_timeout_ms)
             finally:
                 waiting.cancel()
-            if self.runner.farewell_confirmed:
+            if self.runner.deregistration_confirmed:
                 await self._service.linger()
         # This host now refuses all calls. If it cut them off, their callers would not learn that they did not run.
         await self._stop(self.settings.leave_timeout_ms if done else self.settings.stop_grace_ms)
@@ -362,10 +362,10 @@ class Host:
         """For a registry of the application: `prometheus_client.REGISTRY.register(host.metrics)`."""
         from callboard.host.metrics import HostMetrics  # with an HTTP server, which few hosts need
 
-        figures, deliveries = self.runtime.figures, self.runtime.reminders.delivery.count_running
+        stats, deliveries = self.runtime.stats, self.runtime.reminders.delivery.count_running
         return HostMetrics(
-            figures,
-            self.client.figures,
+            stats,
+            self.client.stats,
             self.membership.get_contact,
             deliveries,
             self._health,
@@ -401,18 +401,18 @@ class Host:
             host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id, method=method, runs_ms=runs_ms)
             for kind, actor_id, method, runs_ms in self.runtime.handoff.list_moved_turns()
         ]
-        turns = self.runtime.figures.turns
+        turns = self.runtime.stats.turns
         self._health.sample(turns)
         return host_pb2.Load(
             actors=len(self.runtime.table),
             turns=turns,
             moved=moved,
-            troubles=self.runtime.reminders.delivery.describe_lost_attempts(),
+            problems=self.runtime.reminders.delivery.describe_lost_attempts(),
         )
 
-    def carry_out(self, effect: ConnectionEffect) -> None:
+    def apply_effect(self, effect: ConnectionEffect) -> None:
         """Carry out what the host's protocol decided about actors, tables and this host."""
-        self.runtime.carry_out(effect)
+        self.runtime.apply_effect(effect)
         match effect:
             case TableInstalled():
                 self._on_table_installed()
@@ -422,7 +422,7 @@ class Host:
                 self._notify_supervisor(None)
 
     def _notify_supervisor(self, hello: Hello | None) -> None:
-        parent.report_host(self.namespace, self.name, hello, self.runner.connection.replicas.addresses, self._tls)
+        supervisor.report_host(self.namespace, self.name, hello, self.runner.connection.replicas.addresses, self._tls)
 
     def _on_table_installed(self) -> None:
         self.membership.adopt_table()

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from callboard.core.hosts.connection import ConnectionEffect, ConnectionEvent
-from callboard.core.hosts.host import HostPhase, NativeHost
+from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import Stopped
-from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.table_view import TableView
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
@@ -21,7 +21,7 @@ from callboard.host.runtime.driver import HostRunner
 from callboard.host.stores.base import StateStore
 from callboard.protos.generated import host_pb2
 from callboard.system import System
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 
 log = get_logger(__name__)
 
@@ -31,7 +31,7 @@ class Membership:
 
     Args:
         watch: Supplies tables while the host is not a member.
-        carry_out: Receives the effects of the placement protocol.
+        apply_effect: Receives the effects of the placement protocol.
         load: Returns the load to report with each lease renewal.
         on_loop_end: Awaited if the event loop shuts down before the host has stopped.
     """
@@ -43,10 +43,10 @@ class Membership:
         policy: Policy,
         cluster: Sequence[str],
         store: StateStore,
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
         system: System,
         watch: TableWatch,
-        carry_out: Callable[[ConnectionEffect], None],
+        apply_effect: Callable[[ConnectionEffect], None],
         load: Callable[[], host_pb2.Load],
         on_loop_end: Callable[[], Awaitable[None]],
     ) -> None:
@@ -57,7 +57,7 @@ class Membership:
         self._certificates = certificates
         self._system = system
         self._watch = watch
-        self._carry_out = carry_out
+        self._apply_effect = apply_effect
         self._load = load
         self._on_loop_end = on_loop_end
         self.slot_bits = 0
@@ -83,19 +83,19 @@ class Membership:
             self._is_expected = False
             raise
 
-    async def start(self, record: NativeHostRecord) -> None:
+    async def start(self, record: HostRecord) -> None:
         """Join, and keep rejoining in the background. Raises HostRefusedError."""
         trace = self._system.trace(f"host {record.name}")
         await self._join(record, trace)
         self._staying = asyncio.ensure_future(self._supervise(record, trace))
 
-    async def _join(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+    async def _join(self, record: HostRecord, trace: TraceSink | None) -> None:
         self._runner = HostRunner(
             cluster=self._cluster,
             namespace=self._namespace,
             policy=self._policy,
             record=record,
-            carry_out=self._carry_out,
+            apply_effect=self._apply_effect,
             load=self._load,
             store=self._store,
             certificates=self._certificates,
@@ -104,7 +104,7 @@ class Membership:
         )
         await self._runner.start()
 
-    async def _supervise(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+    async def _supervise(self, record: HostRecord, trace: TraceSink | None) -> None:
         """Run `_rejoin`. Stop this host if its event loop cancels all tasks, as at its end, while the host is open."""
         try:
             await self._rejoin(record, trace)
@@ -118,7 +118,7 @@ class Membership:
                 await self._on_loop_end()
             raise
 
-    async def _rejoin(self, record: NativeHostRecord, trace: TraceSink | None) -> None:
+    async def _rejoin(self, record: HostRecord, trace: TraceSink | None) -> None:
         """Join again when another process that took this host's name has left. If this host can never join again, let
         the program know, or end it: otherwise it would look healthy."""
         stopped = await self.runner.stopped()
@@ -193,7 +193,7 @@ class Membership:
     # -- placement, for the runtime ----------------------------------------------------------------------
 
     @property
-    def protocol(self) -> NativeHost:
+    def protocol(self) -> HostProtocol:
         """The state machine of the current incarnation."""
         assert self._runner is not None, "the host has started"
         return self._runner.connection.host
@@ -223,11 +223,11 @@ class Membership:
         return self._runner is not None and self._runner.protocol.phase is HostPhase.RUNNING
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """Why there is no table."""
         if not self._is_expected:
             return NOT_STARTED
-        return "this host has not joined yet" if self._watch.trouble == NOT_STARTED else self._watch.trouble
+        return "this host has not joined yet" if self._watch.last_error == NOT_STARTED else self._watch.last_error
 
     async def changed(self, timeout_s: float) -> None:
         """Wait until another table is installed, or the time is over. The client does so when a call was not served.

@@ -10,11 +10,11 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.host.common.limits import Figures
-from callboard.host.common.stats import CallFigures
+from callboard.host.common.limits import Stats
+from callboard.host.common.stats import CallStats
 from callboard.host.health import Health
 from callboard.transport.http import PROBES, HttpPort
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 
 CONNECTIONS_MAX = 16
 """The most connections of the metrics port that wait for an answer. One more ends the oldest."""
@@ -33,8 +33,8 @@ class HostMetrics(Collector):
 
     def __init__(
         self,
-        figures: Figures,
-        calls: CallFigures,
+        stats: Stats,
+        calls: CallStats,
         contact: Contact,
         reminders: Deliveries,
         health: Health,
@@ -44,14 +44,14 @@ class HostMetrics(Collector):
         """`failure` returns why the host accepts no callers until its restart; else None."""
         self._failure = failure
         self._health = health
-        self._figures = figures
+        self._stats = stats
         self._calls = calls
         self._contact = contact
         self._reminders = reminders
 
     def collect(self) -> Iterable[Metric]:
         """Called for each scrape."""
-        figures, calls = self._figures, self._calls
+        stats, calls = self._stats, self._calls
         connected, lease_ms = self._contact()
         yield GaugeMetricFamily(
             "callboard_host_connected", "1 while a stream to a replica is open", value=float(connected)
@@ -70,15 +70,19 @@ class HostMetrics(Collector):
         for state, count in zip(("running", "waiting_or_long"), self._reminders(), strict=True):
             running.add_metric([state], count)
         yield running
-        yield from _collect_actor_types(figures)
+        yield from _collect_actor_types(stats)
         ended = CounterMetricFamily("callboard_host_deactivations", "Activations that ended", labels=["reason"])
-        for reason, count in tuple(figures.deactivations.items()):
+        for reason, count in tuple(stats.deactivations.items()):
             ended.add_metric([reason], count)
         yield ended
         for name, what, count in (
-            ("callboard_host_late_turns", "Turns whose host had lost the actor when they ended", figures.gate_shut),
-            ("callboard_host_stale_fences", "Accesses that the state store refused", figures.stale_refused),
-            ("callboard_host_cancelled_turns", "Turns cancelled because their actors had to move", figures.cancelled),
+            (
+                "callboard_host_late_turns",
+                "Turns whose host had lost the actor when they ended",
+                stats.failed_lease_checks,
+            ),
+            ("callboard_host_stale_fences", "Accesses that the state store refused", stats.stale_rejected),
+            ("callboard_host_cancelled_turns", "Turns cancelled because their actors had to move", stats.cancelled),
         ):
             yield CounterMetricFamily(name, what, value=count)
         made = CounterMetricFamily("callboard_host_call_attempts", "Attempts to call actors", labels=["to"])
@@ -91,7 +95,7 @@ class HostMetrics(Collector):
     def _collect_errors(self) -> Iterable[Metric]:
         what = "Calls that this host answered with an error"
         failed = CounterMetricFamily("callboard_host_failed_calls", what, labels=["reason"])
-        for reason, count in self._figures.failed_calls.items():
+        for reason, count in self._stats.failed_calls.items():
             failed.add_metric([reason], count)
         what = "Time in which the event loop stood still, for a second or longer at once"
         stalls = CounterMetricFamily("callboard_host_stall_seconds", what, labels=["cause"])
@@ -108,13 +112,13 @@ class HostMetrics(Collector):
         name = "callboard_host_certificate_expiry_timestamp_seconds"
         yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
 
-    def create_port(self, certificates: RenewedCertificates | None) -> HttpPort:
+    def create_port(self, certificates: CertificateReloader | None) -> HttpPort:
         """An HTTP port that answers the probes /healthz and /readyz, and with these metrics on any other path. It does
         not listen yet. With `certificates`, clients of the metrics have to show one too."""
         registry = CollectorRegistry()
         registry.register(self)
 
-        async def answer(_request: web.Request) -> web.Response:
+        async def reply(_request: web.Request) -> web.Response:
             return web.Response(body=generate_latest(registry), headers={"Content-Type": "text/plain; version=0.0.4"})
 
         async def probe(request: web.Request) -> web.Response:
@@ -127,18 +131,18 @@ class HostMetrics(Collector):
 
         port = HttpPort(certificates, connections_max=CONNECTIONS_MAX, probes=True)
         port.router.add_routes(web.get(path, probe) for path in sorted(PROBES))
-        port.router.add_get("/{path:.*}", answer)
+        port.router.add_get("/{path:.*}", reply)
         return port
 
 
-def _collect_actor_types(figures: Figures) -> Iterable[Metric]:
+def _collect_actor_types(stats: Stats) -> Iterable[Metric]:
     by_type, by_method = ["actor_type"], ["actor_type", "method"]
     active = GaugeMetricFamily("callboard_host_active_actors", "Active actors", labels=by_type)
     waiting = GaugeMetricFamily("callboard_host_waiting_calls", "Calls that wait for their turn", labels=by_type)
     waits = HistogramMetricFamily("callboard_host_wait_seconds", "How long calls waited", labels=by_type)
     runs = HistogramMetricFamily("callboard_host_turn_seconds", "How long turns ran", labels=by_method)
     failed = CounterMetricFamily("callboard_host_failed_turns", "Turns that raised an exception", labels=by_method)
-    for kind, of_type in figures.types.items():
+    for kind, of_type in stats.types.items():
         active.add_metric([kind], of_type.active)
         waiting.add_metric([kind], of_type.waiting)
         waits.add_metric([kind], of_type.waits.list_buckets(), of_type.waits.total_s)

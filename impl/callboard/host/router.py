@@ -22,11 +22,11 @@ from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport import StatusError, StreamCall
-from callboard.transport.tls import RenewedCertificates
-from callboard.util.addresses import with_advice
+from callboard.transport.tls import CertificateReloader
+from callboard.util.addresses import add_advice
 from callboard.util.forks import check_not_forked, check_threads
 from callboard.util.futures import TimeLimit
-from callboard.util.log_throttle import LastingTrouble
+from callboard.util.log_throttle import LogThrottle
 
 log = get_logger(__name__)
 
@@ -65,7 +65,7 @@ class TableWatch:
         self,
         namespace: str,
         cluster: Sequence[str],
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
         system: System,
         installed: Callable[[TableView, int], None],
     ) -> None:
@@ -82,21 +82,21 @@ class TableWatch:
         """The newest table; None before the first."""
         self._leave_ms = 0
         self._watching: asyncio.Task[None] | None = None
-        self._patience: asyncio.Timeout | None = None
+        self._timeout: asyncio.Timeout | None = None
         """Limits the wait for the next message of the watched replica. None before its first one: until then `watched`
         is of the former replica, whose silence must not end this watch."""
-        self._unheard = LastingTrouble(after_s=0)
+        self._unheard = LogThrottle(after_s=0)
         self._older_since_s: float | None = None
         """Since when replicas that know their leader have had only older tables than this router."""
         self.watched: Watched | None = None
         """None before the first message of any replica."""
-        self.trouble = NOT_STARTED
+        self.last_error = NOT_STARTED
         """Why the last watch ended."""
 
     def start(self) -> None:
         """Begin to follow the tables. Idempotent."""
         if self._watching is None:
-            self.view, self.trouble = None, "no replica has answered"
+            self.view, self.last_error = None, "no replica has answered"
             self._watching = asyncio.ensure_future(self._watch())
 
     def cancel(self) -> asyncio.Task[None] | None:
@@ -119,10 +119,10 @@ class TableWatch:
 
     def _leave_if_silent(self) -> None:
         """Watch another replica if the present one has been silent for a while: it may be frozen or cut off."""
-        if self.watched is None or self._patience is None or self._patience.expired():
+        if self.watched is None or self._timeout is None or self._timeout.expired():
             return
         if self._system.clock.now_ms() - self.watched.heard_ms >= 1000 * WATCH_BEGIN_S:
-            self._patience.reschedule(asyncio.get_running_loop().time())
+            self._timeout.reschedule(asyncio.get_running_loop().time())
 
     async def _watch(self) -> None:
         failures = 0
@@ -131,22 +131,22 @@ class TableWatch:
             heard = self.watched
             try:
                 await self._watch_at(address)
-                self.trouble = f"{address} has lost its leader"
+                self.last_error = f"{address} has lost its leader"
             except (StatusError, TableError, DecodeError, ValueError, TimeoutError) as error:
                 reason = error.text if isinstance(error, StatusError) else str(error)
-                self.trouble = f"{address}: {with_advice(reason) or 'silent'}"
+                self.last_error = f"{address}: {add_advice(reason) or 'silent'}"
                 if isinstance(error, StatusError) and self._replicas.follow(error.text):
                     failures = 0
-            log.debug("a watch ended", namespace=self.namespace, reason=self.trouble)
+            log.debug("a watch ended", namespace=self.namespace, reason=self.last_error)
             spoke = self.watched is not None and self.watched is not heard and self.watched.leader_known
             failures = 0 if spoke else failures + 1
-            if failures >= len(self._replicas) and self._unheard.failed(asyncio.get_running_loop().time()):
-                log.warning("no replica sends this router tables", namespace=self.namespace, reason=self.trouble)
+            if failures >= len(self._replicas) and self._unheard.record_failure(asyncio.get_running_loop().time()):
+                log.warning("no replica sends this router tables", namespace=self.namespace, reason=self.last_error)
             await asyncio.sleep(0.05 if address in self._replicas.former else min(0.05 * 2 ** min(failures, 5), 1.0))
 
     async def _watch_at(self, address: str) -> None:
         """Follow one replica for as long as it knows a leader."""
-        channel = self._system.wire.dial(
+        channel = self._system.transport.dial(
             address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
         try:
@@ -172,22 +172,22 @@ class TableWatch:
                 update = host_pb2.WatchUpdate.FromString(payload)
                 self._leave_ms = update.leave_ms
                 if update.HasField("table"):
-                    delta = convert.delta_record(update.table)
+                    delta = convert.decode_delta(update.table)
                     if update.leader_known:
                         self._drop_obsolete_table(delta)
                     self._install(delta)
                 if update.leader_known:
                     self._older_since_s = None
-                    if self._unheard.succeeded():
+                    if self._unheard.record_success():
                         log.warning("a replica sends this router tables now", replica=address)
                 now_ms = self._system.clock.now_ms()
                 self.watched = Watched(address, update.applied_index, update.leader_known, now_ms)
                 if not update.leader_known:
                     return
-                async with TimeLimit(update.silence_ms / 1000) as self._patience:
+                async with TimeLimit(update.silence_ms / 1000) as self._timeout:
                     payload = await call.read()
         finally:
-            self._patience = None
+            self._timeout = None
             call.close()
 
     def _drop_obsolete_table(self, delta: TableDelta) -> None:
@@ -199,7 +199,7 @@ class TableWatch:
         if self._older_since_s is None:
             self._older_since_s = now_s
         if now_s - self._older_since_s >= OLDER_TABLES_S:
-            log.warning("the cluster has lost its data, and this router begins anew", reason=self.trouble)
+            log.warning("the cluster has lost its data, and this router begins anew", reason=self.last_error)
             self.view = None
 
     def _install(self, delta: TableDelta) -> None:
@@ -228,7 +228,7 @@ class Router:
         calls: CallSettings | None = None,
         system: System | None = None,
     ) -> None:
-        certificates, system = RenewedCertificates(tls) if tls is not None else None, system or System()
+        certificates, system = CertificateReloader(tls) if tls is not None else None, system or System()
         if certificates is not None:
             check_certificate(certificates, check_namespace(namespace))
         self._watch = TableWatch(
@@ -263,9 +263,9 @@ class Router:
         return self._watch.watched
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """Why the last connection to a replica ended."""
-        return self._watch.trouble
+        return self._watch.last_error
 
     async def ready(self, timeout_ms: int = 10_000) -> None:
         """Return once this router knows where actors are. Calls wait for that by themselves, within their deadlines.
@@ -277,6 +277,6 @@ class Router:
         while self.view is None:
             left_s = ends - asyncio.get_running_loop().time()
             if left_s <= 0:
-                text = f"no placement server has answered in {timeout_ms} ms: {self.trouble}"
+                text = f"no placement server has answered in {timeout_ms} ms: {self.last_error}"
                 raise NotServedError(text)
             await self._watch.changed(left_s)

@@ -20,10 +20,10 @@ from callboard.host.settings import CALLERS, Endpoint, HostSettings, check_certi
 from callboard.protos import convert
 from callboard.protos.generated.actors_pb2 import CallerMessage, InvokeReply, InvokeRequest
 from callboard.system import System
-from callboard.transport import Code, Server, ServerCall, ServerLimits, Service, Status, StatusError, first_message
+from callboard.transport import Code, Server, ServerCall, ServerLimits, Service, Status, StatusError, read_first_message
 from callboard.transport.identity import READERS
 from callboard.transport.listener import descriptor_limit
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import parse_host_port
 
 SERVICE = "callboard.actors.v1.Actors"
@@ -38,7 +38,7 @@ class ActorService:
         namespace: str,
         endpoint: Endpoint,
         settings: HostSettings,
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
         system: System,
         membership: Membership,
         dispatcher: Dispatcher,
@@ -71,7 +71,7 @@ class ActorService:
     async def start(self) -> None:
         """Bind the port and accept calls. Raises OSError, TlsFileError."""
         host, port = parse_host_port(self._endpoint.listen, port_min=0)
-        self._server = self._system.wire.bind(
+        self._server = self._system.transport.bind(
             host,
             port,
             [
@@ -112,7 +112,7 @@ class ActorService:
     async def _exchange(self, call: ServerCall) -> Status:
         """Serve the calls of another process."""
         try:
-            opening = CallerMessage.FromString(await first_message(call) or b"")
+            opening = CallerMessage.FromString(await read_first_message(call) or b"")
         except DecodeError:
             raise StatusError(Code.INVALID_ARGUMENT, "the first message is no CallerMessage") from None
         self._check_caller(opening, call)

@@ -13,12 +13,12 @@ from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import RuntimeLimits
 from callboard.host.common.validation import SettingError, check_numbers, check_texts, find_name_problem
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity
-from callboard.transport.tls import RenewedCertificates, TlsFileError, TlsFiles
+from callboard.transport.tls import CertificateReloader, TlsFileError, TlsFiles
 from callboard.util.addresses import (
     REPLICA_DEFAULT,
     REPLICAS_VARIABLE,
     is_unspecified,
-    joined,
+    join_host_port,
     parse_host_port,
     parse_host_ports,
 )
@@ -55,7 +55,7 @@ def _make_default_name(address: str) -> str:
     return f"{socket.gethostname()}-{address.rsplit(':', 1)[-1]}"
 
 
-def check_certificate(certificates: RenewedCertificates, namespace: str, host: str | None = None) -> None:
+def check_certificate(certificates: CertificateReloader, namespace: str, host: str | None = None) -> None:
     """Raise TlsFileError unless the certificate may call actors of the namespace, and speaks for the host if there is
     one. Raises SettingError for names that no certificate can have."""
     identity = certificates.identity()
@@ -101,7 +101,7 @@ class Endpoint:
         """Record the port that the host has bound."""
         host, port = parse_host_port(self.listen, port_min=0)
         if port == 0 and self.address == self.listen:
-            self.address = joined(host, bound_port)
+            self.address = join_host_port(host, bound_port)
             if not self._named:
                 self.name = _make_default_name(self.address)
 

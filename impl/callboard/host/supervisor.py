@@ -70,7 +70,7 @@ def report_host(namespace: str, name: str, hello: Hello | None, cluster: tuple[s
     to_parent = connect()
     if to_parent is None:
         return
-    message = b"" if hello is None else convert.hello_message(hello).SerializeToString()
+    message = b"" if hello is None else convert.encode_hello(hello).SerializeToString()
     files = () if tls is None else tuple(str(Path(each).absolute()) for each in (tls.ca, tls.certificate, tls.key))
     registration = HostRegistration(namespace, name, message, cluster, files)
     try:

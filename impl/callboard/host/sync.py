@@ -21,8 +21,8 @@ from callboard.host.common.invocation import CallOptions
 from callboard.host.common.validation import SettingError
 from callboard.host.router import Router
 from callboard.host.settings import HostTls
-from callboard.util.forks import grpc_begins, is_forked
-from callboard.util.signals import Terminated, exit_at_sigterm, interrupted_by_sigterm
+from callboard.util.forks import is_forked, mark_grpc_used
+from callboard.util.signals import Terminated, exit_at_sigterm, interrupt_on_sigterm
 
 A = TypeVar("A", bound=Actor)
 Result = TypeVar("Result")
@@ -93,7 +93,7 @@ class SyncRouter:
         Raises what `Host.start` raises; RuntimeError in a forked process, and under gevent or eventlet.
         """
         try:
-            with interrupted_by_sigterm():
+            with interrupt_on_sigterm():
                 self._start_thread()
                 self._has_started.wait()
         except (KeyboardInterrupt, SystemExit):
@@ -179,7 +179,7 @@ class SyncRouter:
             raise error.with_traceback(traceback)  # else each caller would make the traceback longer
 
     def _start_thread(self) -> None:
-        grpc_begins()
+        mark_grpc_used()
         with self._lock:
             if self._thread is None:
                 self._register_exit_handler()

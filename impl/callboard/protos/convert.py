@@ -15,12 +15,12 @@ from attrs import evolve, fields_dict
 from google.protobuf.message import Message
 
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     GoneReceived,
     GrantsReceived,
     MessageFromLeader,
     MessageToLeader,
-    SendFarewell,
+    ReplyReceived,
+    SendDeregistration,
     SendHello,
     SendRenewal,
     SendTableRequest,
@@ -28,25 +28,25 @@ from callboard.core.hosts.host_events import (
     WelcomeReceived,
 )
 from callboard.core.hosts.leader_events import (
-    FarewellReceived,
+    DeregistrationReceived,
     HelloReceived,
     MessageFromHost,
     MessageToHost,
     RenewalReceived,
-    SendAnswer,
     SendGone,
     SendGrants,
+    SendReply,
     SendWelcome,
     TableRequested,
 )
 from callboard.core.hosts.messages import (
-    Farewell,
+    Deregistration,
     Gone,
     Grants,
-    Held,
+    HeldSpan,
     Hello,
     Renewal,
-    RenewalAnswer,
+    RenewalReply,
     RetainedActors,
     SlotRun,
     TableRequest,
@@ -55,7 +55,7 @@ from callboard.core.hosts.messages import (
 from callboard.core.hosts.tables import SlotRange, TableDelta, TypeChanges
 from callboard.core.state.records import CONTROL_CHARACTER, NAME_LENGTH_MAX
 from callboard.core.state.slot_membership import LABELS_MAX
-from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, NativeHostRecord, StoreFloor
+from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, HostRecord, StoreOwnership
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import host_pb2
@@ -86,14 +86,14 @@ def check_names(message: Message, *, but: Collection[str] = ()) -> None:
     for field, value in message.ListFields():
         if isinstance(value, Mapping) and len(value) > LABELS_MAX:
             raise ValueError(f"{field.name} has {len(value)} entries; the limit is {LABELS_MAX}")
-        for text in _texts(value) if field.name not in but else ():
+        for text in _iter_texts(value) if field.name not in but else ():
             if len(text) > NAME_LENGTH_MAX:
                 raise ValueError(f"{field.name} has {len(text)} characters; the limit is {NAME_LENGTH_MAX}")
             if CONTROL_CHARACTER.search(text):
                 raise ValueError(f"{field.name}: {text!r} has control characters")
 
 
-def _texts(value: object) -> Iterable[str]:
+def _iter_texts(value: object) -> Iterable[str]:
     """The texts in a field, a list or a map."""
     if isinstance(value, str):
         return (value,)
@@ -102,27 +102,27 @@ def _texts(value: object) -> Iterable[str]:
     return () if isinstance(value, int | bytes | Message) else (each for each in value if isinstance(each, str))  # type: ignore[attr-defined]
 
 
-def policy_of(text: str) -> Policy:
+def parse_policy(text: str) -> Policy:
     """Return the native policy of this name. Raises ValueError."""
     if text not in {Policy.EVENTUAL.value, Policy.EXCLUSIVE.value}:
         raise ValueError(f"policy {text!r} is neither eventual nor exclusive")
     return Policy(text)
 
 
-def message_of(message_class: type[_Message], record: object, **others: Any) -> _Message:
+def to_message(message_class: type[_Message], record: object, **others: Any) -> _Message:
     """Encode a record whose fields have the same names and forms in the message; `others` are fields besides."""
     return message_class(**msgspec.to_builtins(record, builtin_types=(bytes,)), **others)
 
 
 def record_of(record_class: type[_Record], message: Message) -> _Record:
-    """Decode what `message_of` encoded. Raises ValueError."""
+    """Decode what `to_message` encoded. Raises ValueError."""
     try:
         return msgspec.convert(message, record_class, from_attributes=True)
     except msgspec.ValidationError as error:
         raise ValueError(f"{message.DESCRIPTOR.name}: {error}") from None
 
 
-def description_of(host: NativeHostRecord) -> host_pb2.HostDescription:
+def build_description(host: HostRecord) -> host_pb2.HostDescription:
     """Return the description that the host gave of itself, from the record in the log."""
     description = host_pb2.HostDescription.FromString(host.carried)
     description.MergeFrom(
@@ -138,15 +138,15 @@ def description_of(host: NativeHostRecord) -> host_pb2.HostDescription:
     return description
 
 
-def host_record(
-    name: str, description: host_pb2.HostDescription, *, process: str, store_floor: StoreFloor | None = None
-) -> NativeHostRecord:
+def build_host_record(
+    name: str, description: host_pb2.HostDescription, *, process: str, store_floor: StoreOwnership | None = None
+) -> HostRecord:
     """Return the record for the log: the fields that the core reads, and all others of the description, encoded."""
     carried: Message = host_pb2.HostDescription()
     carried.CopyFrom(description)
-    for field in fields_dict(NativeHostRecord).keys() & description.DESCRIPTOR.fields_by_name.keys():
+    for field in fields_dict(HostRecord).keys() & description.DESCRIPTOR.fields_by_name.keys():
         carried.ClearField(field)
-    return NativeHostRecord(
+    return HostRecord(
         name=name,
         address=description.address,
         actor_types=tuple(sorted(set(description.actor_types))),
@@ -160,36 +160,36 @@ def host_record(
     )
 
 
-def hello_message(hello: Hello) -> host_pb2.Hello:
+def encode_hello(hello: Hello) -> host_pb2.Hello:
     """Encode a hello. `by_relay` does not travel: relays have their own protocol."""
-    host, floor = hello.host, hello.host.store_floor
+    host, ownership = hello.host, hello.host.store_floor
     return host_pb2.Hello(
         protocol_version=PROTOCOL_VERSION,
         namespace=hello.namespace,
         policy=hello.policy,
         name=host.name,
-        host=description_of(host),
+        host=build_description(host),
         process=host.process,
         incarnation=hello.incarnation,
         connection=hello.connection,
         have_version=hello.have_version,
         have_digest=hello.have_digest,
-        store_floor=None if floor is None else message_of(host_pb2.StoreFloor, floor),
+        store_floor=None if ownership is None else to_message(host_pb2.StoreOwnership, ownership),
     )
 
 
-def hello_record(message: host_pb2.Hello, *, by_relay: bool = False) -> Hello:
+def decode_hello(message: host_pb2.Hello, *, by_relay: bool = False) -> Hello:
     check_protocol_version(message.protocol_version)
     if message.connection < 1:
         raise ValueError(f"connection {message.connection} is not 1 or more")
     check_names(message, but={"process"})  # a secret
     check_names(message.host)
     parse_host_port(message.host.address)  # other hosts and routers dial it
-    floor = record_of(StoreFloor, message.store_floor) if message.HasField("store_floor") else None
+    ownership = record_of(StoreOwnership, message.store_floor) if message.HasField("store_floor") else None
     return Hello(
         namespace=message.namespace,
-        policy=policy_of(message.policy),
-        host=host_record(message.name, message.host, process=message.process, store_floor=floor),
+        policy=parse_policy(message.policy),
+        host=build_host_record(message.name, message.host, process=message.process, store_floor=ownership),
         incarnation=message.incarnation,
         connection=message.connection,
         have_version=message.have_version,
@@ -198,14 +198,14 @@ def hello_record(message: host_pb2.Hello, *, by_relay: bool = False) -> Hello:
     )
 
 
-def welcome_record(message: host_pb2.Welcome) -> Welcome:
-    policy_of(message.policy)
-    _slot_bits(message.slot_bits)
+def decode_welcome(message: host_pb2.Welcome) -> Welcome:
+    parse_policy(message.policy)
+    _check_slot_bits(message.slot_bits)
     welcome = record_of(Welcome, message)
     return welcome if message.HasField("store_floor") else evolve(welcome, store_floor=None)
 
 
-def held_message(spans: Sequence[Held]) -> host_pb2.Spans | None:
+def encode_held(spans: Sequence[HeldSpan]) -> host_pb2.Spans | None:
     """Encode what a host holds, or gets; None for nothing, since an absent field takes no bytes."""
     if not spans:
         return None
@@ -220,7 +220,7 @@ def held_message(spans: Sequence[Held]) -> host_pb2.Spans | None:
     return message
 
 
-def runs_message(runs: Sequence[SlotRun]) -> host_pb2.Spans | None:
+def encode_runs(runs: Sequence[SlotRun]) -> host_pb2.Spans | None:
     if not runs:
         return None
     message, positions = host_pb2.Spans(), dict[str, int]()
@@ -229,7 +229,7 @@ def runs_message(runs: Sequence[SlotRun]) -> host_pb2.Spans | None:
     return message
 
 
-def _add_run(message: host_pb2.Spans, positions: dict[str, int], run: Held | SlotRun) -> None:
+def _add_run(message: host_pb2.Spans, positions: dict[str, int], run: HeldSpan | SlotRun) -> None:
     if run.actor_type not in positions:
         positions[run.actor_type] = len(positions)
         message.actor_types.append(run.actor_type)
@@ -238,17 +238,17 @@ def _add_run(message: host_pb2.Spans, positions: dict[str, int], run: Held | Slo
     message.count.append(run.count)
 
 
-def held_records(message: host_pb2.Spans, field: str) -> tuple[Held, ...]:
-    """Check and decode what `held_message` encoded. Raises ValueError naming `field`."""
+def decode_held(message: host_pb2.Spans, field: str) -> tuple[HeldSpan, ...]:
+    """Check and decode what `encode_held` encoded. Raises ValueError naming `field`."""
     if not message.ByteSize():  # as in most messages
         return ()
-    runs = runs_records(message, field)
+    runs = decode_runs(message, field)
     if not len(message.since) == len(message.fence) == len(runs):
         raise ValueError(f"{field}: {len(runs)} spans, but {len(message.since)} since and {len(message.fence)} fence")
-    without = {(each.actor_type, each.slot): each.actor_ids for each in _retained_records(message.without, field)}
+    without = {(each.actor_type, each.slot): each.actor_ids for each in _decode_retained(message.without, field)}
     retained_by = {(each.actor_type, each.slot): tuple(each.incarnations) for each in message.without}
     spans = tuple(
-        Held(
+        HeldSpan(
             *(run.actor_type, run.first, run.count, since, fence),
             without=without.pop((run.actor_type, run.first), ()),
             retained_by=retained_by.get((run.actor_type, run.first), ()),
@@ -260,7 +260,7 @@ def held_records(message: host_pb2.Spans, field: str) -> tuple[Held, ...]:
     return spans
 
 
-def _retained_records(messages: Sequence[host_pb2.SlotActors], field: str) -> tuple[RetainedActors, ...]:
+def _decode_retained(messages: Sequence[host_pb2.SlotActors], field: str) -> tuple[RetainedActors, ...]:
     if not messages:
         return ()
     records = tuple(RetainedActors(each.actor_type, each.slot, tuple(each.actor_ids)) for each in messages)
@@ -269,8 +269,8 @@ def _retained_records(messages: Sequence[host_pb2.SlotActors], field: str) -> tu
     return records
 
 
-def runs_records(message: host_pb2.Spans, field: str) -> tuple[SlotRun, ...]:
-    """Check and decode what `runs_message` encoded. Raises ValueError naming `field`.
+def decode_runs(message: host_pb2.Spans, field: str) -> tuple[SlotRun, ...]:
+    """Check and decode what `encode_runs` encoded. Raises ValueError naming `field`.
 
     Spans must ascend by type and slot, and must not overlap. So no message names more slots than there are, and loops
     over its slots are bounded.
@@ -298,7 +298,7 @@ def runs_records(message: host_pb2.Spans, field: str) -> tuple[SlotRun, ...]:
     return tuple(runs)
 
 
-def renewal_message(renewal: Renewal) -> host_pb2.Renewal:
+def encode_renewal(renewal: Renewal) -> host_pb2.Renewal:
     return host_pb2.Renewal(
         number=renewal.number,
         incarnation=renewal.incarnation,
@@ -307,14 +307,14 @@ def renewal_message(renewal: Renewal) -> host_pb2.Renewal:
         version=renewal.version,
         base_number=renewal.base_number,
         leaving=renewal.leaving,
-        taken=held_message(renewal.taken),
-        dropped=runs_message(renewal.dropped),
-        requests=held_message(renewal.requests),
-        retained=[message_of(host_pb2.SlotActors, each) for each in renewal.retained],
+        taken=encode_held(renewal.taken),
+        dropped=encode_runs(renewal.dropped),
+        requests=encode_held(renewal.requests),
+        retained=[to_message(host_pb2.SlotActors, each) for each in renewal.retained],
     )
 
 
-def renewal_record(message: host_pb2.Renewal) -> Renewal:
+def decode_renewal(message: host_pb2.Renewal) -> Renewal:
     return Renewal(
         number=message.number,
         incarnation=message.incarnation,
@@ -322,49 +322,49 @@ def renewal_record(message: host_pb2.Renewal) -> Renewal:
         epoch=message.epoch,
         version=message.version,
         base_number=message.base_number,
-        taken=held_records(message.taken, "taken"),
-        dropped=runs_records(message.dropped, "dropped"),
-        requests=held_records(message.requests, "requests"),
+        taken=decode_held(message.taken, "taken"),
+        dropped=decode_runs(message.dropped, "dropped"),
+        requests=decode_held(message.requests, "requests"),
         leaving=message.leaving,
-        retained=_retained_records(message.retained, "retained"),
+        retained=_decode_retained(message.retained, "retained"),
     )
 
 
-def answer_message(answer: RenewalAnswer) -> host_pb2.RenewalAnswer:
-    return host_pb2.RenewalAnswer(
-        number=answer.number,
-        incarnation=answer.incarnation,
-        epoch=answer.epoch,
-        version=answer.version,
-        holding_known=answer.holding_known,
-        leaves=answer.leaves,
-        cancel=[host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id) for kind, actor_id in answer.cancel],
-        grants=held_message(answer.grants),
+def encode_reply(reply: RenewalReply) -> host_pb2.RenewalReply:
+    return host_pb2.RenewalReply(
+        number=reply.number,
+        incarnation=reply.incarnation,
+        epoch=reply.epoch,
+        version=reply.version,
+        holding_known=reply.holding_known,
+        leaves=reply.leaves,
+        cancel=[host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id) for kind, actor_id in reply.cancel],
+        grants=encode_held(reply.grants),
     )
 
 
-def answer_record(message: host_pb2.RenewalAnswer) -> RenewalAnswer:
-    return RenewalAnswer(
+def decode_reply(message: host_pb2.RenewalReply) -> RenewalReply:
+    return RenewalReply(
         number=message.number,
         incarnation=message.incarnation,
         epoch=message.epoch,
         version=message.version,
         holding_known=message.holding_known,
-        grants=held_records(message.grants, "grants"),
+        grants=decode_held(message.grants, "grants"),
         leaves=message.leaves,
         cancel=tuple((turn.actor_type, turn.actor_id) for turn in message.cancel),
     )
 
 
-def grants_message(grants: Grants) -> host_pb2.Grants:
-    return host_pb2.Grants(incarnation=grants.incarnation, epoch=grants.epoch, grants=held_message(grants.grants))
+def encode_grants(grants: Grants) -> host_pb2.Grants:
+    return host_pb2.Grants(incarnation=grants.incarnation, epoch=grants.epoch, grants=encode_held(grants.grants))
 
 
-def grants_record(message: host_pb2.Grants) -> Grants:
-    return Grants(message.incarnation, message.epoch, held_records(message.grants, "grants"))
+def decode_grants(message: host_pb2.Grants) -> Grants:
+    return Grants(message.incarnation, message.epoch, decode_held(message.grants, "grants"))
 
 
-def delta_message(delta: TableDelta) -> host_pb2.TableDelta:
+def encode_delta(delta: TableDelta) -> host_pb2.TableDelta:
     """Encode a delta or snapshot of the tables, in columns; see `TypeChanges` in host.proto."""
     message = host_pb2.TableDelta(
         from_version=delta.from_version,
@@ -391,22 +391,22 @@ def delta_message(delta: TableDelta) -> host_pb2.TableDelta:
 
 
 def _cut(column: list[int]) -> list[int]:
-    """Leave out repetitions of the last entry, which `_full` puts back."""
+    """Leave out repetitions of the last entry, which `_pad_column` puts back."""
     length = len(column)
     while length > 1 and column[length - 1] == column[length - 2]:
         length -= 1
     return column[:length]
 
 
-def _full(column: Sequence[int], length: int, what: str) -> Iterator[int]:
+def _pad_column(column: Sequence[int], length: int, what: str) -> Iterator[int]:
     """Repeat the last entry of a column up to `length`. Raises ValueError if the column is longer, or empty."""
     if len(column) > length or (length and not column):
         raise ValueError(f"{what} has {len(column)} entries for {length} ranges")
     return chain(column, repeat(column[-1], length - len(column)) if length else ())
 
 
-def delta_record(message: host_pb2.TableDelta) -> TableDelta:
-    slots = 1 << _slot_bits(message.slot_bits)
+def decode_delta(message: host_pb2.TableDelta) -> TableDelta:
+    slots = 1 << _check_slot_bits(message.slot_bits)
     kinds = Counter(kind for group in message.changes for kind in group.actor_types)
     if kinds and max(kinds.values()) > 1:  # to apply each one costs as much as a whole table
         raise ValueError(f"changes: actor type {kinds.most_common(1)[0][0][:NAME_LENGTH_MAX]} is named twice")
@@ -420,7 +420,7 @@ def delta_record(message: host_pb2.TableDelta) -> TableDelta:
         ),
         hosts_gone=tuple(message.hosts_gone),
         changes=tuple(
-            TypeChanges(tuple(group.actor_types), _ranges(group, message.to_version, slots))
+            TypeChanges(tuple(group.actor_types), _decode_ranges(group, message.to_version, slots))
             for group in message.changes
         ),
         types_gone=tuple(message.types_gone),
@@ -428,9 +428,9 @@ def delta_record(message: host_pb2.TableDelta) -> TableDelta:
     )
 
 
-def _ranges(group: host_pb2.TypeChanges, to_version: int, slots: int) -> tuple[SlotRange, ...]:
+def _decode_ranges(group: host_pb2.TypeChanges, to_version: int, slots: int) -> tuple[SlotRange, ...]:
     length, who = len(group.gap), f"changes of {', '.join(group.actor_types)[:100]}"
-    columns = (_full(getattr(group, name), length, f"{who}: {name}") for name in ("count", "owner", "age"))
+    columns = (_pad_column(getattr(group, name), length, f"{who}: {name}") for name in ("count", "owner", "age"))
     ranges, end = [], 0
     for gap, count, owner, age in zip(group.gap, *columns, strict=True):
         first = end + gap
@@ -443,7 +443,7 @@ def _ranges(group: host_pb2.TypeChanges, to_version: int, slots: int) -> tuple[S
     return tuple(ranges)
 
 
-def _slot_bits(number: int) -> int:
+def _check_slot_bits(number: int) -> int:
     if not SLOT_BITS_MIN <= number <= SLOT_BITS_MAX:
         raise ValueError(f"slot_bits {number} is not between {SLOT_BITS_MIN} and {SLOT_BITS_MAX}")
     return number
@@ -452,57 +452,61 @@ def _slot_bits(number: int) -> int:
 # -- messages as a whole: with these, a new message needs no change in the server and the host ------------
 
 
-def leader_event(stream_id: int, message: host_pb2.HostMessage, *, by_relay: bool = False) -> MessageFromHost | None:
+def decode_leader_event(
+    stream_id: int, message: host_pb2.HostMessage, *, by_relay: bool = False
+) -> MessageFromHost | None:
     """Decode a host's message as an event of the leader; None if only a newer callboard knows it. Raises ValueError."""
     match message.WhichOneof("message"):
         case "hello":
-            return HelloReceived(stream_id, hello_record(message.hello, by_relay=by_relay))
+            return HelloReceived(stream_id, decode_hello(message.hello, by_relay=by_relay))
         case "renewal":
-            return RenewalReceived(stream_id, renewal_record(message.renewal))
-        case "farewell":
-            return FarewellReceived(stream_id, record_of(Farewell, message.farewell))
+            return RenewalReceived(stream_id, decode_renewal(message.renewal))
+        case "deregistration":
+            return DeregistrationReceived(stream_id, record_of(Deregistration, message.deregistration))
         case "table_request":
             return TableRequested(stream_id, record_of(TableRequest, message.table_request))
     return None
 
 
-def host_event(connection: int, message: host_pb2.ServerMessage) -> MessageFromLeader | None:
+def decode_host_event(connection: int, message: host_pb2.ServerMessage) -> MessageFromLeader | None:
     """Decode a leader's message as an event of the host; None if only a newer callboard knows it. Raises ValueError."""
     match message.WhichOneof("message"):
         case "welcome":
-            return WelcomeReceived(connection, welcome_record(message.welcome))
+            return WelcomeReceived(connection, decode_welcome(message.welcome))
         case "table":
-            return TableReceived(connection, delta_record(message.table))
-        case "answer":
-            return AnswerReceived(connection, answer_record(message.answer))
+            return TableReceived(connection, decode_delta(message.table))
+        case "reply":
+            return ReplyReceived(connection, decode_reply(message.reply))
         case "grants":
-            return GrantsReceived(connection, grants_record(message.grants))
+            return GrantsReceived(connection, decode_grants(message.grants))
         case "gone":
             return GoneReceived(connection, record_of(Gone, message.gone))
     return None
 
 
-def host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
+def encode_host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
     match effect:
         case SendHello(_, hello):
-            return host_pb2.HostMessage(hello=hello_message(hello))
+            return host_pb2.HostMessage(hello=encode_hello(hello))
         case SendRenewal(_, renewal):
-            return host_pb2.HostMessage(renewal=renewal_message(renewal))
-        case SendFarewell(_, farewell):
-            return host_pb2.HostMessage(farewell=message_of(host_pb2.Farewell, farewell))
+            return host_pb2.HostMessage(renewal=encode_renewal(renewal))
+        case SendDeregistration(_, deregistration):
+            return host_pb2.HostMessage(deregistration=to_message(host_pb2.Deregistration, deregistration))
         case SendTableRequest(_, request):
-            return host_pb2.HostMessage(table_request=message_of(host_pb2.TableRequest, request))
+            return host_pb2.HostMessage(table_request=to_message(host_pb2.TableRequest, request))
 
 
-def server_message(effect: MessageToHost, replica_id: str, *, for_development: bool = False) -> host_pb2.ServerMessage:
+def encode_server_message(
+    effect: MessageToHost, replica_id: str, *, for_development: bool = False
+) -> host_pb2.ServerMessage:
     """Encode a message of the leader `replica_id` for a host's stream. (Tables are encoded once for all streams.)"""
     match effect:
         case SendWelcome(_, welcome):
-            message = message_of(host_pb2.Welcome, welcome, replica_id=replica_id, for_development=for_development)
+            message = to_message(host_pb2.Welcome, welcome, replica_id=replica_id, for_development=for_development)
             return host_pb2.ServerMessage(welcome=message)
-        case SendAnswer(_, answer):
-            return host_pb2.ServerMessage(answer=answer_message(answer))
+        case SendReply(_, reply):
+            return host_pb2.ServerMessage(reply=encode_reply(reply))
         case SendGrants(_, grants):
-            return host_pb2.ServerMessage(grants=grants_message(grants))
+            return host_pb2.ServerMessage(grants=encode_grants(grants))
         case SendGone(_, gone):
-            return host_pb2.ServerMessage(gone=message_of(host_pb2.Gone, gone))
+            return host_pb2.ServerMessage(gone=to_message(host_pb2.Gone, gone))

@@ -28,7 +28,9 @@ class GroupView:
 
     def replica_ids(self) -> frozenset[str]:
         """Replicas of the group: those that the settings name and, with etcd, those that stand for election."""
-        named = {peer.replica_id for peer in self._settings.engine.peers} | dict(self._settings.native.replicas).keys()
+        named = {peer.replica_id for peer in self._settings.engine.peers} | dict(
+            self._settings.host_service.replicas
+        ).keys()
         return frozenset(named.union(self._engine.status().peers_connected))
 
     def leader_address(self, leader: str) -> str | None:

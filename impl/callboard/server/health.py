@@ -19,13 +19,13 @@ from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.stream import LeaderContact
 from callboard.server.leader.upgrade import Upgrade
-from callboard.server.refused_callers import RefusedCallers
+from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.settings import ServerSettings
 from callboard.system import Clock
 from callboard.transport.identity import PLACEMENT, ReplicaIdentity
 from callboard.transport.listener import descriptor_limit
-from callboard.transport.tls import examined, examined_dates
-from callboard.util.addresses import joined
+from callboard.transport.tls import check_certificate_dates, check_own_certificate
+from callboard.util.addresses import join_host_port
 from callboard.version import VERSION
 
 OPEN_FILES = Path("/proc/self/fd")
@@ -43,12 +43,12 @@ def inspect_certificates(settings: ServerSettings, clock: Clock) -> list[admin_p
     for use, files in shown.items():
         if files is not None:
             expected = settings.sentry.identity(PLACEMENT) if settings.sentry and files is services else own
-            not_after_s, problems = examined(files, now_s, expected)
+            not_after_s, problems = check_own_certificate(files, now_s, expected)
             file = str(files.certificate)
             states.append(admin_pb2.Certificate(use=use, file=file, not_after_s=not_after_s, problems=problems))
     client = settings.engine.client_tls
     if client is not None and client.certificate is not None:  # its names and its authority are not callboard's
-        not_after_s, problems = examined_dates(client.certificate, now_s)
+        not_after_s, problems = check_certificate_dates(client.certificate, now_s)
         use, file = settings.engine.name, str(client.certificate)
         states.append(admin_pb2.Certificate(use=use, file=file, not_after_s=not_after_s, problems=problems))
     return states
@@ -72,7 +72,7 @@ class HealthReporter:
         upgrade: Upgrade,
         failing: FailingWork,
         contact: LeaderContact,
-        refused: RefusedCallers,
+        rejected: RejectedCallers,
         failure: Callable[[], str | None],
     ) -> None:
         self._settings = settings
@@ -81,7 +81,7 @@ class HealthReporter:
         self._upgrade = upgrade
         self._failing = failing
         self._contact = contact
-        self._refused = refused
+        self._rejected = rejected
         self.failure = failure
         self.files: list[Path] = []
         """The engine's files on the real file system, once it has started."""
@@ -103,17 +103,17 @@ class HealthReporter:
     def report(self) -> admin_pb2.Health:
         """Report the state of a replica's process, files, links and certificates to `callboard doctor`."""
         settings, clock, status = self._settings, self._clock, self._engine.status()
-        connected, troubles = set(status.peers_connected), defaultdict(LinkFailure, status.troubles)
+        connected, problems = set(status.peers_connected), defaultdict(LinkFailure, status.problems)
         report = admin_pb2.Health(
             wall_ms=clock.wall_ms(),
             peers=[
                 admin_pb2.Peer(
                     replica_id=peer.replica_id,
-                    address=joined(peer.host, peer.port),
+                    address=join_host_port(peer.host, peer.port),
                     connected=peer.replica_id in connected,
-                    trouble=troubles[peer.replica_id].text,
-                    code=troubles[peer.replica_id].code,
-                    changed_replica=troubles[peer.replica_id].changed_replica,
+                    last_error=problems[peer.replica_id].text,
+                    code=problems[peer.replica_id].code,
+                    changed_replica=problems[peer.replica_id].changed_replica,
                 )
                 for peer in settings.engine.peers
                 if peer.replica_id != settings.replica_id
@@ -124,7 +124,7 @@ class HealthReporter:
             failing_work=[*self._failing.list_persistent(), *self._contact.list_persistent()],
             epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
             sync_ms=int(1000 * status.last_syncs_s),
-            refusals=self._refused.list_recent(),
+            rejections=self._rejected.list_recent(),
             lost_files=self.list_lost_files(),
             open_files_max=descriptor_limit(),
         )
@@ -144,7 +144,7 @@ def explain_missing_leader(settings: ServerSettings, status: EngineStatus) -> st
         return f"an election: {status.needs}"
     peers = [peer.replica_id for peer in settings.engine.peers if peer.replica_id != settings.replica_id]
     missing = [peer for peer in peers if peer not in status.peers_connected]
-    reasons = "; ".join(f"{peer}: {reason.text}" for peer, reason in status.troubles if peer in missing)
+    reasons = "; ".join(f"{peer}: {reason.text}" for peer, reason in status.problems if peer in missing)
     known = f" ({reasons})" if reasons else ""
     if status.never_met:
         return f"no link to {', '.join(status.never_met)}{known}; a replica without data waits until it has met all"

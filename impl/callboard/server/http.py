@@ -11,7 +11,7 @@ from aiohttp import web
 from callboard.server.console.web import ConsoleWeb
 from callboard.server.metrics import Metrics
 from callboard.transport.http import HttpPort
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 
 CONNECTIONS_MAX = 64
 """The most connections of each port. One more ends the oldest."""
@@ -43,7 +43,7 @@ class AdminHttp:
         metrics: Metrics,
         *,
         metadata_enabled: bool,
-        tls: RenewedCertificates | None,
+        tls: CertificateReloader | None,
         own_names: Collection[str] = (),
     ) -> None:
         self._health = health

@@ -29,7 +29,7 @@ class Metrics:
         self.removals = self._make_counter(
             "callboard_native_removals", "Hosts that this leader removed", ("namespace", "cause")
         )
-        self.refused_callers = self._make_counter(
+        self.rejected_callers = self._make_counter(
             "callboard_refused_callers", "Connections and calls that were refused"
         )
         self.raft_leader_status = gauge("dapr_placement_raft_leader_status", "1 while this replica is elected")

@@ -8,7 +8,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from callboard.protos.convert import check_names
-from callboard.transport import Code, ServerCall, StatusError, UnaryMethod, first_message
+from callboard.transport import Code, ServerCall, StatusError, UnaryMethod, read_first_message
 
 NOT_REPEATED = frozenset({"actor_id", "after"})
 """Fields that may have any text: no error or log line repeats them."""
@@ -32,7 +32,7 @@ def decode_message(request_class: type[Request], payload: bytes) -> Request:
 
 async def read_request(request_class: type[Request], call: ServerCall) -> Request:
     """The request of a call whose client sends one message. Raises StatusError."""
-    payload = await first_message(call)
+    payload = await read_first_message(call)
     if payload is None:
         raise StatusError(Code.INVALID_ARGUMENT, f"the call ended before its {request_class.DESCRIPTOR.name}")
     return decode_message(request_class, payload)
@@ -43,7 +43,7 @@ def make_unary_handler(
 ) -> UnaryMethod:
     """`method`, which takes and returns messages, as the wire calls it."""
 
-    async def answer(payload: bytes, call: ServerCall) -> bytes:
+    async def reply(payload: bytes, call: ServerCall) -> bytes:
         return (await method(decode_message(request_class, payload), call)).SerializeToString()
 
-    return answer
+    return reply

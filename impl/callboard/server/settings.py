@@ -15,7 +15,7 @@ from callboard.server.dapr.sentry import SentrySettings
 from callboard.server.dapr.settings import SidecarSettings
 from callboard.transport.tls import TlsFiles
 
-CONFIRM_READ_TIMEOUT_MS = 3000
+READ_BARRIER_TIMEOUT_MS = 3000
 """The longest wait of a linearizable read for its quorum."""
 
 
@@ -24,7 +24,7 @@ ENGINES = {engine.name: engine for engine in (PysyncobjSettings, EtcdSettings, M
 
 
 @frozen
-class NativeSettings:
+class HostServiceSettings:
     """The service of native hosts (policies `eventual` and `exclusive`)."""
 
     policy: Policy = Policy.EXCLUSIVE
@@ -82,7 +82,7 @@ class ServerSettings:
     message_bytes_max: int = field(default=4 * 1024 * 1024, validator=ge(1024))
     """Largest message that the gRPC port accepts."""
     sidecars: SidecarSettings = Factory(SidecarSettings)
-    native: NativeSettings = Factory(NativeSettings)
+    host_service: HostServiceSettings = Factory(HostServiceSettings)
     engine: EngineSettings = Factory(PysyncobjSettings)
     stop_grace_ms: int = field(default=5000, validator=ge(0))
 

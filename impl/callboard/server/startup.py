@@ -12,7 +12,7 @@ from callboard.server.http import AdminHttp, NotLeadingError
 from callboard.server.metrics import Metrics
 from callboard.server.replica import Replica
 from callboard.server.settings import ServerSettings
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.util.log_throttle import NotYetError
 
 log = structlog.get_logger(__name__)
@@ -39,7 +39,7 @@ async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity |
                 await waiting.stop()
                 await replica.start()
             except NotYetError as error:
-                if not settings.native.for_development:
+                if not settings.host_service.for_development:
                     await waiting.report_delay(str(error))
                 elif settings.healthz_port:
                     settings = evolve(settings, healthz_port=0)
@@ -69,7 +69,7 @@ class _StartupProbes:
         settings = self.settings
         if self._http is None and settings.healthz_port is not None:
             try:
-                tls = RenewedCertificates(settings.tls) if settings.tls is not None else None
+                tls = CertificateReloader(settings.tls) if settings.tls is not None else None
                 self._http = AdminHttp(self, Metrics(), metadata_enabled=False, tls=tls)
                 await self._http.start_health(settings.healthz_address, settings.healthz_port)
             except NotYetError:

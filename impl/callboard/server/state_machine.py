@@ -7,7 +7,7 @@ from collections.abc import Callable
 from callboard.core.state.commands import MalformedCommandError, UnknownCommandError, decode_request
 from callboard.core.state.feature_levels import UnknownFeatureLevelError
 from callboard.core.state.membership import apply
-from callboard.core.state.records import Answer, AnswerCode, ReplicatedState
+from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode
 from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.core.state.tracing import TraceSink, trace_applied
 from callboard.server.logs import get_logger
@@ -39,23 +39,23 @@ class ReplicatedStateMachine:
         """Call `observer(reason)` once when the state needs a newer callboard."""
         self._halt_observers.append(observer)
 
-    def apply(self, index: int, command: bytes) -> Answer:
+    def apply(self, index: int, command: bytes) -> CommandResult:
         if self.halted is not None:
-            return Answer(AnswerCode.UNSUPPORTED, detail=self.halted)
+            return CommandResult(ResultCode.UNSUPPORTED, detail=self.halted)
         before = self.state
         try:
             request = decode_request(command)
-            self.state, answer = apply(before, index, request)
+            self.state, result = apply(before, index, request)
         except MalformedCommandError as error:
-            self.state = before.at(index)
-            answer = Answer(AnswerCode.INVALID, detail=str(error))
+            self.state = before.advance_to(index)
+            result = CommandResult(ResultCode.INVALID, detail=str(error))
         except (UnknownCommandError, UnknownFeatureLevelError) as error:
             return self._halt(f"log position {index}: {error}")
         else:
             if self.trace is not None:
-                trace_applied(self.trace, request, before, self.state, answer)
+                trace_applied(self.trace, request, before, self.state, result)
         self._notify(before)
-        return answer
+        return result
 
     def snapshot(self) -> bytes:
         return encode_state(self.state)
@@ -69,11 +69,11 @@ class ReplicatedStateMachine:
             return
         self._notify(before)
 
-    def _halt(self, reason: str) -> Answer:
+    def _halt(self, reason: str) -> CommandResult:
         self.halted = reason
         for observer in self._halt_observers:
             observer(reason)
-        return Answer(AnswerCode.UNSUPPORTED, detail=reason)
+        return CommandResult(ResultCode.UNSUPPORTED, detail=reason)
 
     def _notify(self, before: ReplicatedState) -> None:
         for observer in self._observers:

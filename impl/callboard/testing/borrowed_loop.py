@@ -24,9 +24,9 @@ from contextlib import asynccontextmanager
 from heapq import heappop
 from typing import Any, ClassVar, TypeVar, TypeVarTuple
 
-from callboard.testing.virtual_time import VirtualTime, call_outside, settle, unless_held
+from callboard.testing.virtual_time import VirtualTime, call_outside, guard_context, settle
 
-ANSWER_S = 1.0
+IO_TIMEOUT_S = 1.0
 """The time for which a real socket counts as waiting for an answer after it sent something."""
 LARGE_BYTES = 4096
 REST_S = 0.2
@@ -116,17 +116,17 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
                 self.call_later(due_s - now_s, timer.run, context=timer.context)
 
     def _run_once(self) -> None:
-        self._look_outside(0)
+        self._poll_real_io(0)
         super()._run_once()
 
-    def _pass_time(self) -> None:
-        if self.borrowers and self._look_outside(min(self._patience_s(), self._next_due_s() - self._now_s)):
+    def _advance_time(self) -> None:
+        if self.borrowers and self._poll_real_io(min(self._io_timeout_s(), self._next_due_s() - self._now_s)):
             return
-        super()._pass_time()
+        super()._advance_time()
         if not self.borrowers and not self._before_time_passes:
             self._end()
 
-    def _patience_s(self) -> float:
+    def _io_timeout_s(self) -> float:
         now_s, open_files = time.monotonic(), self._selector.get_map()
         if self._threads or (len(open_files) > 1 and self._next_due_s() == math.inf):  # one file is the loop's own
             return math.inf
@@ -135,11 +135,11 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
                 del _awaited_s[file]
         return max(_awaited_s.values(), default=now_s) - now_s
 
-    def _look_outside(self, patience_s: float) -> bool:
+    def _poll_real_io(self, timeout_s: float) -> bool:
         """Wait so long for sockets, threads and the timers of real time. Returns whether something came."""
         if self._scheduled:
-            patience_s = max(0, min(patience_s, self._scheduled[0].when() - time.monotonic()))
-        events = self._selector.select(None if patience_s == math.inf else patience_s)
+            timeout_s = max(0, min(timeout_s, self._scheduled[0].when() - time.monotonic()))
+        events = self._selector.select(None if timeout_s == math.inf else timeout_s)
         for key, mask in events:
             if mask & selectors.EVENT_READ:
                 _awaited_s.pop(key.fd, None)
@@ -151,7 +151,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
             handle = self._ready.popleft()
             if not handle.cancelled():
                 # All hosts of a test may share a connection: it stays in use if the host that opened it is held.
-                context = unless_held(handle._context) if handle in of_sockets else handle._context
+                context = guard_context(handle._context) if handle in of_sockets else handle._context
                 self.call_soon(handle._callback, *handle._args, context=context)
         return came
 
@@ -160,16 +160,16 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
     ) -> asyncio.Future[Result]:
         result = super().run_in_executor(executor, func, *args)
         self._threads += 1
-        call_outside(result.add_done_callback, self._thread_is_done)  # the process may have ended by then
+        call_outside(result.add_done_callback, self._on_thread_done)  # the process may have ended by then
         return result
 
-    def _thread_is_done(self, _: asyncio.Future[Any]) -> None:
+    def _on_thread_done(self, _: asyncio.Future[Any]) -> None:
         self._threads -= 1
 
     def _add_reader(self, fd: int, callback: Callable[..., object], *args: Any, **named: Any) -> Any:
         handle = super()._add_reader(fd, callback, *args, **named)  # type: ignore[misc]
         if not _watch(handle):
-            _awaited_s[fd] = time.monotonic() + ANSWER_S  # somebody waits for an answer already
+            _awaited_s[fd] = time.monotonic() + IO_TIMEOUT_S  # somebody waits for an answer already
         return handle
 
 
@@ -189,23 +189,23 @@ class _Socket(socket.socket):
     __slots__ = ()
 
     def send(self, *args: Any) -> int:
-        _awaited_s[self.fileno()] = time.monotonic() + ANSWER_S
+        _awaited_s[self.fileno()] = time.monotonic() + IO_TIMEOUT_S
         return super().send(*args)
 
     def sendmsg(self, *args: Any) -> int:
-        _awaited_s[self.fileno()] = time.monotonic() + ANSWER_S
+        _awaited_s[self.fileno()] = time.monotonic() + IO_TIMEOUT_S
         return super().sendmsg(*args)
 
     def recv(self, *args: Any) -> bytes:
         received = super().recv(*args)
-        self._received(len(received))
+        self._on_received(len(received))
         return received
 
     def recv_into(self, *args: Any, **named: Any) -> int:
         count = super().recv_into(*args, **named)
-        self._received(count)
+        self._on_received(count)
         return count
 
-    def _received(self, count: int) -> None:
+    def _on_received(self, count: int) -> None:
         if count >= LARGE_BYTES:
             _awaited_s.setdefault(self.fileno(), time.monotonic() + REST_S)

@@ -14,10 +14,10 @@ from weakref import WeakKeyDictionary
 
 from google.protobuf.message import Message
 
-from callboard.core.hosts.host_events import Right
+from callboard.core.hosts.host_events import HeldGrant
 from callboard.core.state.commands import RaiseGeneration, RemoveTombstones
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import HandoffSettings, NativeNamespace, StoreFloor
+from callboard.core.state.slot_records import HandoffSettings, HostNamespace, StoreOwnership
 from callboard.core.state.versions import COUNTER_BITS, Policy
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import build_actor_types, get_type_name
@@ -32,11 +32,11 @@ from callboard.host.stores.base import MemoryStore, StateStore, check_store
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings, ServerSettings
+from callboard.server.settings import HostServiceSettings, ServerSettings
 from callboard.system import System
 from callboard.testing.borrowed_loop import virtual_time
+from callboard.testing.idle_time import skip_quiet_time
 from callboard.testing.network import Network
-from callboard.testing.quiet_time import skip_quiet_time
 from callboard.testing.shared_log import LogTimes, SharedLog, SimulatedEngine
 from callboard.testing.virtual_time import (
     START_S,
@@ -46,9 +46,9 @@ from callboard.testing.virtual_time import (
     advance,
     call_outside,
     current_process,
+    get_virtual_loop,
     settle,
     step,
-    virtual_time_of_running_loop,
 )
 from callboard.util.futures import TimeLimit
 
@@ -75,7 +75,7 @@ STEADY = LogTimes(
     election_ms=(200, 200),
     disturbing_percent=0,
     late_percent=0,
-    answers_lost_percent=0,
+    replies_lost_percent=0,
 )
 """A log that costs no time and does nothing unusual."""
 
@@ -132,11 +132,11 @@ class ActorTestCluster:
         if not (isinstance(latency_ms, Sequence) and len(latency_ms) == 2 and min(latency_ms) >= 0):
             raise ValueError(f"latency_ms is {latency_ms!r}: give the least and the greatest delay, such as (0, 2)")
         handoff = handoff or HandoffSettings()
-        problem = handoff.problem(policy)
+        problem = handoff.find_problem(policy)
         if problem is not None:
             raise ValueError(problem)
         self.clock = _Clock()
-        self.store: StateStore = store if store is not None else _own_store(seed)
+        self.store: StateStore = store if store is not None else _make_store(seed)
         check_store(self.store)
         self.hosts: dict[str, Host] = {}
         """The running hosts by name, without those that were killed or stopped."""
@@ -147,7 +147,7 @@ class ActorTestCluster:
         self.network: Network
         self.log: SharedLog
         self._replica_names = [f"replica-{number}" for number in range(1, replicas + 1)]
-        self._native = NativeSettings(policy=policy, slot_bits=slot_bits, handoff=handoff)
+        self._host_service_settings = HostServiceSettings(policy=policy, slot_bits=slot_bits, handoff=handoff)
         self._actors = list(actors)
         self._first_hosts = hosts
         self._host_settings = HostSettings(
@@ -191,34 +191,39 @@ class ActorTestCluster:
             self.clock.ahead_ms += max(0, self._ended_at_ms[self.store] - self.clock.wall_ms())
         await self.store.open()
         # A cluster must not take itself for the one that had the store before, or for one that runs beside it.
-        former = await self.store.floor(NAMESPACE)
+        former = await self.store.get_ownership(NAMESPACE)
         self._seed = f"{self._seed} {former.owner} {ActorTestCluster._running}"
-        self.network = Network(self._random("network"), latency_ms=self._latency_ms)
-        self.log = SharedLog(self._random("log"), self._replica_names, self._reachable, self._log_times)
+        self.network = Network(self._make_random("network"), latency_ms=self._latency_ms)
+        self.log = SharedLog(self._make_random("log"), self._replica_names, self._is_reachable, self._log_times)
         for name in self._replica_names:
             await self.start_replica(name)
         self.log.elect(self._replica_names[0])
-        is_used = former != StoreFloor() and ActorTestCluster._running == 1
+        is_used = former != StoreOwnership() and ActorTestCluster._running == 1
         await (self._create_namespace_after(former) if is_used else self._create_namespace())
         self._router = Router(
-            cluster=self._cluster, namespace=NAMESPACE, calls=self._host_settings.calls, system=self._system(CLIENT)
+            cluster=self._cluster,
+            namespace=NAMESPACE,
+            calls=self._host_settings.calls,
+            system=self._make_system(CLIENT),
         )
         self._router.client.other_loop = OTHER_LOOP
         await self._start_process(CLIENT).start(self._router.__aenter__())
         await self._start_hosts([self._next_name() for _ in range(self._first_hosts)])
-        self._skipping = asyncio.ensure_future(skip_quiet_time(self, self._native.handoff.failure_timeout_ms))
+        self._skipping = asyncio.ensure_future(
+            skip_quiet_time(self, self._host_service_settings.handoff.failure_timeout_ms)
+        )
 
     async def _create_namespace(self) -> None:
-        policy, slot_bits = self._native.policy, self._native.slot_bits
+        policy, slot_bits = self._host_service_settings.policy, self._host_service_settings.slot_bits
         request = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy=policy.value, slot_bits=slot_bits)
         await self.operate("CreateNamespace", request)
 
-    async def _create_namespace_after(self, former: StoreFloor) -> None:
+    async def _create_namespace_after(self, former: StoreOwnership) -> None:
         """Create the namespace for a store that an earlier cluster has used: with higher fences, but without a wait for
         the leases of that cluster's hosts, which have ended with their test."""
-        await self.store.set_floor(NAMESPACE, StoreFloor(fence=former.fence), replaces=former.owner)
-        await self.until(lambda: self._leader() is not None, "a replica leads")
-        leader = self.replicas[self._leader() or ""]
+        await self.store.set_ownership(NAMESPACE, StoreOwnership(fence=former.fence), replaces=former.owner)
+        await self.until(lambda: self._find_leader() is not None, "a replica leads")
+        leader = self.replicas[self._find_leader() or ""]
         assert leader.leader_epoch is not None
         proposer = leader.leader_epoch.proposer
         await proposer.propose(RaiseGeneration((former.fence >> COUNTER_BITS) + 1))
@@ -302,7 +307,7 @@ class ActorTestCluster:
     def settled(self) -> bool:
         """Whether the host that the newest table names serves every slot of every actor type, each host that reaches
         the placement service is in that table, and the client has it."""
-        namespace, view = self._namespace(), self._router.view
+        namespace, view = self._get_namespace(), self._router.view
         if namespace is None or view is None or view.version != namespace.version.wire or not namespace.tables:
             return False
         hosts = {host.runner.protocol.incarnation: name for name, host in self.hosts.items() if self._is_in_touch(name)}
@@ -314,7 +319,7 @@ class ActorTestCluster:
                     return False
         return True
 
-    def _namespace(self) -> NativeNamespace | None:
+    def _get_namespace(self) -> HostNamespace | None:
         """The namespace's state at the replica that has applied most."""
         states = [replica.state for replica in self.replicas.values()]
         newest = max(states, key=lambda state: state.applied_index, default=ReplicatedState())
@@ -322,11 +327,11 @@ class ActorTestCluster:
 
     def _is_in_touch(self, host: str) -> bool:
         """Whether a host can exchange messages with a replica."""
-        return any(self._reachable(host, replica) and self._reachable(replica, host) for replica in self.replicas)
+        return any(self._is_reachable(host, replica) and self._is_reachable(replica, host) for replica in self.replicas)
 
     def _serves(self, name: str, kind: str, slot: int) -> bool:
         now_ms = self.processes[name].call(self.clock.now_ms)
-        return isinstance(self.hosts[name].runner.protocol.admit(kind, slot, now_ms), Right)
+        return isinstance(self.hosts[name].runner.protocol.admit(kind, slot, now_ms), HeldGrant)
 
     async def move(self, actor_class: type[Actor], actor_id: str) -> str:
         """Drain the host that has the actor, and wait until another one serves it. Returns that one's name.
@@ -350,7 +355,7 @@ class ActorTestCluster:
     async def _drain(self, host: str, *, draining: bool) -> None:
         await self.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=host, draining=draining))
 
-    def _leader(self) -> str | None:
+    def _find_leader(self) -> str | None:
         """The replica that was elected last, once it serves as leader."""
         replica = self.replicas.get(self.log.leader or "")
         return self.log.leader if replica is not None and replica.leads() else None
@@ -361,8 +366,10 @@ class ActorTestCluster:
         Raises:
             StatusError: the leader refuses the change, or does not answer.
         """
-        await self.until(lambda: self._leader() is not None, "a replica leads")
-        channel = self.network.wire(OPERATOR).dial(_address_of(self._leader() or ""), message_bytes=MESSAGE_BYTES_MAX)
+        await self.until(lambda: self._find_leader() is not None, "a replica leads")
+        channel = self.network.transport(OPERATOR).dial(
+            _address_of(self._find_leader() or ""), message_bytes=MESSAGE_BYTES_MAX
+        )
         try:
             await channel.unary(f"/{ADMIN}/{method}", request.SerializeToString(), timeout_ms=OPERATOR_MS)
         finally:
@@ -408,10 +415,10 @@ class ActorTestCluster:
             actors=self._actors,
             name=name,
             namespace=NAMESPACE,
-            policy=self._native.policy,
+            policy=self._host_service_settings.policy,
             store=cast("StateStore", _SharedStore(self.store)),
             settings=self._host_settings,
-            system=self._system(name),
+            system=self._make_system(name),
         )
         await host.start()
         self.hosts[name] = host
@@ -424,13 +431,13 @@ class ActorTestCluster:
             port=REPLICA_PORT,
             healthz_port=None,
             metrics_enabled=False,
-            native=self._native,
+            host_service=self._host_service_settings,
             keepalive_time_ms=KEEPALIVE_MS,
-            engine=SimulatedEngine(make=self.log.engine),
+            engine=SimulatedEngine(make=self.log.build_engine),
         )
         process = self._start_process(name)
-        process.at_exit(partial(self.log.failed, name))
-        replica = Replica(settings, self._system(name))
+        process.at_exit(partial(self.log.on_crash, name))
+        replica = Replica(settings, self._make_system(name))
         await process.start(replica.start())
         self.replicas[name] = replica
 
@@ -439,12 +446,12 @@ class ActorTestCluster:
 
         Raises LookupError if there is no such host or replica.
         """
-        self._process(name).kill()
+        self._get_process(name).kill()
         await settle()
 
     async def stop(self, name: str) -> None:
         """Stop a host or a replica in order. The turns of a host end, its actors move, and callers only wait."""
-        process = self._process(name)
+        process = self._get_process(name)
         stopping = process.start(self.hosts[name].leave() if name in self.hosts else self.replicas[name].stop())
         # `leave` waits this long for each of: its turns, callers with old tables, its last answers, its own calls.
         await asyncio.wait([stopping], timeout=4 * self._host_settings.leave_timeout_ms / 1000)
@@ -453,21 +460,21 @@ class ActorTestCluster:
 
     async def isolate(self, name: str) -> None:
         """Cut a host off from the placement service, but not from callers: it serves until its lease runs out."""
-        self._process(name)
+        self._get_process(name)
         for replica in self._replica_names:
             self.network.cut(name, replica)
         await settle()
 
     async def rejoin(self, name: str) -> None:
         """End `isolate`; return when every actor is served again."""
-        self._process(name)
+        self._get_process(name)
         for replica in self._replica_names:
             self.network.heal(name, replica)
         await self.until(self.settled, "every actor is served")
 
     # -- what processes get from outside ---------------------------------------------------------------------------
 
-    def _process(self, name: str) -> Process:
+    def _get_process(self, name: str) -> Process:
         self.clock.check_loop()
         process = self.processes.get(name)
         if process is None:
@@ -479,25 +486,25 @@ class ActorTestCluster:
         if name in self.processes:
             raise ValueError(f"{name} runs already")
         process = self.processes[name] = Process(name)
-        process.at_exit(partial(self._ended, name))
+        process.at_exit(partial(self._on_ended, name))
         return process
 
-    def _ended(self, name: str) -> None:
+    def _on_ended(self, name: str) -> None:
         for running in (self.processes, self.hosts, self.replicas):
             running.pop(name, None)
         self.network.fail(name)
 
-    def _system(self, name: str) -> System:
+    def _make_system(self, name: str) -> System:
         return System(
-            wire=self.network.wire(name),
+            transport=self.network.transport(name),
             clock=self.clock,
-            random=self._random(name),
+            random=self._make_random(name),
             end_process=lambda: self.processes[name].send_signal(signal.SIGTERM),
             process_id=int,  # 0, so that equal seeds give equal logs
-            processor_s=lambda: virtual_time_of_running_loop("a host").computed_s,
+            cpu_s=lambda: get_virtual_loop("a host").computed_s,
         )
 
-    def _random(self, name: str) -> Random:
+    def _make_random(self, name: str) -> Random:
         """A generator of its own for each start of each process: two processes of one name have different tokens."""
         self._generators += 1
         return Random(f"{self._seed} {name} {self._generators}")  # noqa: S311 - nobody guesses tokens here
@@ -506,7 +513,7 @@ class ActorTestCluster:
     def _cluster(self) -> str:
         return ",".join(map(_address_of, self._replica_names))
 
-    def _reachable(self, sender: str, receiver: str) -> bool:
+    def _is_reachable(self, sender: str, receiver: str) -> bool:
         """Whether a message would get through, and both processes run."""
         runs = all(name in self.processes and not self.processes[name].frozen for name in (sender, receiver))
         return runs and self.network.reachable(sender, receiver)
@@ -516,7 +523,7 @@ def _address_of(replica: str) -> str:
     return f"{replica}:{REPLICA_PORT}"
 
 
-def _own_store(seed: int) -> MemoryStore:
+def _make_store(seed: int) -> MemoryStore:
     store = MemoryStore()
     store.store_id = f"memory-{seed}"
     return store

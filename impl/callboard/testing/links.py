@@ -91,7 +91,7 @@ class Line:
         """Call a function at the receiver, unless the line is closed."""
         if not self.closed:
             self._travelling.append((function, arguments))
-            self._travel()
+            self._schedule_delivery()
 
     def close(self, function: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         """Send for the last time."""
@@ -107,13 +107,13 @@ class Line:
         """Let what is overdue travel again."""
         overdue, self._overdue = self._overdue, 0
         for _ in range(overdue):
-            self._travel()
+            self._schedule_delivery()
 
-    def _travel(self) -> None:
+    def _schedule_delivery(self) -> None:
         delay_s = self._links.delay_s(self._sender, self._receiver)
-        asyncio.get_running_loop().call_later(delay_s, self._arrive, context=self._context)
+        asyncio.get_running_loop().call_later(delay_s, self._deliver_next, context=self._context)
 
-    def _arrive(self) -> None:
+    def _deliver_next(self) -> None:
         """Deliver the oldest message, whichever message the timer was set for: none overtakes another."""
         if not self._links.reachable(self._sender, self._receiver):
             if not self._overdue:

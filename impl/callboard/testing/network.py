@@ -1,7 +1,7 @@
-"""`Wire` in memory: connects processes of one event loop by a simulated network, whose faults a test chooses.
+"""`Transport` in memory: connects processes of one event loop by a simulated network, whose faults a test chooses.
 
-Callers observe what `callboard.transport.over_grpc` would show them. Time passes by the running event loop alone, and
-chance comes from one generator: on a loop with virtual time, one seed gives one run.
+Callers observe what `callboard.transport.grpc_transport` would show them. Time passes by the running event loop alone,
+and chance comes from one generator: on a loop with virtual time, one seed gives one run.
 
 Each connection has a client's and a server's end, and each call a client's and a server's side. Everything of an end or
 side runs in the context (`contextvars`) in which its process dialled or bound its server, never in the other's.
@@ -21,18 +21,18 @@ from callboard.transport import (
     OK,
     Channel,
     Code,
-    Refused,
+    Rejected,
     Server,
     ServerLimits,
     Service,
     Status,
     StatusError,
     StreamCall,
-    Wire,
+    Transport,
 )
 from callboard.transport.identity import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check
 from callboard.transport.listener import AddressNotYetError
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
 
 logger = logging.getLogger(__name__)
@@ -63,21 +63,21 @@ class Network(Links):
         self._connections: dict[ClientEnd, None] = {}
         """The connections that no side has closed."""
 
-    def wire(self, node: str, *, identity: Identity | None = None) -> Wire:
+    def transport(self, node: str, *, identity: Identity | None = None) -> Transport:
         """The network as the process on `node` sees it.
 
         `identity`: whom its certificate speaks for. A process with an identity has secure connections, and its TLS
         files are not read.
         """
-        return _Wire(self, node, identity)
+        return _Transport(self, node, identity)
 
     def reset(self, one: str, other: str) -> int:
         """Break all connections between both nodes, and return how many there were. New ones can be made at once."""
         broken = [each for each in self._connections if each.nodes in ((one, other), (other, one))]
         for connection in broken:
-            self.closed(connection)
+            self.on_closed(connection)
             connection.line.close(connection.server_end.close)
-            connection.server_end.line.close(connection.lost, CONNECTION_RESET)
+            connection.server_end.line.close(connection.on_lost, CONNECTION_RESET)
         return len(broken)
 
     def fail(self, node: str) -> None:
@@ -89,13 +89,13 @@ class Network(Links):
             if server.node == node:
                 self.unlisten(server)
         for connection in [each for each in self._connections if node in each.nodes]:
-            self.closed(connection)
+            self.on_closed(connection)
             client, _ = connection.nodes
             if client == node:
                 connection.line.close(connection.server_end.close)
                 connection.server_end.line.drop()
             else:
-                connection.server_end.line.close(connection.lost, CONNECTION_RESET)
+                connection.server_end.line.close(connection.on_lost, CONNECTION_RESET)
                 connection.line.drop()
 
     # -- for its wires -----------------------------------------------------------------------------------
@@ -119,20 +119,20 @@ class Network(Links):
         """The node that has an address, and the server that listens there."""
         return self._nodes.get(address, ""), self._servers.get(address)
 
-    def opened(self, connection: ClientEnd) -> None:
+    def on_opened(self, connection: ClientEnd) -> None:
         """Let faults hit a connection."""
         self._connections[connection] = None
 
-    def closed(self, connection: ClientEnd) -> None:
+    def on_closed(self, connection: ClientEnd) -> None:
         """One side closed a connection. Idempotent."""
         self._connections.pop(connection, None)
 
-    def failed(self, client: str, address: str, status: Status) -> None:
+    def on_failed(self, client: str, address: str, status: Status) -> None:
         """Do nothing, when a call or stream from a node to an address has failed. Subclasses may count it."""
 
 
-class _Wire:
-    """See `Wire`."""
+class _Transport:
+    """See `Transport`."""
 
     def __init__(self, network: Network, node: str, identity: Identity | None) -> None:
         self.network = network
@@ -147,8 +147,8 @@ class _Wire:
         limits: ServerLimits,
         *,
         flag: str,
-        certificates: RenewedCertificates | None = None,  # noqa: ARG002  # `identity` stands for it
-        refused: Refused | None = None,  # noqa: ARG002
+        certificates: CertificateReloader | None = None,  # noqa: ARG002  # `identity` stands for it
+        rejected: Rejected | None = None,  # noqa: ARG002
     ) -> Server:
         server = _Server(self, services, limits)
         try:
@@ -162,7 +162,7 @@ class _Wire:
         address: str,
         *,
         message_bytes: int,
-        certificates: RenewedCertificates | None = None,  # noqa: ARG002
+        certificates: CertificateReloader | None = None,  # noqa: ARG002
         expects: ServingIdentity = ANY_REPLICA,
     ) -> Channel:
         return _Channel(self, address, message_bytes, expects)
@@ -171,9 +171,9 @@ class _Wire:
 class _Server:
     """See `Server`."""
 
-    def __init__(self, wire: _Wire, services: Sequence[Service], limits: ServerLimits) -> None:
-        self.node = wire.node
-        self.identity = wire.identity
+    def __init__(self, transport: _Transport, services: Sequence[Service], limits: ServerLimits) -> None:
+        self.node = transport.node
+        self.identity = transport.identity
         self.port = 0
         self.limits = limits
         self.context = copy_context()
@@ -186,21 +186,21 @@ class _Server:
         """The tasks that serve calls. A task may still clean up after its call has ended."""
         self.stopping = False
         self._started = False
-        self._network = wire.network
+        self._network = transport.network
 
     async def start(self) -> None:
         self._started = True
         for connection in self.connections:
             connection.accept(self)
 
-    def reached(self, connection: _ServerEnd, expects: ServingIdentity) -> None:
+    def on_dial(self, connection: _ServerEnd, expects: ServingIdentity) -> None:
         """A client dials. Before `start`, it gets no answer."""
         if self.stopping:
             connection.close("Connection refused")
         elif (connection.peer is None) != (self.identity is None) or len(self.connections) == self.limits.connections:
             connection.close("Socket closed")
-        elif self.identity is not None and (refusal := _refusal(self.identity, expects)):
-            connection.close(refusal)
+        elif self.identity is not None and (rejection := _find_rejection(self.identity, expects)):
+            connection.close(rejection)
         else:
             self.connections[connection] = None
             if self._started:
@@ -225,7 +225,7 @@ class _Server:
             await asyncio.wait(self.tasks, timeout=0.01)
 
 
-def _refusal(identity: Identity, expected: Identity) -> str:
+def _find_rejection(identity: Identity, expected: Identity) -> str:
     """Why a client refuses a server's certificate; empty if it does not."""
     try:
         check(identity, expected)
@@ -237,8 +237,8 @@ def _refusal(identity: Identity, expected: Identity) -> str:
 class _Channel:
     """See `Channel`. All its calls share one connection."""
 
-    def __init__(self, wire: _Wire, address: str, message_bytes: int, expects: ServingIdentity) -> None:
-        self.wire = wire
+    def __init__(self, transport: _Transport, address: str, message_bytes: int, expects: ServingIdentity) -> None:
+        self.transport = transport
         self.address = address
         self.message_bytes = message_bytes
         self.expects = expects
@@ -255,11 +255,11 @@ class _Channel:
     async def unary(self, method: str, message: bytes, *, timeout_ms: int) -> bytes:
         call = _ClientCall(self, method, message, timeout_ms)
         try:
-            answer = await call.read()
+            reply = await call.read()
         finally:
             call.close()
-        assert answer is not None
-        return answer
+        assert reply is not None
+        return reply
 
     def stream(self, method: str) -> StreamCall:
         return _ClientCall(self, method)
@@ -304,12 +304,12 @@ class _Channel:
         self._connection = ClientEnd(self)
         return self._connection
 
-    def connected(self) -> None:
+    def on_connected(self) -> None:
         """The server answered."""
         self._failure = ""
         self._redial_ms = 100
 
-    def not_connected(self, reason: str) -> None:
+    def on_connect_failed(self, reason: str) -> None:
         """An attempt to connect failed: make another one after a pause."""
         self._connection = None
         self._failure = reason
@@ -330,15 +330,15 @@ class ClientEnd:
     """The client's end of a connection."""
 
     def __init__(self, channel: _Channel) -> None:
-        network, client, context = channel.wire.network, channel.wire.node, copy_context()
+        network, client, context = channel.transport.network, channel.transport.node, copy_context()
         node, server = network.find(channel.address)
         self.nodes = client, node
         """The network nodes of the client and of the server."""
-        self.processes = channel.wire, server
+        self.processes = channel.transport, server
         """The client's, and the server's if it listens."""
         self.line = Line(network, client, node, context if server is None else server.context)
         """To the server."""
-        self.server_end = _ServerEnd(self, server, channel.wire.identity, Line(network, node, client, context))
+        self.server_end = _ServerEnd(self, server, channel.transport.identity, Line(network, node, client, context))
         self.server: _Server | None = None
         """Once it answered."""
         self.calls: dict[_ClientCall, None] = {}
@@ -346,29 +346,29 @@ class ClientEnd:
         self._channel = channel
         self._retired = False
         self._closed = False
-        self._patience = asyncio.get_running_loop().call_later(
-            20, self.lost, "connection attempt timed out before receiving SETTINGS frame"
+        self._timeout = asyncio.get_running_loop().call_later(
+            20, self.on_lost, "connection attempt timed out before receiving SETTINGS frame"
         )
-        network.opened(self)
-        self.line.send(self.server_end.reached, channel.expects)
+        network.on_opened(self)
+        self.line.send(self.server_end.on_dial, channel.expects)
 
-    def accepted(self, server: _Server) -> None:
+    def on_accepted(self, server: _Server) -> None:
         """The server answers: begin the calls that wait for it."""
         if self._closed:
             return
-        self._patience.cancel()
+        self._timeout.cancel()
         self.server = server
-        self._channel.connected()
+        self._channel.on_connected()
         for call in self.calls:
             call.begin(self, server)
 
-    def lost(self, reason: str) -> None:
+    def on_lost(self, reason: str) -> None:
         """The connection broke, or could not be made. Idempotent."""
         if self._closed:
             return
         self._close()
         if self.server is None:
-            self._channel.not_connected(reason)
+            self._channel.on_connect_failed(reason)
         else:
             self._channel.leave(self)
         for call in list(self.calls):
@@ -390,13 +390,13 @@ class ClientEnd:
 
     def _close(self) -> None:
         self._closed = True
-        self._patience.cancel()
+        self._timeout.cancel()
         self.line.close(self.server_end.close)
-        self._channel.wire.network.closed(self)
+        self._channel.transport.network.on_closed(self)
 
-    def pinged(self) -> None:
+    def on_ping(self) -> None:
         """The server asks for a sign of life."""
-        self.line.send(self.server_end.ping_answered)
+        self.line.send(self.server_end.on_pong)
 
 
 class _ServerEnd:
@@ -413,15 +413,15 @@ class _ServerEnd:
         self._client_end = client_end
         self._server = server
 
-    def reached(self, expects: ServingIdentity) -> None:
+    def on_dial(self, expects: ServingIdentity) -> None:
         """The client dials."""
         if self._server is None:
             self.close("Connection refused")
         else:
-            self._server.reached(self, expects)
+            self._server.on_dial(self, expects)
 
     def accept(self, server: _Server) -> None:
-        self.line.send(self._client_end.accepted, server)
+        self.line.send(self._client_end.on_accepted, server)
         if server.limits.keepalive_ms is not None:
             self._keep_alive(server.limits.keepalive_ms, server.limits.keepalive_timeout_ms)
 
@@ -432,7 +432,7 @@ class _ServerEnd:
     def close(self, reason: str = CONNECTION_RESET) -> None:
         """End the connection, unless the client did or it broke: then note that. Idempotent."""
         self.closed = True
-        self.line.close(self._client_end.lost, reason)
+        self.line.close(self._client_end.on_lost, reason)
         if self._server is not None:
             self._server.connections.pop(self, None)
         for call in list(self.calls):
@@ -453,10 +453,10 @@ class _ServerEnd:
                 self.close("ping timeout")
             self._keep_alive(keepalive_ms, timeout_ms)
 
-        self.line.send(self._client_end.pinged)
+        self.line.send(self._client_end.on_ping)
         loop.call_later(timeout_ms / 1000, look)
 
-    def ping_answered(self) -> None:
+    def on_pong(self) -> None:
         """The client gave a sign of life. Its line has noted when."""
 
 
@@ -496,12 +496,12 @@ class _Call:
         """The other side wrote a message."""
         if self.status is not None:
             return
-        refusal = self._refusal(message)
-        if refusal is None:
+        rejection = self._find_rejection(message)
+        if rejection is None:
             self._unread.append(message)
             self._wake()
         else:
-            self.abort(refusal)
+            self.abort(rejection)
 
     def receive_end(self) -> None:
         """The other side writes no more."""
@@ -515,7 +515,7 @@ class _Call:
 
     # -- for both sides ----------------------------------------------------------------------------------
 
-    def _refusal(self, message: bytes) -> Status | None:
+    def _find_rejection(self, message: bytes) -> Status | None:
         """How the call ends if the message is too large."""
         if len(message) <= self._message_bytes:
             return None
@@ -540,9 +540,9 @@ class _Call:
                 await self._change()
             if self._ahead_bytes <= WINDOW_BYTES:
                 return
-        raise self._error()
+        raise self._make_error()
 
-    def _error(self) -> StatusError:
+    def _make_error(self) -> StatusError:
         assert self.status is not None
         return StatusError(self.status.code, self.status.text, sent=self._sent)
 
@@ -599,10 +599,10 @@ class _ClientCall(_Call):
         self.line.send(self.other.begin, self._method, self._request, left_s)
         self._wake()
 
-    def end(self, status: Status, answer: bytes | None = None) -> None:
+    def end(self, status: Status, reply: bytes | None = None) -> None:
         """The call ended. If both sides end it, the first status that this side learns of counts."""
-        if answer is not None:
-            self.receive(answer)
+        if reply is not None:
+            self.receive(reply)
         if self.status is None:
             self.status = status
             if self._timer is not None:
@@ -610,7 +610,7 @@ class _ClientCall(_Call):
             if self._connection is not None:
                 self._connection.ended(self)
             if status not in {OK, GIVEN_UP}:
-                self._channel.wire.network.failed(self._channel.wire.node, self._channel.address, status)
+                self._channel.transport.network.on_failed(self._channel.transport.node, self._channel.address, status)
             self._wake()
 
     def abort(self, status: Status) -> None:
@@ -633,15 +633,15 @@ class _ClientCall(_Call):
         if self._unread:
             return self._take()
         if self.status != OK:
-            raise self._error()
+            raise self._make_error()
         return None
 
     async def write(self, message: bytes) -> None:
-        await self._begun()
+        await self._wait_started()
         await self._write(message)
 
     async def end_writing(self) -> None:
-        await self._begun()
+        await self._wait_started()
         if self.status is None:
             self.line.send(self.other.receive_end)
 
@@ -649,7 +649,7 @@ class _ClientCall(_Call):
         self.abort(GIVEN_UP)
         self._channel.release(self)
 
-    async def _begun(self) -> None:
+    async def _wait_started(self) -> None:
         while not self._sent and self.status is None:
             await self._change()
 
@@ -692,8 +692,8 @@ class _ServerCall(_Call):
             )  # over gRPC, its client cannot know either that it did not run
         elif method not in (self._server.streams if request is None else self._server.unary):
             self._end(Status(Code.UNIMPLEMENTED, "Method not found!"))
-        elif request is not None and (refusal := self._refusal(request)) is not None:
-            self._end(refusal)
+        elif request is not None and (rejection := self._find_rejection(request)) is not None:
+            self._end(rejection)
         else:
             if timeout_s is not None:
                 self._timer = loop.call_later(timeout_s, self.abort, OUT_OF_TIME)
@@ -702,7 +702,7 @@ class _ServerCall(_Call):
             self.task.add_done_callback(self._server.tasks.discard)
 
     async def _run(self, method: str, request: bytes | None) -> None:
-        status, answer = OK, None
+        status, response = OK, None
         try:
             if request is None:
                 service, serve = self._server.streams[method]
@@ -711,7 +711,7 @@ class _ServerCall(_Call):
             else:
                 service, reply = self._server.unary[method]
                 service.admit(self.peer)
-                answer = await reply(request, self)
+                response = await reply(request, self)
         except StatusError as error:
             status = error.status
         except asyncio.CancelledError:
@@ -721,15 +721,15 @@ class _ServerCall(_Call):
         except Exception as error:
             logger.exception("unexpected exception of method %s", method)
             status = Status(Code.UNKNOWN, f"Unexpected {type(error)}: {error}")
-        self._end(status, answer)
+        self._end(status, response)
 
-    def _end(self, status: Status, answer: bytes | None = None) -> None:
+    def _end(self, status: Status, reply: bytes | None = None) -> None:
         if self.status is None:
             self.status = status
             if self._timer is not None:
                 self._timer.cancel()
             del self._connection.calls[self]
-            self.line.send(self.other.end, status, answer)
+            self.line.send(self.other.end, status, reply)
             self._wake()
 
     def abort(self, status: Status) -> None:

@@ -35,9 +35,9 @@ from typing import Any, ClassVar, TypeAlias
 
 from attrs import define, field, frozen
 
-from callboard.consensus.feeding import LeadershipFeed, apply_safely
+from callboard.consensus.common import LeadershipFeed, apply_safely
 from callboard.consensus.interface import (
-    Applied,
+    ApplyResult,
     Engine,
     EngineFailed,
     EngineLimits,
@@ -86,16 +86,16 @@ class LogTimes:
     late_percent: float = 30.0
     """The share of the other uncommitted commands that still commit `late_ms` later."""
     late_ms: Span = (20.0, 1500.0)
-    answers_lost_percent: float = 1.0
+    replies_lost_percent: float = 1.0
     """The share of committed commands that end with `OutcomeUnknown`."""
     snapshot_entries: int = 200
     """The entries between two snapshots. As many older ones are kept for replicas that lag."""
 
 
-class Situation(StrEnum):
+class CoverageGoal(StrEnum):
     """Seldom events that the tests of a cluster should include. `SharedLog.seen` counts them."""
 
-    ANSWER_LOST = "a committed command is reported as unknown"
+    REPLY_LOST = "a committed command is reported as unknown"
     UNKNOWN = "an outcome is unknown"
     INHERITED = "a leader commits what its predecessor proposed"
     DROPPED = "a leader drops what its predecessor proposed"
@@ -117,7 +117,7 @@ class _Entry:
 
     command: bytes
     proposer: _Engine
-    answer: asyncio.Future[Applied | ProposalError]
+    reply: asyncio.Future[ApplyResult | ProposalError]
     spread: bool = False
     """Whether another replica may have stored the command when its leader proposed it."""
 
@@ -165,7 +165,7 @@ class SharedLog:
         times: LogTimes | None = None,
         limits: EngineLimits | None = None,
     ) -> None:
-        self.seen: Counter[Situation] = Counter()
+        self.seen: Counter[CoverageGoal] = Counter()
         self.times = times or LogTimes()
         self.limits = limits or EngineLimits()
         self._random = random
@@ -184,7 +184,7 @@ class SharedLog:
         self._uncommitted: dict[_Entry, None] = {}
         """The uncommitted entries of the present leader, or of the last one."""
 
-    def engine(self, replica_id: str, state_machine: StateMachine) -> Engine:
+    def build_engine(self, replica_id: str, state_machine: StateMachine) -> Engine:
         """Build the engine for one start of a replica, over a new state machine."""
         return _Engine(self, self._replicas[replica_id], state_machine)
 
@@ -208,7 +208,7 @@ class SharedLog:
         self._elect(replica)
         return True
 
-    def failed(self, replica_id: str) -> None:
+    def on_crash(self, replica_id: str) -> None:
         """Learn that the process of a replica ended, by a crash or with the power. Committed entries are safe."""
         engine = self._replicas[replica_id].engine
         if engine is not None:
@@ -251,10 +251,10 @@ class SharedLog:
             )
         replica.engine = engine
         if replica.snapshot.position:
-            self.seen[Situation.RESTART] += 1
+            self.seen[CoverageGoal.RESTART] += 1
         if not self._beating:
             self._beating = True
-            self._loop.call_soon(self._beat, context=self._context)
+            self._loop.call_soon(self._send_heartbeats, context=self._context)
         return replica.snapshot
 
     def leave(self, engine: _Engine) -> None:
@@ -278,16 +278,16 @@ class SharedLog:
             self._uncommitted[entry] = None
             self._commit_soon(entry, leader.engine)
         else:
-            self.seen[Situation.DEPOSED] += 1
+            self.seen[CoverageGoal.DEPOSED] += 1
             self._give_up(entry)
 
-    def confirms(self, engine: _Engine) -> bool:
+    def has_live_leader(self, engine: _Engine) -> bool:
         """Whether the leader that an engine knows still leads and answers, so that the engine may serve reads."""
         leader = self._leader
         return (
             leader is not None
             and engine.leadership().leader == leader.name
-            and self._linked(engine.replica, leader)
+            and self._are_linked(engine.replica, leader)
             and self._has_majority(leader)
         )
 
@@ -317,17 +317,17 @@ class SharedLog:
         if replica is leader or self._reachable(leader.name, replica.name):
             engine.message_under_way = True
             times = self.times
-            delay_s = self._draw_s(times.lag_ms if self._happens(times.lag_percent) else times.follow_ms, replica)
+            delay_s = self._draw_s(times.lag_ms if self._roll(times.lag_percent) else times.follow_ms, replica)
             message = leader.name, self._term, self.last
-            self._loop.call_later(delay_s, engine.hear, *message, context=engine.context)
+            self._loop.call_later(delay_s, engine.on_message, *message, context=engine.context)
 
-    def answer_time_s(self, replica: _Replica) -> float:
+    def reply_time_s(self, replica: _Replica) -> float:
         """Draw how long a majority takes to answer a replica."""
         return self._draw_s(self.times.commit_ms, replica)
 
-    def answer_is_lost(self) -> bool:
+    def reply_is_lost(self) -> bool:
         """Draw whether the proposer of a committed command does not learn of the commit."""
-        return self._happens(self.times.answers_lost_percent)
+        return self._roll(self.times.replies_lost_percent)
 
     def peers_of(self, engine: _Engine) -> tuple[str, ...]:
         """The other replicas with which a running one exchanges messages."""
@@ -335,19 +335,19 @@ class SharedLog:
         if replica.engine is not engine:
             return ()
         return tuple(
-            other.name for other in self._replicas.values() if other is not replica and self._linked(replica, other)
+            other.name for other in self._replicas.values() if other is not replica and self._are_linked(replica, other)
         )
 
     # -- chance and links ----------------------------------------------------------------------------------------------
 
-    def _happens(self, percent: float) -> bool:
+    def _roll(self, percent: float) -> bool:
         return self._random.random() * 100 < percent
 
     def _draw_s(self, span: Span, replica: _Replica | None = None) -> float:
         more_ms = 0.0 if replica is None else replica.more_ms
         return (self._random.uniform(*span) + more_ms) / 1000
 
-    def _linked(self, one: _Replica, other: _Replica) -> bool:
+    def _are_linked(self, one: _Replica, other: _Replica) -> bool:
         """Whether both run, and messages between them get through in both directions."""
         if one.engine is None or other.engine is None:
             return False
@@ -358,7 +358,7 @@ class SharedLog:
             return False
         missing = self._majority
         for other in self._replicas.values():
-            if not other.lost_upto and self._linked(replica, other):
+            if not other.lost_upto and self._are_linked(replica, other):
                 missing -= 1
                 if not missing:
                     return True
@@ -367,7 +367,7 @@ class SharedLog:
     # -- commits -------------------------------------------------------------------------------------------------------
 
     def _commit_soon(self, entry: _Entry, leader: _Engine) -> None:
-        delay_s = self.answer_time_s(leader.replica)
+        delay_s = self.reply_time_s(leader.replica)
         self._loop.call_later(delay_s, self._commit, entry, self._term, context=leader.context)
 
     def _commit(self, entry: _Entry, term: int) -> None:
@@ -388,15 +388,15 @@ class SharedLog:
 
     def _give_up(self, entry: _Entry) -> None:
         """Let an entry that no leader tries to commit turn up later, or never."""
-        if self._happens(self.times.late_percent):
+        if self._roll(self.times.late_percent):
             self._loop.call_later(self._draw_s(self.times.late_ms), self._commit_late, entry, context=self._context)
 
     def _commit_late(self, entry: _Entry) -> None:
         leader = self._leader
         if leader is None or not self._has_majority(leader):
             return
-        if entry.spread or self._linked(entry.proposer.replica, leader):
-            self.seen[Situation.LATE] += 1
+        if entry.spread or self._are_linked(entry.proposer.replica, leader):
+            self.seen[CoverageGoal.LATE] += 1
             self._entries.append(entry)
             for replica in self._replicas.values():
                 self.send(replica)
@@ -410,47 +410,47 @@ class SharedLog:
 
     # -- elections -----------------------------------------------------------------------------------------------------
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Let the leader send its news, and a replica without a leader stand for election when its time-out ends."""
         running = [replica for replica in self._replicas.values() if replica.engine is not None]
         if not running or (len(self._replicas) == 1 and self._leader is not None):
             self._beating = False  # nobody listens
             return
-        self._loop.call_later(self.times.heartbeat_ms / 1000, self._beat, context=self._context)
+        self._loop.call_later(self.times.heartbeat_ms / 1000, self._send_heartbeats, context=self._context)
         now = self._loop.time()
         for replica in running:
-            if self._in_touch(replica):
+            if self._is_in_contact(replica):
                 replica.stands_at = None
-                self._remind(replica)
+                self._send_updates(replica)
             elif replica.stands_at is None:
                 replica.stands_at = now + self._draw_s(self.times.election_ms)
         due = [(replica.stands_at, replica) for replica in running if replica.stands_at is not None]
         stands_at, first = min(due, key=lambda each: each[0], default=(now, None))
         if first is not None and stands_at <= now:
-            self._stand(first)
+            self._campaign(first)
 
-    def _in_touch(self, replica: _Replica) -> bool:
+    def _is_in_contact(self, replica: _Replica) -> bool:
         """Whether a follower hears of the leader, or the leader of a majority."""
         leader = self._leader
         if leader is None:
             return False
         return self._has_majority(leader) if replica is leader else self._reachable(leader.name, replica.name)
 
-    def _remind(self, replica: _Replica) -> None:
+    def _send_updates(self, replica: _Replica) -> None:
         """Send a replica the news that it lacks. Its newer term, after an election in vain, may depose the leader."""
         leader, engine = self._leader, replica.engine
         assert leader is not None
         assert engine is not None
-        if replica.stood_in_vain and self._linked(replica, leader):
+        if replica.stood_in_vain and self._are_linked(replica, leader):
             replica.stood_in_vain = False
-            if self._happens(self.times.disturbing_percent):
+            if self._roll(self.times.disturbing_percent):
                 self._depose(leader)
                 return
         known = engine.leadership()
         if engine.applied < self.last or known.leader != leader.name or known.term != self._term:
             self.send(replica)
 
-    def _stand(self, replica: _Replica) -> None:
+    def _campaign(self, replica: _Replica) -> None:
         engine = replica.engine
         assert engine is not None
         replica.stands_at = None
@@ -473,16 +473,16 @@ class SharedLog:
         self._term += 1
         self._leader = winner
         self._entries.append(None)
-        self._loop.call_soon(engine.lead, self._term, context=engine.context)
+        self._loop.call_soon(engine.on_elected, self._term, context=engine.context)
         left, self._uncommitted = self._uncommitted, {}
         for entry in left:
-            may_be_there = entry.spread or self._linked(entry.proposer.replica, winner)
-            if may_be_there and self._happens(self.times.inherited_percent):
-                self.seen[Situation.INHERITED] += 1
+            may_be_there = entry.spread or self._are_linked(entry.proposer.replica, winner)
+            if may_be_there and self._roll(self.times.inherited_percent):
+                self.seen[CoverageGoal.INHERITED] += 1
                 self._uncommitted[entry] = None
                 self._commit_soon(entry, engine)
             else:
-                self.seen[Situation.DROPPED] += 1
+                self.seen[CoverageGoal.DROPPED] += 1
                 self._give_up(entry)
         for replica in self._replicas.values():
             replica.stands_at, replica.stood_in_vain = None, False
@@ -559,7 +559,7 @@ class _Engine:
         assert self._failure is not None
         return self._failure
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         if not self.running:
             raise NotApplied("the engine is not running")
         if len(command) > self.limits.command_bytes:
@@ -571,27 +571,27 @@ class _Engine:
         loop = asyncio.get_running_loop()
         entry = _Entry(command, self, loop.create_future())
         error = OutcomeUnknown(f"not committed within {timeout_ms} ms")
-        timer = loop.call_later(timeout_ms / 1000, _resolve, entry.answer, error)
+        timer = loop.call_later(timeout_ms / 1000, _resolve, entry.reply, error)
         self._proposed[entry] = None
         self._log.replicate(entry)
         try:
-            outcome = await entry.answer
+            outcome = await entry.reply
         finally:
             del self._proposed[entry]
             timer.cancel()
         if isinstance(outcome, OutcomeUnknown):
-            self._log.seen[Situation.UNKNOWN] += 1
+            self._log.seen[CoverageGoal.UNKNOWN] += 1
         if isinstance(outcome, ProposalError):
             raise outcome
         return outcome
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:
+    async def read_barrier(self, *, timeout_ms: int) -> int:
         if not self.running:
             raise ReadFailed("the engine is not running")
         loop = asyncio.get_running_loop()
         read: asyncio.Future[int | ReadFailed] = loop.create_future()
         if not self._reads:
-            loop.call_later(self._log.answer_time_s(self.replica), self._confirm, context=self.context)
+            loop.call_later(self._log.reply_time_s(self.replica), self._confirm, context=self.context)
         self._reads.append(read)
         error = ReadFailed(f"not confirmed within {timeout_ms} ms")
         timer = loop.call_later(timeout_ms / 1000, _resolve, read, error)
@@ -605,23 +605,23 @@ class _Engine:
 
     # -- what the group tells a replica --------------------------------------------------------------------------------
 
-    def lead(self, term: int) -> None:
+    def on_elected(self, term: int) -> None:
         """Learn that this replica was elected. It may not have applied the whole log yet."""
         if self.running:
-            self._believe(Leadership(self.replica_id, term, is_local=True))
+            self._set_leadership(Leadership(self.replica_id, term, is_local=True))
 
     def lose_leader(self) -> None:
         """Learn that no leader can be reached, or that this replica leads no longer."""
         if self.running:
-            self._believe(Leadership(None, self._feed.current.term, is_local=False))
+            self._set_leadership(Leadership(None, self._feed.current.term, is_local=False))
 
-    def hear(self, leader: str, term: int, committed: int) -> None:
+    def on_message(self, leader: str, term: int, committed: int) -> None:
         """Take a message that the leader of `term` sent a while ago."""
         self.message_under_way = False
         if not self.running:
             return
         if leader != self.replica_id and term >= self._feed.current.term:
-            self._believe(Leadership(leader, term, is_local=False))
+            self._set_leadership(Leadership(leader, term, is_local=False))
         self.apply_upto(committed)
         if self.applied < self._log.last:
             self._log.send(self.replica)
@@ -631,7 +631,7 @@ class _Engine:
         log = self._log
         snapshot = log.snapshot_for(self)
         if snapshot is not None:
-            log.seen[Situation.SNAPSHOT] += 1
+            log.seen[CoverageGoal.SNAPSHOT] += 1
             self._restore(snapshot)
         while self.applied < position and self.running:
             self.applied += 1
@@ -639,12 +639,12 @@ class _Engine:
             if entry is None:
                 continue
             result = apply_safely(self._state_machine, self.applied, entry.command)
-            if entry.proposer is self and not entry.answer.done():
-                if log.answer_is_lost():
-                    log.seen[Situation.ANSWER_LOST] += 1
-                    entry.answer.set_result(OutcomeUnknown("the answer was lost"))
+            if entry.proposer is self and not entry.reply.done():
+                if log.reply_is_lost():
+                    log.seen[CoverageGoal.REPLY_LOST] += 1
+                    entry.reply.set_result(OutcomeUnknown("the answer was lost"))
                 else:
-                    entry.answer.set_result(Applied(self.applied, result))
+                    entry.reply.set_result(ApplyResult(self.applied, result))
         if self.running:
             log.has_applied(self)
 
@@ -665,20 +665,20 @@ class _Engine:
         self._state_machine.restore(snapshot.state)
         self.applied = snapshot.position
 
-    def _believe(self, leadership: Leadership) -> None:
+    def _set_leadership(self, leadership: Leadership) -> None:
         if not leadership.is_local:
-            self._answer_all("leadership was lost")
+            self._fail_all("leadership was lost")
         self._feed.publish(leadership)
 
-    def _answer_all(self, reason: str) -> None:
+    def _fail_all(self, reason: str) -> None:
         for entry in self._proposed:
-            _resolve(entry.answer, OutcomeUnknown(reason))
+            _resolve(entry.reply, OutcomeUnknown(reason))
 
     def _confirm(self) -> None:
         self._reads = [read for read in self._reads if not read.done()]
         if not self._reads:
             return
-        if self._log.confirms(self):
+        if self._log.has_live_leader(self):
             self.apply_upto(self._log.last)
             reads, self._reads = self._reads, []
             for read in reads:
@@ -689,7 +689,7 @@ class _Engine:
 
     def _end(self, reason: str) -> None:
         self._log.leave(self)
-        self._answer_all(reason)
+        self._fail_all(reason)
         for read in self._reads:
             _resolve(read, ReadFailed(reason))
         self._feed.publish(Leadership(None, self._feed.current.term, is_local=False))

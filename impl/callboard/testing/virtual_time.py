@@ -75,7 +75,7 @@ async def settle() -> None:
     Raises:
         TypeError: the running loop does not keep virtual time.
     """
-    loop = virtual_time_of_running_loop("settle")
+    loop = get_virtual_loop("settle")
     settled: asyncio.Future[None] = loop.create_future()
     loop._before_time_passes.append(settled)
     await settled
@@ -89,7 +89,7 @@ async def advance(duration_ms: float) -> None:
 
 async def step(most_ms: float) -> None:
     """Let time pass until the next timer is due, but not longer than `most_ms`. Then `settle`."""
-    loop = virtual_time_of_running_loop("step")
+    loop = get_virtual_loop("step")
     passed: asyncio.Future[None] = loop.create_future()
     loop.call_at(min(loop._next_due_s(), loop.time() + most_ms / 1000), passed.set_result, None)
     await passed
@@ -98,12 +98,12 @@ async def step(most_ms: float) -> None:
 
 def compute(duration_ms: float) -> None:
     """Let time pass in which nothing else runs, as during a long computation. Timers that are due fire afterwards."""
-    loop = virtual_time_of_running_loop("compute")
+    loop = get_virtual_loop("compute")
     loop._now_s += duration_ms / 1000
     loop.computed_s += duration_ms / 1000
 
 
-def virtual_time_of_running_loop(needed_by: str) -> VirtualTime:
+def get_virtual_loop(needed_by: str) -> VirtualTime:
     """Return the running loop.
 
     Raises:
@@ -146,7 +146,7 @@ class Process:
     """
 
     def __init__(self, name: str, *, clock_rate: float = 1.0, clock_offset_ms: int = 0) -> None:
-        loop = virtual_time_of_running_loop(f"process {name}")
+        loop = get_virtual_loop(f"process {name}")
         _check_rate(clock_rate)
         self.name = name
         self.alive = True
@@ -283,7 +283,7 @@ class Process:
         self._time_then_s, self._rate_since_s, self._clock_rate = self._time_at(now_s), now_s, rate
         timers = self._loop._timers
         timers[:] = [
-            (self._when_reads(timer.when_s) if timer.clock is self else due_s, number, timer)
+            (self._to_true_time(timer.when_s) if timer.clock is self else due_s, number, timer)
             for due_s, number, timer in timers
         ]
         heapify(timers)
@@ -291,7 +291,7 @@ class Process:
     def _time_at(self, true_s: float) -> float:
         return self._time_then_s + (true_s - self._rate_since_s) * self._clock_rate
 
-    def _when_reads(self, time_s: float) -> float:
+    def _to_true_time(self, time_s: float) -> float:
         """When the clock reads this time. Not a rounding error earlier, or a timer would find that it is not due."""
         true_s = self._rate_since_s + (time_s - self._time_then_s) / self._clock_rate
         while self._time_at(true_s) < time_s:
@@ -308,12 +308,12 @@ class Processor:
     def __init__(self, callback_ms: float) -> None:
         self.callback_ms = callback_ms
         """May be changed at any time."""
-        self._loop = virtual_time_of_running_loop("a processor")
+        self._loop = get_virtual_loop("a processor")
         self._used_ms = 0.0
         self._waiting: deque[_Handle] | None = None
         """Callbacks that became ready while it was busy; None while it is free."""
 
-    def _takes(self, handle: _Handle) -> bool:
+    def _try_run(self, handle: _Handle) -> bool:
         """Whether the processor runs a callback now; otherwise the callback waits for it."""
         if self._waiting is not None:
             self._waiting.append(handle)
@@ -321,11 +321,11 @@ class Processor:
         self._used_ms += self.callback_ms
         if self._used_ms >= SLICE_MS:
             self._waiting = deque()
-            call_outside(self._loop.call_later, self._used_ms / 1000, self._go_on)
+            call_outside(self._loop.call_later, self._used_ms / 1000, self._resume)
             self._used_ms = 0.0
         return True
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         assert self._waiting is not None
         self._loop._soon.extendleft(reversed(self._waiting))
         self._waiting = None
@@ -336,7 +336,7 @@ def _check_rate(rate: float) -> None:
         raise ValueError(f"clock_rate is {rate}: a clock runs forward")
 
 
-def unless_held(context: Context) -> Context:
+def guard_context(context: Context) -> Context:
     """Return `context`; if its process is frozen or has ended, a copy that belongs to no process."""
     process = context.get(_current)
     if process is None or process._held is None:
@@ -489,7 +489,7 @@ class VirtualTime(asyncio.BaseEventLoop):
             heapify(timers)
             self._timers_max = max(1000, 2 * len(timers))
         self._last_timer += 1
-        heappush(timers, (when_s if clock is None else clock._when_reads(when_s), self._last_timer, timer))
+        heappush(timers, (when_s if clock is None else clock._to_true_time(when_s), self._last_timer, timer))
         return timer  # type: ignore[return-value]
 
     # -- running ---------------------------------------------------------------------------------------------------
@@ -505,7 +505,7 @@ class VirtualTime(asyncio.BaseEventLoop):
             ready.append(heappop(timers)[2])
         if not ready:
             if not self._stopping:
-                self._pass_time()
+                self._advance_time()
             return
         self._rounds += 1
         if self._rounds > ROUNDS_MAX:
@@ -520,7 +520,7 @@ class VirtualTime(asyncio.BaseEventLoop):
                 if process._held is not None:
                     process._held.append(handle)
                     continue
-                if process.processor is not None and not process.processor._takes(handle):
+                if process.processor is not None and not process.processor._try_run(handle):
                     continue
             try:
                 if not args:  # a call with a star takes twice as long
@@ -535,7 +535,7 @@ class VirtualTime(asyncio.BaseEventLoop):
                 what = {"message": f"Exception in callback {callback!r}", "exception": error, "handle": handle}
                 context.run(self.call_exception_handler, what)
 
-    def _pass_time(self) -> None:
+    def _advance_time(self) -> None:
         """Set the clock to the time of the next timer, unless somebody wants to know that everything waits for it."""
         self._rounds = 0
         next_s = self._next_due_s()
@@ -558,10 +558,10 @@ class VirtualTime(asyncio.BaseEventLoop):
             heappop(self._timers)
         return math.inf
 
-    def next_timer_but(self, paused: Collection[Process], owners: Collection[object]) -> tuple[float, Process | None]:
+    def find_next_timer(self, paused: Collection[Process], owners: Collection[object]) -> tuple[float, Process | None]:
         """In how many seconds the next timer is due, and its process. Timers of the processes `paused`, and those that
         call methods of `owners`, do not count. (0, None) while something outside of virtual time is awaited."""
-        if self._soon or self._patience_s() > 0:
+        if self._soon or self._io_timeout_s() > 0:
             return 0, None
         others = [each for each in self._timers if not each[2].cancelled() and not each[2].is_of(paused, owners)]
         if not others:
@@ -570,7 +570,7 @@ class VirtualTime(asyncio.BaseEventLoop):
         return due_s - self._now_s, timer.context.get(_current)
 
     def skip(self, duration_s: int, paused: Collection[Process], owners: Collection[object]) -> None:
-        """Set the clock forward, and put off the timers that `next_timer_but` leaves out. Of the processes `paused`
+        """Set the clock forward, and put off the timers that `find_next_timer` leaves out. Of the processes `paused`
         only the wall clocks go forward."""
         self._now_s += duration_s
         for process in paused:
@@ -586,7 +586,7 @@ class VirtualTime(asyncio.BaseEventLoop):
                 timer.when_s += duration_s
         heapify(self._timers)
 
-    def _patience_s(self) -> float:
+    def _io_timeout_s(self) -> float:
         """The time that threads and sockets still get to answer before virtual time passes."""
         return 0
 
@@ -649,7 +649,7 @@ class VirtualTime(asyncio.BaseEventLoop):
         self._held_processes.clear()
 
 
-def _refuse(*_: object, **__: object) -> NoReturn:
+def _reject(*_: object, **__: object) -> NoReturn:
     raise NotImplementedError(
         "virtual time has no sockets, pipes or subprocesses, because real ones take real time: connect simulated "
         "processes by callboard.testing.network, or run this program on a loop of asyncio"
@@ -730,12 +730,12 @@ class VirtualLoop(VirtualTime):
 
     # -- what takes real time --------------------------------------------------------------------------------------
 
-    add_reader = remove_reader = add_writer = remove_writer = _refuse
-    create_connection = create_server = create_datagram_endpoint = connect_accepted_socket = start_tls = _refuse
-    create_unix_connection = create_unix_server = connect_read_pipe = connect_write_pipe = _refuse
-    sock_accept = sock_connect = sock_recv = sock_recv_into = sock_recvfrom = sock_recvfrom_into = _refuse
-    sock_sendall = sock_sendfile = sock_sendto = sendfile = getaddrinfo = getnameinfo = _refuse
-    subprocess_exec = subprocess_shell = _refuse
+    add_reader = remove_reader = add_writer = remove_writer = _reject
+    create_connection = create_server = create_datagram_endpoint = connect_accepted_socket = start_tls = _reject
+    create_unix_connection = create_unix_server = connect_read_pipe = connect_write_pipe = _reject
+    sock_accept = sock_connect = sock_recv = sock_recv_into = sock_recvfrom = sock_recvfrom_into = _reject
+    sock_sendall = sock_sendfile = sock_sendto = sendfile = getaddrinfo = getnameinfo = _reject
+    subprocess_exec = subprocess_shell = _reject
 
 
 def _describe(task: asyncio.Task[Any]) -> str:

@@ -1,6 +1,6 @@
 """How callboard's processes talk to each other: calls that carry messages in both directions and end with a status.
 
-A process gets its `Wire` from outside. `callboard.transport.over_grpc` is the one of production;
+A process gets its `Transport` from outside. `callboard.transport.grpc_transport` is the one of production;
 `callboard.testing.network` connects processes of one event loop by a network whose faults a test chooses. Nothing else
 imports grpc, except the client of etcd.
 
@@ -17,7 +17,7 @@ from typing import Protocol, TypeAlias
 from attrs import field, frozen
 
 from callboard.transport.identity import ANY_REPLICA, Claim, Identity, ServingIdentity
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
 
 # gRPC's C library reads this when it is imported. It would write several lines a second to standard error while a
@@ -61,7 +61,7 @@ class Status:
 
 OK = Status(Code.OK)
 
-NO_ANSWER = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED})
+NO_REPLY = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED})
 """The codes of calls that a server neither answered nor refused. CANCELLED: the server stopped meanwhile."""
 
 
@@ -124,7 +124,7 @@ class ServerCall(Protocol):
 FIRST_MESSAGE_MS = 10_000
 
 
-async def first_message(call: ServerCall) -> bytes | None:
+async def read_first_message(call: ServerCall) -> bytes | None:
     """Read as `ServerCall.read` does, for FIRST_MESSAGE_MS at most. Raises StatusError if the client says nothing."""
     try:
         async with TimeLimit(FIRST_MESSAGE_MS / 1000):
@@ -152,8 +152,8 @@ class Service:
     callers: tuple[type[Identity], ...] = ()
 
     def admit(self, peer: Identity | None) -> None:
-        """Raise StatusError if this client may not call the methods. Each implementation of `Wire` asks before a call
-        begins."""
+        """Raise StatusError if this client may not call the methods. Each implementation of `Transport` asks before a
+        call begins."""
         if peer is None or isinstance(peer, self.callers):
             return
         roles = " or ".join(each.role for each in self.callers)
@@ -175,7 +175,7 @@ class ServerLimits:
     keepalive_timeout_ms: int = 20_000
 
 
-Refused: TypeAlias = Callable[[str, str, Claim], None]
+Rejected: TypeAlias = Callable[[str, str, Claim], None]
 """Takes note of a refused client, the reason, and who the client claims to be."""
 
 
@@ -229,7 +229,7 @@ class Channel(Protocol):
         """End all calls; those that still run get `grace_ms` first. Idempotent."""
 
 
-class Wire(Protocol):
+class Transport(Protocol):
     """The network, as one process sees it."""
 
     def bind(
@@ -240,13 +240,13 @@ class Wire(Protocol):
         limits: ServerLimits,
         *,
         flag: str,
-        certificates: RenewedCertificates | None = None,
-        refused: Refused | None = None,
+        certificates: CertificateReloader | None = None,
+        rejected: Rejected | None = None,
     ) -> Server:
         """Take an address for these services; port 0 takes any that is free.
 
         `certificates`: only clients that show one are served; the server reports the others, and clients that may not
-        call a method, to `refused`. Raises AddressError, which names `flag`.
+        call a method, to `rejected`. Raises AddressError, which names `flag`.
         """
 
     def dial(
@@ -254,7 +254,7 @@ class Wire(Protocol):
         address: str,
         *,
         message_bytes: int,
-        certificates: RenewedCertificates | None = None,
+        certificates: CertificateReloader | None = None,
         expects: ServingIdentity = ANY_REPLICA,
     ) -> Channel:
         """Connect to host:port as soon as there is a call. `message_bytes`: of the largest message that is accepted.

@@ -13,11 +13,11 @@ from urllib.parse import SplitResult, urlsplit
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from callboard.transport.identity import CertificateError, reading_identity
-from callboard.transport.listener import Listener, computer_of
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.identity import CertificateError, identify_http_client
+from callboard.transport.listener import Listener, get_peer_ip
+from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import is_loopback
-from callboard.util.log_throttle import Refusals
+from callboard.util.log_throttle import RejectionThrottle
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ class HttpPort:
 
     def __init__(
         self,
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
         *,
         connections_max: int,
         own_names: Collection[str] = (),
@@ -50,7 +50,7 @@ class HttpPort:
         self._own_names = own_names
         self._open_paths = PROBES if probes else frozenset()
         self._on_loopback = False
-        self._application = web.Application(client_max_size=REQUEST_BYTES_MAX, middlewares=[self._answer])
+        self._application = web.Application(client_max_size=REQUEST_BYTES_MAX, middlewares=[self._handle_request])
         self.router = self._application.router
         self._runner: web.AppRunner | None = None
         self._listener: Listener | None = None
@@ -86,13 +86,13 @@ class HttpPort:
             await runner.cleanup()
 
     @web.middleware
-    async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _handle_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             if request.path not in self._open_paths:
                 self._admit(request)
             response = await handler(request)
-        except web.HTTPException as refusal:
-            refusal.force_close()
+        except web.HTTPException as rejection:
+            rejection.force_close()
             raise
         response.force_close()
         return response
@@ -104,7 +104,7 @@ class HttpPort:
         """
         if self._certificates is not None:
             try:
-                reading_identity(request.transport)
+                identify_http_client(request.transport)
             except CertificateError as error:
                 raise web.HTTPForbidden(text=f"the certificate {error}\n") from None
         elif self._on_loopback:
@@ -117,7 +117,7 @@ def check_name(request: web.Request, own_names: Collection[str]) -> None:
     Another site can let its own name point to this port's address, and browsers would then let its pages read the
     answers. Without TLS nothing but the name tells such a request apart.
     """
-    name = url_parts(f"//{request.host}").hostname or ""
+    name = split_url(f"//{request.host}").hostname or ""
     if name in own_names or name == "localhost":
         return
     try:
@@ -128,7 +128,7 @@ def check_name(request: web.Request, own_names: Collection[str]) -> None:
         raise web.HTTPForbidden(text=text) from None
 
 
-def url_parts(url: str) -> SplitResult:
+def split_url(url: str) -> SplitResult:
     """The parts of an address that a browser sent; none of one that is no address."""
     try:
         return urlsplit(url)
@@ -137,20 +137,20 @@ def url_parts(url: str) -> SplitResult:
 
 
 class _FailedRequests(logging.LoggerAdapter[logging.Logger]):
-    """Logs what aiohttp reports of failed requests, as seldom as `Refusals` says. aiohttp itself writes a traceback for
-    each malformed request."""
+    """Logs what aiohttp reports of failed requests, as seldom as `RejectionThrottle` says. aiohttp itself writes a
+    traceback for each malformed request."""
 
     def __init__(self, port: HttpPort) -> None:
         super().__init__(logger)
         self._port = port
-        self._refusals = Refusals()
+        self._rejections = RejectionThrottle()
 
     def exception(self, *said: Any, **named: Any) -> None:
         """Log that a request failed. `said`: aiohttp's text, and the client's address if aiohttp knows it."""
-        error, client = named.get("exc_info"), computer_of(said[1] if said[1:] else None)
+        error, client = named.get("exc_info"), get_peer_ip(said[1] if said[1:] else None)
         if isinstance(error, ConnectionError):  # the client has left, and there is nothing to mend
             return
-        if not self._refusals.is_due(client, type(error).__name__, asyncio.get_running_loop().time()):
+        if not self._rejections.is_due(client, type(error).__name__, asyncio.get_running_loop().time()):
             return
         if isinstance(error, HttpProcessingError | web.RequestPayloadError):
             reason = " ".join(str(error).split())[:200]

@@ -57,7 +57,7 @@ class ReplicaIdentity:
     @property
     def names(self) -> tuple[str, ...]:
         """The DNS names of its certificate; callers look for the last one. Raises ValueError if one is too long."""
-        return _dns_name("replica"), *(_dns_name("replica", each) for each in sorted(self.ids))
+        return _build_dns_name("replica"), *(_build_dns_name("replica", each) for each in sorted(self.ids))
 
 
 @frozen
@@ -74,7 +74,7 @@ class _NamedIdentity:
     @property
     def names(self) -> tuple[str, ...]:
         """The only DNS name of its certificate. Raises ValueError if it is too long."""
-        return (_dns_name(self.role, self.name, self.namespace),)
+        return (_build_dns_name(self.role, self.name, self.namespace),)
 
 
 class HostIdentity(_NamedIdentity):
@@ -102,7 +102,7 @@ class OperatorIdentity:
     @property
     def names(self) -> tuple[str, ...]:
         """The only DNS name of its certificate. Raises ValueError if it is too long."""
-        return (_dns_name("operator", self.name),)
+        return (_build_dns_name("operator", self.name),)
 
 
 @frozen
@@ -142,30 +142,30 @@ UNKNOWN_ROLE = "unknown"
 """The role of a caller whose certificate has no valid identity."""
 
 
-def _dns_name(role: str, *names: str) -> str:
+def _build_dns_name(role: str, *names: str) -> str:
     """`names` and the role as labels. Raises ValueError for a result that no client of TLS could ask for."""
-    found = ".".join((*map(_label, names), role, DOMAIN))
+    found = ".".join((*map(_encode_label, names), role, DOMAIN))
     if len(found) > SERVER_NAME_BYTES_MAX:
         text = f"{role} {'/'.join(reversed(names))}: its name in a certificate would have {len(found)} bytes"
         raise ValueError(f"{text}, and {SERVER_NAME_BYTES_MAX} is the limit")
     return found
 
 
-def _label(name: str) -> str:
+def _encode_label(name: str) -> str:
     """`name` with _ and two hexadecimal digits for each byte but a-z, 0-9 and -. Two names never become one label, also
     where capitals do not count, as in DNS names."""
     return re.sub(rb"[^a-z0-9-]", lambda found: b"_%02x" % ord(found[0]), name.encode()).decode()
 
 
-def _name(label: str) -> str:
-    """The inverse of `_label`. Raises ValueError for a text that `_label` returns for no name."""
+def _decode_label(label: str) -> str:
+    """The inverse of `_encode_label`. Raises ValueError for a text that `_encode_label` returns for no name."""
     name = re.sub(rb"_([0-9a-f]{2})", lambda found: bytes.fromhex(found[1].decode()), label.encode()).decode()
-    if not name or _label(name) != label:
+    if not name or _encode_label(name) != label:
         raise ValueError(label)
     return name
 
 
-def _identity_named(name: str) -> Identity | None:
+def _parse_identity(name: str) -> Identity | None:
     """The identity that one name of a certificate stands for; None for a name without meaning here. Raises ValueError
     for a name of callboard's domain that stands for nobody."""
     if "://" in name:
@@ -180,18 +180,18 @@ def _identity_named(name: str) -> Identity | None:
         case ["replica"]:
             return ReplicaIdentity()
         case [replica_id, "replica"]:
-            return ReplicaIdentity(frozenset({_name(replica_id)}))
+            return ReplicaIdentity(frozenset({_decode_label(replica_id)}))
         case [host, namespace, "host"]:
-            return HostIdentity(_name(namespace), _name(host))
+            return HostIdentity(_decode_label(namespace), _decode_label(host))
         case [client, namespace, "client"]:
-            return ClientIdentity(_name(namespace), _name(client))
+            return ClientIdentity(_decode_label(namespace), _decode_label(client))
         case [operator, "operator"]:
-            return OperatorIdentity(_name(operator))
+            return OperatorIdentity(_decode_label(operator))
     raise ValueError(name)
 
 
 @frozen
-class CertificateFacts:
+class CertificateInfo:
     """One certificate. Times are seconds since 1970."""
 
     names: frozenset[str]
@@ -207,13 +207,13 @@ class CertificateFacts:
         # Short-lived certificates are renewed in the last fifth of their lifetime.
         return self.not_after_s - now_s < min(14 * 24 * 3600, lifetime_s / 5)
 
-    def date_problems(self, now_s: float) -> list[str]:
+    def find_date_problems(self, now_s: float) -> list[str]:
         """Return one phrase if the certificate is not valid at `now_s` (seconds since 1970), or expires soon."""
         if now_s > self.not_after_s:
-            return [f"expired on {_day(self.not_after_s)}: peers refuse it"]
+            return [f"expired on {_format_day(self.not_after_s)}: peers refuse it"]
         if now_s < self.not_before_s:
-            return [f"is valid from {_day(self.not_before_s)} only: peers refuse it"]
-        return [f"expires on {_day(self.not_after_s)}"] if self.expires_soon(now_s) else []
+            return [f"is valid from {_format_day(self.not_before_s)} only: peers refuse it"]
+        return [f"expires on {_format_day(self.not_after_s)}"] if self.expires_soon(now_s) else []
 
     def identity(self) -> Identity:
         """Whom the certificate speaks for. Raises CertificateError."""
@@ -222,7 +222,7 @@ class CertificateFacts:
         found: set[Identity] = set()
         for name in self.names:
             try:
-                identity = _identity_named(name)
+                identity = _parse_identity(name)
             except ValueError:
                 raise CertificateError(f"speaks for nobody: {name} is no name that callboard gives") from None
             if identity is not None:
@@ -232,13 +232,13 @@ class CertificateFacts:
             ids = frozenset(replica_id for each in replicas for replica_id in each.ids)
             if not ids or ReplicaIdentity() not in replicas:
                 needed = "a replica needs the names replica.callboard and ID.replica.callboard"
-                raise CertificateError(f"speaks for nobody: {needed}, and {self.named()}")
+                raise CertificateError(f"speaks for nobody: {needed}, and {self.describe_names()}")
             # Sidecars look for the SPIFFE id of Dapr's placement service in a replica's certificate.
             placement = {each for each in found if isinstance(each, SidecarIdentity) and each.app_id == PLACEMENT}
             found = found - replicas - placement | {ReplicaIdentity(ids)}
         if len(found) != 1:
             several = f"for {len(found)} at once, and so for nobody" if found else "for nobody"
-            raise CertificateError(f"speaks {several}: {self.named()}")
+            raise CertificateError(f"speaks {several}: {self.describe_names()}")
         return found.pop()
 
     def shared_identity(self) -> SidecarIdentity | None:
@@ -247,32 +247,32 @@ class CertificateFacts:
         identity = self.identity()
         return identity if isinstance(identity, SidecarIdentity) and identity.app_id == PLACEMENT else None
 
-    def named(self) -> str:
+    def describe_names(self) -> str:
         """The names as part of a sentence."""
         return f"it names {', '.join(sorted(self.names)) or 'nothing'}"
 
 
-def read_certificate(pem: bytes) -> CertificateFacts:
+def read_certificate(pem: bytes) -> CertificateInfo:
     """The first certificate of a PEM file. Raises ValueError."""
-    return facts_of(x509.load_pem_x509_certificate(pem))
+    return inspect_certificate(x509.load_pem_x509_certificate(pem))
 
 
-def read_der(content: bytes) -> CertificateFacts:
+def read_der(content: bytes) -> CertificateInfo:
     """A certificate as a TLS peer sends it. Raises ValueError."""
-    return facts_of(x509.load_der_x509_certificate(content))
+    return inspect_certificate(x509.load_der_x509_certificate(content))
 
 
-def facts_of(certificate: x509.Certificate) -> CertificateFacts:
+def inspect_certificate(certificate: x509.Certificate) -> CertificateInfo:
     """Read names and validity from the certificate. Raises CertificateError."""
     names: frozenset[str] = frozenset()
     may_issue = False
-    for extension in _extensions(certificate):
+    for extension in _read_extensions(certificate):
         if isinstance(extension.value, x509.SubjectAlternativeName):
             kinds = (x509.DNSName, x509.IPAddress, x509.UniformResourceIdentifier)
             names = frozenset(str(name.value) for name in extension.value if isinstance(name, kinds))
         elif isinstance(extension.value, x509.BasicConstraints):
             may_issue = extension.value.ca
-    return CertificateFacts(
+    return CertificateInfo(
         names,
         may_issue,
         int(certificate.not_valid_before_utc.timestamp()),
@@ -280,7 +280,7 @@ def facts_of(certificate: x509.Certificate) -> CertificateFacts:
     )
 
 
-def _extensions(certificate: x509.Certificate) -> x509.Extensions:
+def _read_extensions(certificate: x509.Certificate) -> x509.Extensions:
     """Raises CertificateError: OpenSSL also accepts certificates with extensions that this library cannot read."""
     try:
         return certificate.extensions
@@ -288,9 +288,9 @@ def _extensions(certificate: x509.Certificate) -> x509.Extensions:
         raise UnreadableCertificateError(f"has an extension that cannot be read: {error}") from None
 
 
-def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> list[str]:
+def find_certificate_problems(facts: CertificateInfo, now_s: float, expected: Identity) -> list[str]:
     """List the problems of a certificate that has to speak for `expected`, one phrase each."""
-    found = facts.date_problems(now_s)
+    found = facts.find_date_problems(now_s)
     try:
         check(facts.identity(), expected)
     except CertificateError as error:
@@ -298,29 +298,29 @@ def problems_of(facts: CertificateFacts, now_s: float, expected: Identity) -> li
     return found
 
 
-def chain_problems(chain_pem: bytes, authorities_pem: bytes, now_s: float) -> list[str]:
+def find_chain_problems(chain_pem: bytes, ca_bundle_pem: bytes, now_s: float) -> list[str]:
     """List the problems of a process's own certificate that are not in its names or dates, one phrase each: a key that
     gRPC cannot use, an issuer that is no authority, and one that expires before the certificate. Raises ValueError."""
-    chain, found = x509.load_pem_x509_certificates(chain_pem), key_problems(chain_pem)
-    issuers = _issuers(chain, x509.load_pem_x509_certificates(authorities_pem))
+    chain, found = x509.load_pem_x509_certificates(chain_pem), find_key_problems(chain_pem)
+    issuers = _find_issuers(chain, x509.load_pem_x509_certificates(ca_bundle_pem))
     for issuer in issuers:
-        if issuer is not issuers[-1] and not _is_authority(issuer):
+        if issuer is not issuers[-1] and not _is_ca(issuer):
             needs = f"the keyUsage keyCertSign, and no DNS name under {DOMAIN}"
             found.append(f"is refused by peers: its issuer {issuer.subject.rfc4514_string()} needs {needs}")
         if issuer.not_valid_after_utc < chain[0].not_valid_after_utc:
             which = f"needs a renewed or new authority first: {issuer.subject.rfc4514_string()}"
-            found += [f"{which} {problem}" for problem in facts_of(issuer).date_problems(now_s)]
+            found += [f"{which} {problem}" for problem in inspect_certificate(issuer).find_date_problems(now_s)]
     return found
 
 
-def key_problems(pem: bytes) -> list[str]:
+def find_key_problems(pem: bytes) -> list[str]:
     """Return one phrase if gRPC's clients refuse a server with this certificate's kind of key. Raises ValueError."""
-    if _suits_grpc(x509.load_pem_x509_certificate(pem)):
+    if _is_grpc_compatible(x509.load_pem_x509_certificate(pem)):
         return []
     return ["has a key that gRPC cannot use: make one with a key of RSA (not RSA-PSS), or of ECDSA on P-256 or P-384"]
 
 
-def _suits_grpc(certificate: x509.Certificate) -> bool:
+def _is_grpc_compatible(certificate: x509.Certificate) -> bool:
     try:
         key = certificate.public_key()
     except UnsupportedAlgorithm:
@@ -330,7 +330,7 @@ def _suits_grpc(certificate: x509.Certificate) -> bool:
     return certificate.public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5  # not RSA-PSS
 
 
-def _issuers(chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> list[x509.Certificate]:
+def _find_issuers(chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> list[x509.Certificate]:
     """The certificates by which a peer verifies the first one of a chain: up to the first that the peer trusts. Of an
     authority that was renewed, the last certificate counts."""
     for index, certificate in enumerate(chain):
@@ -357,7 +357,7 @@ def check(identity: Identity, expected: Identity) -> None:
     raise CertificateError(f"speaks for {identity}, not for {expected}")
 
 
-def reading_identity(client: asyncio.BaseTransport | None) -> Identity:
+def identify_http_client(client: asyncio.BaseTransport | None) -> Identity:
     """Whom the certificate of a client of HTTP speaks for. Raises CertificateError for a client that may not read."""
     identity = peer_identity(None if client is None else client.get_extra_info("ssl_object"))
     if not isinstance(identity, READERS):
@@ -371,34 +371,36 @@ def peer_identity(connection: ssl.SSLObject | None) -> Identity:
     Only authorities may have issued the certificates between the peer's and the trusted authority's: a host whose own
     certificate says CA:TRUE by mistake may not issue others.
     """
-    chain = _verified_chain(connection)
+    chain = _get_verified_chain(connection)
     if not chain:
         raise UnreadableCertificateError("of the caller is missing")
     peer, *issuers = chain
     for issuer in issuers[:-1]:
-        if not _is_authority(issuer):
-            raise CertificateError(f"speaks for nobody: its issuer is no authority, {facts_of(issuer).named()}")
-    return facts_of(peer).identity()
+        if not _is_ca(issuer):
+            raise CertificateError(
+                f"speaks for nobody: its issuer is no authority, {inspect_certificate(issuer).describe_names()}"
+            )
+    return inspect_certificate(peer).identity()
 
 
-def claimed_by(connection: ssl.SSLObject) -> str:
+def describe_claimed_identity(connection: ssl.SSLObject) -> str:
     """After a handshake has refused the peer's certificate: whom that claims to speak for, and when it is valid, as
     the end of a sentence. The names are in quotes, since nobody vouches for them. Empty if they cannot be read."""
     try:
-        facts = facts_of(_verified_chain(connection)[0])
+        facts = inspect_certificate(_get_verified_chain(connection)[0])
     except (IndexError, ValueError):
         return ""
     try:
         who = str(facts.identity())
     except CertificateError:
         who = ", ".join(sorted(facts.names))
-    return f" (it names {who[:SERVER_NAME_BYTES_MAX]!r}, valid until {_day(facts.not_after_s)})"
+    return f" (it names {who[:SERVER_NAME_BYTES_MAX]!r}, valid until {_format_day(facts.not_after_s)})"
 
 
 def read_claim(connection: ssl.SSLObject) -> Claim:
     """Return the claim of the peer certificate that a handshake has just rejected."""
     try:
-        facts = facts_of(_verified_chain(connection)[0])
+        facts = inspect_certificate(_get_verified_chain(connection)[0])
     except (IndexError, ValueError):
         return ANONYMOUS
     try:
@@ -409,7 +411,7 @@ def read_claim(connection: ssl.SSLObject) -> Claim:
     return Claim(identity.role, certificate_rejected=True, host=host[:SERVER_NAME_BYTES_MAX])
 
 
-def _verified_chain(connection: Any) -> list[x509.Certificate]:
+def _get_verified_chain(connection: Any) -> list[x509.Certificate]:
     """The certificates from the peer's to the authority's. Python has a public method for them from 3.13 on."""
     if connection is None:
         return []
@@ -417,22 +419,22 @@ def _verified_chain(connection: Any) -> list[x509.Certificate]:
     return [x509.load_pem_x509_certificate(each.public_bytes().encode()) for each in chain]
 
 
-def _is_authority(issuer: x509.Certificate) -> bool:
+def _is_ca(issuer: x509.Certificate) -> bool:
     """Whether a certificate that issued another one was made for that: it says so as authorities do, and speaks for
     nobody itself."""
     try:
-        usage = _extensions(issuer).get_extension_for_class(x509.KeyUsage).value
+        usage = _read_extensions(issuer).get_extension_for_class(x509.KeyUsage).value
     except x509.ExtensionNotFound:  # `openssl req -x509` leaves it out
         return False
-    return usage.key_cert_sign and not any(_means_something(name) for name in facts_of(issuer).names)
+    return usage.key_cert_sign and not any(_is_identity_name(name) for name in inspect_certificate(issuer).names)
 
 
-def _means_something(name: str) -> bool:
+def _is_identity_name(name: str) -> bool:
     try:
-        return _identity_named(name) is not None
+        return _parse_identity(name) is not None
     except ValueError:
         return True
 
 
-def _day(time_s: int) -> str:
+def _format_day(time_s: int) -> str:
     return dt.datetime.fromtimestamp(time_s, dt.UTC).strftime("%Y-%m-%d %H:%M UTC")

@@ -118,7 +118,7 @@ class _Caller:
     timer: asyncio.TimerHandle
 
 
-def computer_of(address: object) -> str:
+def get_peer_ip(address: object) -> str:
     """The IP address of a caller. `address`: the `peername` of its transport, which is None after an early reset."""
     return str(address[0] if isinstance(address, tuple) else address or "a caller that is gone")
 
@@ -129,7 +129,7 @@ class Listener:
     Such a connection ends after `caller_s` seconds, TLS handshake included, and there are at most `callers_max` at
     once: the next one ends the oldest from the computer that has the most, so that idle connections keep nobody out.
     `trust` lifts both limits for one connection. `tls` returns the context for the next connection. The listener calls
-    `refused` when a TLS handshake fails.
+    `rejected` when a TLS handshake fails.
     """
 
     def __init__(
@@ -139,13 +139,13 @@ class Listener:
         callers_max: int,
         caller_s: float,
         tls: Callable[[], ssl.SSLContext] | None = None,
-        refused: Callable[[object, Exception], None] = lambda _address, _error: None,
+        rejected: Callable[[object, Exception], None] = lambda _address, _error: None,
     ) -> None:
         self._protocol = protocol
         self._callers_max = callers_max
         self._caller_s = caller_s
         self._tls = tls
-        self._refused = refused
+        self._rejected = rejected
         self._listening: list[socket.socket] = []
         self._callers: dict[object, _Caller] = {}
         """The callers by their address, the oldest first."""
@@ -209,8 +209,8 @@ class Listener:
         for address in [each for each, caller in self._callers.items() if caller.connection.fileno() < 0]:
             self.trust(address)  # its connection is closed already
         while len(self._callers) >= self._callers_max:
-            [(computer, _)] = Counter(map(computer_of, self._callers)).most_common(1)
-            self._cut_off(next(each for each in self._callers if computer_of(each) == computer))
+            [(machine, _)] = Counter(map(get_peer_ip, self._callers)).most_common(1)
+            self._cut_off(next(each for each in self._callers if get_peer_ip(each) == machine))
 
     def _cut_off(self, address: object) -> None:
         caller = self._callers.pop(address, None)
@@ -240,4 +240,4 @@ class Listener:
                 ssl_handshake_timeout=self._caller_s if self._tls is not None else None,
             )
         except OSError as error:
-            self._refused(address, error)
+            self._rejected(address, error)

@@ -22,21 +22,21 @@ from callboard.transport.identity import (
     Identity,
     ReplicaIdentity,
     SidecarIdentity,
-    chain_problems,
     check,
-    claimed_by,
-    key_problems,
+    describe_claimed_identity,
+    find_certificate_problems,
+    find_chain_problems,
+    find_key_problems,
     peer_identity,
-    problems_of,
     read_certificate,
 )
 from callboard.util.log_throttle import NotYetError
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """How old the last look at the files may be."""
-EXAMINE_S = 10.0
+CHECK_INTERVAL_S = 10.0
 """How often a process looks for problems of its own certificates."""
 
 _PURPOSE = "certificate purpose"
@@ -120,17 +120,17 @@ class Certificates:
     """The SPIFFE id that Sentry gives to all replicas of this group; None for any other certificate. A peer is a
     replica only if its whole id is equal, since another namespace may have an application named `dapr-placement`."""
 
-    def expected(self, identity: Identity) -> Identity:
+    def expected_identity(self, identity: Identity) -> Identity:
         """Return whom the certificate of the process `identity` has to speak for."""
         return self.shared_identity if self.shared_identity and isinstance(identity, ReplicaIdentity) else identity
 
-    def caller(self, connection: ssl.SSLObject) -> Identity:
+    def identify_caller(self, connection: ssl.SSLObject) -> Identity:
         """Return who a client is, after its handshake. Raises CertificateError."""
         identity = peer_identity(connection)
         return ANY_REPLICA if identity == self.shared_identity else identity
 
 
-class RenewedCertificates:
+class CertificateReloader:
     """Reads TLS files again when they have changed. Safe to use from several threads."""
 
     def __init__(self, files: AnyTlsFiles, own: Identity | None = None) -> None:
@@ -142,7 +142,7 @@ class RenewedCertificates:
         self._own = own
         self._lock = threading.Lock()
         self._looked = time.monotonic()
-        self._stamps = _stamps(files)
+        self._stamps = _read_stamps(files)
         self._current = self._read_usable()
         self._logged: _Stamps | None = None
         """The stamps of the last files that could not be used, so that their error is logged once."""
@@ -155,9 +155,9 @@ class RenewedCertificates:
         is out of open files or the certificate is not valid yet. The former ones stay in force meanwhile.
         """
         with self._lock:
-            if time.monotonic() - self._looked >= LOOK_S:
+            if time.monotonic() - self._looked >= POLL_INTERVAL_S:
                 self._looked = time.monotonic()
-                self._look()
+                self._reload_if_changed()
             return self._current
 
     def identity(self) -> Identity:
@@ -171,32 +171,33 @@ class RenewedCertificates:
     def _read_usable(self) -> Certificates:
         """Read the files. Raises TlsFileError, also if a replica or host could not serve with its kind of key."""
         found, problems = _read(self.files), []
-        with suppress(ValueError):  # `examined` reports a certificate that cannot be read
-            problems = key_problems(found.certificate)
+        with suppress(ValueError):  # `check_own_certificate` reports a certificate that cannot be read
+            problems = find_key_problems(found.certificate)
         if problems and self._own is not None:
             raise TlsFileError(f"certificate {self.files.certificate} {problems[0]}")
         return found
 
-    def _look(self) -> None:
-        stamps = _stamps(self.files)
+    def _reload_if_changed(self) -> None:
+        stamps = _read_stamps(self.files)
         if stamps == self._stamps:
             return
         found: Certificates | TlsFileError
         try:
             found = self._read_usable()
-            refusal, former = _refusal(found), _refusal(self._current)
+            rejection, former = _find_rejection(found), _find_rejection(self._current)
             # OpenSSL looks at the purpose of a certificate only after it has found the authority.
             was_trusted = former is None or _PURPOSE in former
-            if was_trusted and refusal not in (None, former):
+            if was_trusted and rejection not in (None, former):
                 text = (
-                    f"certificate {self.files.certificate} is refused by the authorities in {self.files.ca}: {refusal}"
+                    f"certificate {self.files.certificate} is refused "
+                    f"by the authorities in {self.files.ca}: {rejection}"
                 )
                 found = TlsFileError(text)
-            elif (other := self._names_another(found)) and not self._names_another(self._current):
+            elif (other := self._find_identity_mismatch(found)) and not self._find_identity_mismatch(self._current):
                 found = TlsFileError(f"certificate {self.files.certificate} {other}")
         except TlsFileError as error:
             found = error
-        if _stamps(self.files) != stamps:
+        if _read_stamps(self.files) != stamps:
             return  # somebody writes them at this moment
         if isinstance(found, Certificates):
             self._stamps, self._current = stamps, found
@@ -205,17 +206,17 @@ class RenewedCertificates:
             self._logged = stamps
             logger.error("renewed TLS files are not used, the former ones stay in force: %s", found)
 
-    def _names_another(self, found: Certificates) -> str | None:
+    def _find_identity_mismatch(self, found: Certificates) -> str | None:
         """Return why the certificate lacks the identity of this process; None if it has that identity."""
         try:
             if self._own is not None:
-                check(read_certificate(found.certificate).identity(), found.expected(self._own))
+                check(read_certificate(found.certificate).identity(), found.expected_identity(self._own))
         except ValueError as error:
             return str(error)
         return None
 
 
-def _stamps(files: AnyTlsFiles) -> _Stamps:
+def _read_stamps(files: AnyTlsFiles) -> _Stamps:
     """A value that differs whenever a file was written or replaced."""
     stamps: list[tuple[int, int, int] | None] = []
     for path in (files.ca, files.certificate, files.key):
@@ -237,7 +238,7 @@ class _Connection(ssl.SSLObject):
         try:
             super().do_handshake()
         except ssl.SSLCertVerificationError as error:
-            error.strerror = f"{error.verify_message}{claimed_by(self)}"
+            error.strerror = f"{error.verify_message}{describe_claimed_identity(self)}"
             raise
 
     def unwrap(self) -> None:
@@ -253,7 +254,7 @@ class _Connection(ssl.SSLObject):
 
 def _read(files: AnyTlsFiles) -> Certificates:
     ca, certificate, key = (
-        _bytes(path, what)
+        _read_bytes(path, what)
         for path, what in (
             (files.ca, "certificate authority file"),
             (files.certificate, "certificate"),
@@ -272,7 +273,7 @@ def _read(files: AnyTlsFiles) -> Certificates:
         context.verify_mode = ssl.CERT_REQUIRED if context is not asks else ssl.CERT_OPTIONAL
         try:
             if files.certificate is not None:
-                context.load_cert_chain(files.certificate, files.key, password=_no_password)
+                context.load_cert_chain(files.certificate, files.key, password=_reject_password)
         except (OSError, ValueError) as error:
             reason = getattr(error, "reason", None) or error
             raise TlsFileError(
@@ -289,37 +290,37 @@ def _read(files: AnyTlsFiles) -> Certificates:
 def _shared_identity(certificate: bytes) -> SidecarIdentity | None:
     try:
         return read_certificate(certificate).shared_identity()
-    except ValueError:  # there is no certificate, or `examined` reports the problem
+    except ValueError:  # there is no certificate, or `check_own_certificate` reports the problem
         return None
 
 
-def examined(files: TlsFiles, now_s: float, expected: Identity) -> tuple[int, list[str]]:
+def check_own_certificate(files: TlsFiles, now_s: float, expected: Identity) -> tuple[int, list[str]]:
     """Read a process's own certificate, which has to speak for `expected`. Returns when it expires, in seconds since
     1970 (0 if it cannot be read), and one phrase for each of its problems."""
     try:
         facts = read_certificate(files.certificate.read_bytes())
-        problems, refusal = problems_of(facts, now_s, expected), None
+        problems, rejection = find_certificate_problems(facts, now_s, expected), None
         if facts.not_before_s <= now_s <= facts.not_after_s:
             found = _read(files)
-            problems += chain_problems(found.certificate, found.ca, now_s)
-            refusal = _refusal(found)
+            problems += find_chain_problems(found.certificate, found.ca, now_s)
+            rejection = _find_rejection(found)
     except (OSError, ValueError) as error:
         return 0, [f"cannot be read: {error}"]
-    if refusal is not None:
-        problems.append(f"is refused by the authorities in {files.ca}: {refusal}")
+    if rejection is not None:
+        problems.append(f"is refused by the authorities in {files.ca}: {rejection}")
     return facts.not_after_s, problems
 
 
-def examined_dates(certificate: Path, now_s: float) -> tuple[int, list[str]]:
-    """As `examined`, for a certificate of which only the dates matter here."""
+def check_certificate_dates(certificate: Path, now_s: float) -> tuple[int, list[str]]:
+    """As `check_own_certificate`, for a certificate of which only the dates matter here."""
     try:
         facts = read_certificate(certificate.read_bytes())
     except (OSError, ValueError) as error:
         return 0, [f"cannot be read: {error}"]
-    return facts.not_after_s, facts.date_problems(now_s)
+    return facts.not_after_s, facts.find_date_problems(now_s)
 
 
-async def log_problems(problems: Callable[[], list[str]], warn: Callable[[str], None]) -> None:
+async def find_log_problems(problems: Callable[[], list[str]], warn: Callable[[str], None]) -> None:
     """Log each problem of a process's own certificates or files when it begins, and once a day as long as it lasts."""
     logged_s: dict[str, float] = {}
     while True:
@@ -329,10 +330,10 @@ async def log_problems(problems: Callable[[], list[str]], warn: Callable[[str], 
             if line not in logged_s:
                 warn(line)
                 logged_s[line] = now_s
-        await asyncio.sleep(EXAMINE_S)
+        await asyncio.sleep(CHECK_INTERVAL_S)
 
 
-def _refusal(found: Certificates) -> str | None:
+def _find_rejection(found: Certificates) -> str | None:
     """Why a peer with the same authorities refuses the certificate, or None if it does not.
 
     Some processes have such certificates on purpose, so this matters only if the authorities trust the one in force.
@@ -354,14 +355,14 @@ def _refusal(found: Certificates) -> str | None:
             with suppress(ValueError):  # OpenSSL has not looked at the dates yet
                 facts, now_s = read_certificate(found.certificate), time.time()
                 if not facts.not_before_s <= now_s <= facts.not_after_s:
-                    return facts.date_problems(now_s)[0]
+                    return facts.find_date_problems(now_s)[0]
             return f"{error.verify_message} for a {'server' if side is client else 'client'}"
         except ssl.SSLError:
             return None  # the certificate was not looked at
     return None
 
 
-def _bytes(path: Path | None, what: str) -> bytes:
+def _read_bytes(path: Path | None, what: str) -> bytes:
     if path is None:
         return b""
     try:
@@ -370,5 +371,5 @@ def _bytes(path: Path | None, what: str) -> bytes:
         raise TlsFileError(f"cannot read the {what} {path}: {error.strerror}") from None
 
 
-def _no_password() -> str:
+def _reject_password() -> str:
     raise ValueError("the key is encrypted, which is not supported")

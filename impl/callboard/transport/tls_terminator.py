@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import cast
 from urllib.parse import quote
 
-from callboard.transport import Code, Refused, Service, StatusError
+from callboard.transport import Code, Rejected, Service, StatusError
 from callboard.transport.identity import ANONYMOUS, UNKNOWN_ROLE, CertificateError, Claim, Identity, read_claim
-from callboard.transport.listener import AddressError, Listener, computer_of
-from callboard.transport.tls import Certificates, PrivateDirectory, RenewedCertificates
-from callboard.util.log_throttle import Refusals
+from callboard.transport.listener import AddressError, Listener, get_peer_ip
+from callboard.transport.tls import CertificateReloader, Certificates, PrivateDirectory
+from callboard.util.log_throttle import RejectionThrottle
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ HANDSHAKES_MAX = 2000
 HANDSHAKE_S = 10.0
 FEW_CLIENTS = 200
 """A server warns at its start if its open files suffice for fewer clients."""
-FILES_OF_A_CLIENT = 4
+FILES_PER_CLIENT = 4
 """The open files per client: its connection, both ends of the one to the gRPC server, and one for a handshake that
 runs at the same time."""
 UNREAD_BYTES_MAX = 64 * 1024
@@ -49,12 +49,12 @@ class TlsTerminator:
     """Accepts clients that show a certificate of the authorities, and connects each of them to the gRPC server."""
 
     def __init__(
-        self, certificates: RenewedCertificates, files_max: int | None = None, refused: Refused | None = None
+        self, certificates: CertificateReloader, files_max: int | None = None, rejected: Rejected | None = None
     ) -> None:
-        """`files_max`: open files that clients may take. `refused`: gets each refusal beside the log. Raises
+        """`files_max`: open files that clients may take. `rejected`: gets each refusal beside the log. Raises
         AddressError if there is no place for the gRPC server's socket."""
-        self._refused = refused
-        self._clients_max = None if files_max is None else max(1, files_max // FILES_OF_A_CLIENT)
+        self._rejected = rejected
+        self._clients_max = None if files_max is None else max(1, files_max // FILES_PER_CLIENT)
         self._private = PrivateDirectory()
         self._directory = self._private.path
         self._listener = Listener(
@@ -65,7 +65,7 @@ class TlsTerminator:
         self._clients: dict[str, _ClientSide] = {}
         """The clients by the file name of the Unix socket that connects each to the gRPC server."""
         self._count = 0
-        self._refusals = Refusals()
+        self._rejections = RejectionThrottle()
         # Kernels accept no much longer names of Unix sockets.
         if len(str(self._directory)) > 100:
             self._private.remove()
@@ -111,12 +111,12 @@ class TlsTerminator:
             identity = self.identity(peer)
         except CertificateError as error:
             if peer.rpartition("/")[2] in self._clients:
-                self.refused("a client", f"its certificate {str(error)!r}", Claim(UNKNOWN_ROLE))
+                self.report_rejection("a client", f"its certificate {str(error)!r}", Claim(UNKNOWN_ROLE))
             raise StatusError(Code.PERMISSION_DENIED, f"the certificate {error}") from None
         try:
             service.admit(identity)
         except StatusError as error:
-            self.refused(str(identity), error.text, Claim(identity.role))
+            self.report_rejection(str(identity), error.text, Claim(identity.role))
             raise
         return identity
 
@@ -145,31 +145,31 @@ class TlsTerminator:
         self._clients[name] = client
         client.ended.add_done_callback(lambda _: self._forget(name))
         try:
-            inner = _connected(self._directory / name, self._directory / "grpc")
+            inner = _connect_unix(self._directory / name, self._directory / "grpc")
             await asyncio.get_running_loop().connect_accepted_socket(partial(_ServerSide, client, inner), inner)
         except OSError as error:
             client.transport.abort()
             self._report("port %d: a client has to go, %s does not lead to the gRPC server: %s", self._directory, error)
 
-    def refused(self, address: object, reason: str, claim: Claim = ANONYMOUS) -> None:
+    def report_rejection(self, address: object, reason: str, claim: Claim = ANONYMOUS) -> None:
         """Report a refused client. `address`: its socket's, or its name."""
-        caller = str(computer_of(address))
+        caller = str(get_peer_ip(address))
         self._report("port %d: refused %s: %s", caller, reason)
-        if self._refused is not None:
-            self._refused(caller, reason, claim)
+        if self._rejected is not None:
+            self._rejected(caller, reason, claim)
 
     def _forget(self, name: str) -> None:
         del self._clients[name]
         (self._directory / name).unlink(missing_ok=True)
 
     def _report(self, text: str, *details: object) -> None:
-        """Log why a client was refused, if `Refusals` says so."""
+        """Log why a client was refused, if `RejectionThrottle` says so."""
         line = text % (self.port, *details)
-        if self._refusals.is_due("", line, asyncio.get_running_loop().time()):
+        if self._rejections.is_due("", line, asyncio.get_running_loop().time()):
             logger.warning(line)
 
 
-def _connected(own: Path, other: Path) -> socket.socket:
+def _connect_unix(own: Path, other: Path) -> socket.socket:
     """A Unix socket with the name `own` that is connected to the one with the name `other`. Raises OSError."""
     connection = socket.socket(socket.AF_UNIX)
     try:
@@ -270,33 +270,33 @@ class _ClientSide(_Side):
             return
         self._arrived.write(data)
         if self._connecting is None:
-            self._shake_hands()
+            self._do_handshake()
         else:
             self._decrypt()
 
-    def _shake_hands(self) -> None:
+    def _do_handshake(self) -> None:
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             self._write()
             return
         except ssl.SSLCertVerificationError as error:
-            self._refuse(f"its certificate is refused: {error.strerror}", read_claim(self._tls))
+            self._reject(f"its certificate is refused: {error.strerror}", read_claim(self._tls))
             return
         except ssl.SSLError as error:
-            self._refuse(f"TLS failed: {error.reason or error}")
+            self._reject(f"TLS failed: {error.reason or error}")
             return
         self._write()
         try:
-            self.identity = self._certificates.caller(self._tls)
+            self.identity = self._certificates.identify_caller(self._tls)
         except CertificateError as error:  # each call is refused with the reason, which clients could not read here
             self.identity = error
         self.transport.pause_reading()
         self._connecting = asyncio.ensure_future(self._terminator.connect(self))
 
-    def _refuse(self, reason: str, claim: Claim = ANONYMOUS) -> None:
+    def _reject(self, reason: str, claim: Claim = ANONYMOUS) -> None:
         """Send the client the reason, as an alert of TLS. The listener ends the connection if the client does not."""
-        self._terminator.refused(self.transport.get_extra_info("peername"), reason, claim)
+        self._terminator.report_rejection(self.transport.get_extra_info("peername"), reason, claim)
         self._end_writing()
 
     def _end_writing(self) -> None:
@@ -319,7 +319,9 @@ class _ClientSide(_Side):
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._terminator.refused(self.transport.get_extra_info("peername"), f"TLS failed: {error.reason or error}")
+            self._terminator.report_rejection(
+                self.transport.get_extra_info("peername"), f"TLS failed: {error.reason or error}"
+            )
             self.transport.abort()
         if received:
             self._other.send(b"".join(received))

@@ -40,7 +40,7 @@ class Tunnels:
             opened.callback(path.unlink, missing_ok=True)
             listener.setblocking(False)
             kept = opened.pop_all()
-        passing = asyncio.ensure_future(_pass_on(listener, reader, writer))
+        passing = asyncio.ensure_future(_forward(listener, reader, writer))
         passing.add_done_callback(lambda _: kept.close())  # also if the task is cancelled before it begins
         passing.add_done_callback(self._passing.discard)
         self._passing.add(passing)
@@ -57,7 +57,7 @@ class Tunnels:
                 self._directory.remove()
 
 
-async def _pass_on(listener: socket.socket, from_server: asyncio.StreamReader, to_server: asyncio.StreamWriter) -> None:
+async def _forward(listener: socket.socket, from_server: asyncio.StreamReader, to_server: asyncio.StreamWriter) -> None:
     with suppress(OSError):  # the client's call fails, and reports the lost connection
         from_client, to_client = await asyncio.open_unix_connection(sock=await _accept(listener))
         try:

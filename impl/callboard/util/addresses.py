@@ -41,7 +41,7 @@ def parse_host_ports(text: str) -> tuple[str, ...]:
     return addresses
 
 
-def joined(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """HOST:PORT, with an IPv6 address in brackets."""
     return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
 
@@ -49,13 +49,13 @@ def joined(host: str, port: int) -> str:
 _MOVED = "the cluster moved into another group of replicas: "
 
 
-def moved_text(addresses: Iterable[str]) -> str:
+def format_redirect(addresses: Iterable[str]) -> str:
     """Return the text of a status by which a replica of an ended group names its successor's addresses."""
     return _MOVED + ",".join(addresses)
 
 
-def moved_addresses(text: str) -> tuple[str, ...]:
-    """Return the addresses in a text that `moved_text` wrote; none for any other text."""
+def parse_redirect(text: str) -> tuple[str, ...]:
+    """Return the addresses in a text that `format_redirect` wrote; none for any other text."""
     before, _, addresses = text.partition(_MOVED)
     try:
         return parse_host_ports(addresses) if addresses and not before else ()
@@ -63,7 +63,7 @@ def moved_addresses(text: str) -> tuple[str, ...]:
         return ()
 
 
-def with_advice(reason: str) -> str:
+def add_advice(reason: str) -> str:
     """Add to the reason of a failed connection what the user can do about it, if that is known."""
     if reason == "Connection refused":  # a longer text comes from a replica that runs, but cannot reach etcd
         return f"{reason}: start the server there (`callboard serve`, or `callboard dev` to develop)"
@@ -87,7 +87,7 @@ def is_unspecified(host: str) -> bool:
         return False
 
 
-def first_exposed(hosts: Iterable[str]) -> str | None:
+def find_exposed_host(hosts: Iterable[str]) -> str | None:
     """Return the first host to which traffic may leave this computer; None if there is none."""
     return next((host for host in hosts if not is_loopback(host)), None)
 

@@ -75,7 +75,7 @@ def end_forked() -> None:
         os._exit(code)
 
 
-def grpc_begins() -> None:
+def mark_grpc_used() -> None:
     """Called before this process uses gRPC. Raises RuntimeError if `is_forked`, and if it has no real threads."""
     global _grpc_process  # noqa: PLW0603  # it belongs to the process
     check_not_forked()

@@ -18,7 +18,7 @@ def fail(future: asyncio.Future[Any], error: Exception) -> None:
         future.exception()
 
 
-async def shielded(future: asyncio.Future[Result]) -> Result:
+async def await_shielded(future: asyncio.Future[Result]) -> Result:
     """Await a future that goes on if this call is cancelled. Unlike `asyncio.shield` since Python 3.14, this logs no
     error that the future ends with afterwards."""
     if not future.done():

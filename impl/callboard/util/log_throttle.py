@@ -6,7 +6,7 @@ from attrs import define, field
 
 PAUSE_MAX_S = 10.0
 """Attempts further apart than this are not one trouble."""
-REFUSALS_KEPT = 100
+REJECTIONS_KEPT = 100
 
 
 class NotYetError(Exception):
@@ -15,7 +15,7 @@ class NotYetError(Exception):
 
 
 @define
-class LastingTrouble:
+class LogThrottle:
     """Counts failed attempts at one thing. Times are seconds on any one clock that does not go back."""
 
     after_s: float
@@ -26,7 +26,7 @@ class LastingTrouble:
     _is_open: bool = field(init=False, default=False)
     """Whether a warning was due since the last success."""
 
-    def failed(self, now_s: float, *, passing: bool = True) -> bool:
+    def record_failure(self, now_s: float, *, passing: bool = True) -> bool:
         """An attempt failed. Returns whether a warning is due. `passing`: the next attempt may succeed by itself."""
         if self._since_s is None or now_s - self._failed_s > PAUSE_MAX_S:
             self._since_s = now_s
@@ -36,23 +36,23 @@ class LastingTrouble:
         self._warned_s, self._is_open = now_s, True
         return True
 
-    def lasts(self, now_s: float) -> bool:
+    def is_persistent(self, now_s: float) -> bool:
         """Whether attempts have failed for `after_s`, until now."""
         recent = self._since_s is not None and now_s - self._failed_s <= PAUSE_MAX_S
         return recent and self._since_s is not None and self._failed_s - self._since_s >= self.after_s
 
-    def succeeded(self) -> bool:
+    def record_success(self) -> bool:
         """An attempt succeeded. Returns whether a warning came before, so that its end is to be logged too."""
         ended, self._since_s, self._is_open = self._is_open, None, False
         return ended
 
 
 @define
-class Refusals:
+class RejectionThrottle:
     """Decides which refusals of callers a server logs, and which waiting calls a client logs. It remembers the newest
-    REFUSALS_KEPT."""
+    REJECTIONS_KEPT."""
 
-    _known: dict[tuple[str, str], LastingTrouble] = field(init=False, factory=dict)
+    _known: dict[tuple[str, str], LogThrottle] = field(init=False, factory=dict)
     _next_s: float = field(init=False, default=float("-inf"))
 
     def is_due(self, caller: str, reason: str, now_s: float) -> bool:
@@ -60,11 +60,11 @@ class Refusals:
         second at most, so that strangers cannot fill the log."""
         if now_s < self._next_s:
             return False
-        refusal = self._known.pop((caller, reason), None) or LastingTrouble(after_s=0)
-        self._known[caller, reason] = refusal
-        if len(self._known) > REFUSALS_KEPT:
+        rejection = self._known.pop((caller, reason), None) or LogThrottle(after_s=0)
+        self._known[caller, reason] = rejection
+        if len(self._known) > REJECTIONS_KEPT:
             del self._known[next(iter(self._known))]
-        if not refusal.failed(now_s):
+        if not rejection.record_failure(now_s):
             return False
         self._next_s = now_s + 1
         return True

@@ -18,7 +18,7 @@ _handled: set[signal.Signals] = set()
 _handlers = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[signal.Signals, list[Callable[[], None]]]]()
 """What `on_signal` calls, by event loop and signal."""
 _cancelled = set[asyncio.Task[Any]]()
-"""The tasks in `cancelled_by_signals`."""
+"""The tasks in `cancel_on_signals`."""
 _former = dict[signal.Signals, Callable[[int, FrameType | None], Any]]()
 """The program's handlers, while there are such tasks."""
 
@@ -46,7 +46,7 @@ def on_signal(number: signal.Signals, handler: Callable[[], None]) -> None:
 
 
 @contextmanager
-def cancelled_by_signals() -> Iterator[None]:
+def cancel_on_signals() -> Iterator[None]:
     """Have the signals that ask this process to stop cancel the present task, too, if the program handles them.
 
     A web server only notes such a signal while its application starts, and would wait for that for ever."""
@@ -98,8 +98,8 @@ def _terminate(number: int, _frame: FrameType | None) -> None:
 
 
 @contextmanager
-def interrupted_by_sigterm() -> Iterator[None]:
-    """Have SIGTERM raise Terminated after the program's own handler: `cancelled_by_signals` for code that blocks."""
+def interrupt_on_sigterm() -> Iterator[None]:
+    """Have SIGTERM raise Terminated after the program's own handler: `cancel_on_signals` for code that blocks."""
     former = signal.getsignal(signal.SIGTERM)
     if threading.current_thread() is not threading.main_thread() or not callable(former):
         yield
@@ -119,7 +119,7 @@ def interrupted_by_sigterm() -> Iterator[None]:
 
 def _keep_from_children(number: signal.Signals) -> None:
     if not _handled:
-        os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_leave_to_parent)
+        os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=_leave_to_parent)
     _handled.add(number)
 
 
@@ -128,7 +128,7 @@ def _hold() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, _handled)
 
 
-def _let_go() -> None:
+def _release() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _handled)
 
 
@@ -139,5 +139,5 @@ def _leave_to_parent() -> None:
         signal.set_wakeup_fd(-1)
     for number in _handled:
         signal.signal(number, signal.default_int_handler if number is signal.SIGINT else signal.SIG_DFL)
-    _let_go()
+    _release()
     _handled.clear()

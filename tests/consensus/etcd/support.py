@@ -73,7 +73,7 @@ class EtcdReplicas(Cluster):
         """As far as etcd can tell, the process is gone: no resignation, the lease stays until it runs out."""
         engine = self.engine(replica_id)
         del self.engines[replica_id]
-        await engine._shut_down(farewell=False)
+        await engine._shut_down(deregistration=False)
 
     async def isolate(self, replica_id: str) -> None:
         """Cut the replica off from etcd."""

@@ -11,11 +11,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from callboard.consensus.etcd_engine import engine as engine_module
-from callboard.consensus.etcd_engine.election import boot_clock
+from callboard.consensus.etcd_engine.election import read_boot_clock
 from callboard.consensus.etcd_engine.layout import Head, Keys, encode
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.interface import (
-    Applied,
+    ApplyResult,
     EngineFailed,
     EngineStartError,
     NotApplied,
@@ -67,7 +67,7 @@ async def test_a_leader_whose_etcd_hangs_stops_leading_and_confirms_nothing(etcd
             end = await outcome(engine.propose(b"doubtful", timeout_ms=300))
             assert isinstance(end, OutcomeUnknown | NotLeader)
             with pytest.raises(ReadFailed):
-                await engine.confirm_read(timeout_ms=300)
+                await engine.read_barrier(timeout_ms=300)
             await eventually(lambda: not engine.leadership().is_local, "leadership ends by the own clock")
             assert engine.leadership().leader is None
             with pytest.raises(NotLeader):
@@ -82,7 +82,7 @@ async def test_a_leader_whose_etcd_hangs_stops_leading_and_confirms_nothing(etcd
 
 async def test_leadership_ends_by_the_clock_without_any_timer(etcd1: EtcdCluster, tmp_path: Path) -> None:
     leap_s = 0.0
-    async with EtcdReplicas(["a"], etcd1, tmp_path, clock=lambda: boot_clock() + leap_s) as cluster:
+    async with EtcdReplicas(["a"], etcd1, tmp_path, clock=lambda: read_boot_clock() + leap_s) as cluster:
         engine = cluster.engine(await cluster.leader())
         leap_s = 1000.0  # as if the process had been frozen: no callback has run since
         assert not engine.leadership().is_local
@@ -121,7 +121,9 @@ async def test_the_leader_writes_snapshots_in_parts_and_clears_up(
         await eventually(lambda: follower._follower.snapshot_index >= 40, "several snapshots are written")
 
         async def counts() -> tuple[int, int]:
-            return await asyncio.to_thread(etcd1.keys, keys.log), await asyncio.to_thread(etcd1.keys, keys.chunks)
+            return await asyncio.to_thread(etcd1.count_keys, keys.log), await asyncio.to_thread(
+                etcd1.count_keys, keys.chunks
+            )
 
         await cluster.compact(await cluster.leader())
         log, chunks = await counts()
@@ -137,11 +139,11 @@ async def test_the_leader_writes_snapshots_in_parts_and_clears_up(
 async def test_snapshots_that_are_asked_for_at_once_do_not_delete_each_other(
     etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clear, clearing, may_go_on = SnapshotWriter._clear, asyncio.Event(), asyncio.Event()
+    clear, clearing, may_continue = SnapshotWriter._clear, asyncio.Event(), asyncio.Event()
 
     async def clear_later(self: SnapshotWriter, *arguments: Any) -> bool:
         clearing.set()
-        await may_go_on.wait()
+        await may_continue.wait()
         return await clear(self, *arguments)
 
     async with EtcdReplicas(["a"], etcd1, tmp_path) as cluster:
@@ -154,7 +156,7 @@ async def test_snapshots_that_are_asked_for_at_once_do_not_delete_each_other(
         await cluster.append(b"two")
         second = asyncio.ensure_future(engine.write_snapshot())
         await asyncio.wait({second}, timeout=0.5)  # it waits for the first one; or it would be complete by now
-        may_go_on.set()
+        may_continue.set()
         assert all(await asyncio.gather(first, second))
         await cluster.stop("a")
         await cluster.start("a")
@@ -167,14 +169,14 @@ async def test_requests_of_an_earlier_snapshot_that_arrive_late_do_not_harm_a_la
     async with EtcdReplicas(["a"], etcd1, tmp_path, lease_ms=60_000) as cluster:
         await cluster.append(b"one")
         engine = cluster.engine("a")
-        sent = AsyncMock(wraps=engine._snapshots._fenced)
+        sent = AsyncMock(wraps=engine._snapshots._write_fenced)
         with monkeypatch.context() as patch:
-            patch.setattr(engine._snapshots, "_fenced", sent)
+            patch.setattr(engine._snapshots, "_write_fenced", sent)
             assert await engine.write_snapshot()
         await cluster.append(b"two")
         assert await engine.write_snapshot()
         for call in sent.call_args_list:  # first attempts, which the network or a member of etcd has held up
-            await engine._snapshots._fenced(*call.args)
+            await engine._snapshots._write_fenced(*call.args)
         await cluster.stop("a")
         await cluster.start("a")
         assert await settled(cluster) == [b"one", b"two"]
@@ -186,7 +188,7 @@ async def test_a_lost_lease_costs_the_leadership_and_no_command(two: EtcdReplica
     term = engine.leadership().term
     clients = Clients(two)
     await clients.progress()
-    await asyncio.to_thread(two.etcd.gateway, "/v3/lease/revoke", {"ID": str(engine._election.lease_id)})
+    await asyncio.to_thread(two.etcd.call_gateway, "/v3/lease/revoke", {"ID": str(engine._election.lease_id)})
     await eventually(lambda: any(e.leadership().term > term for e in two.engines.values()), "a new term")
     await clients.progress()
     await clients.stop()
@@ -198,21 +200,21 @@ async def test_a_replica_that_stops_in_order_is_no_candidate_any_more(two: EtcdR
     for name in sorted(two.engines, key=leader.__eq__):
         lease_id = two.engine(name)._election.lease_id
         await two.stop(name)
-        left = await asyncio.to_thread(two.etcd.gateway, "/v3/lease/timetolive", {"ID": str(lease_id)})
+        left = await asyncio.to_thread(two.etcd.call_gateway, "/v3/lease/timetolive", {"ID": str(lease_id)})
         assert int(left["TTL"]) < 0
 
 
 async def test_an_etcd_without_space_refuses_changes_and_serves_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine_module, "ASK_ETCD_EVERY_S", 0.05)
+    monkeypatch.setattr(engine_module, "ETCD_POLL_S", 0.05)
     quota = "--quota-backend-bytes=1000000"
     with EtcdCluster(tmp_path / "etcd", 1, arguments=(quota,)) as etcd:
         async with EtcdReplicas(["a"], etcd, tmp_path) as cluster:
             engine = cluster.engine(await cluster.leader())
-            ends: list[Applied | NotApplied | OutcomeUnknown] = []
+            ends: list[ApplyResult | NotApplied | OutcomeUnknown] = []
             commands: list[bytes] = []
-            while not ends or isinstance(ends[-1], Applied):
+            while not ends or isinstance(ends[-1], ApplyResult):
                 assert len(commands) < 20_000, "80 MB fit into a quota of 1 MB"
                 batch = [b"%d" % number + b"x" * 4000 for number in range(len(commands), len(commands) + 30)]
                 commands += batch
@@ -236,7 +238,7 @@ async def test_damaged_entries_stop_the_engine_loudly(two: EtcdReplicas) -> None
     with pytest.raises(NotApplied):
         await two.engines["a"].propose(b"no", timeout_ms=TIMEOUT_MS)
     with pytest.raises(ReadFailed):
-        await two.engines["a"].confirm_read(timeout_ms=TIMEOUT_MS)
+        await two.engines["a"].read_barrier(timeout_ms=TIMEOUT_MS)
 
 
 async def test_an_etcd_that_went_back_stops_the_engine(two: EtcdReplicas) -> None:
@@ -245,7 +247,7 @@ async def test_an_etcd_that_went_back_stops_the_engine(two: EtcdReplicas) -> Non
     await asyncio.to_thread(two.etcd.delete, f"{two.prefix}/head".encode())
     engine = two.engines["b"]
     with pytest.raises(ReadFailed):
-        await engine.confirm_read(timeout_ms=TIMEOUT_MS)
+        await engine.read_barrier(timeout_ms=TIMEOUT_MS)
     assert "has no head" in str(await asyncio.wait_for(failure, DEADLINE_S))
 
 
@@ -269,7 +271,7 @@ async def test_no_replica_starts_on_a_shorter_log(etcd1: EtcdCluster, tmp_path: 
         if other_etcd:
             one.engine("a")._client._etcd_cluster = 1
             with pytest.raises(ReadFailed):
-                await one.engines["a"].confirm_read(timeout_ms=TIMEOUT_MS)
+                await one.engines["a"].read_barrier(timeout_ms=TIMEOUT_MS)
         await one.stop("a")
         for index in (0, 9):  # a replica that has noticed nothing extends the old log
             await asyncio.to_thread(etcd1.put, Keys(one.prefix).head, encode(Head(index, b"old")))

@@ -13,11 +13,11 @@ import pytest
 
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.engine import EtcdEngine
-from callboard.consensus.etcd_engine.errors import EtcdRefused, WrongEtcd
+from callboard.consensus.etcd_engine.errors import EtcdRejected, WrongEtcd
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineLimits, EngineStartError
 from callboard.transport.tls import ClientTlsFiles
-from harness.cluster.certificates import Authority
+from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.processes import PortLease, wait_until
 from tests.consensus.conformance import TIMEOUT_MS, settled
@@ -33,13 +33,13 @@ def engine_on(etcd: EtcdCluster, directory: Path, replica_id: str = "a", **more:
     return EtcdEngine(ListMachine(), replica_id=replica_id, settings=settings)
 
 
-async def refusal(engine: EtcdEngine) -> str:
+async def rejection(engine: EtcdEngine) -> str:
     """The one line with which it refuses to start."""
-    with pytest.raises(EngineStartError) as refused:
+    with pytest.raises(EngineStartError) as rejected:
         await engine.start()
     await engine.stop()
-    assert "\n" not in str(refused.value)
-    return str(refused.value)
+    assert "\n" not in str(rejected.value)
+    return str(rejected.value)
 
 
 async def test_a_directory_of_another_cluster_replica_or_prefix_is_refused(
@@ -49,9 +49,11 @@ async def test_a_directory_of_another_cluster_replica_or_prefix_is_refused(
         engine = engine_on(etcd, tmp_path / name, prefix="/joining/a")
         await engine.start()
         await engine.stop()
-    assert "cluster id: directory says" in await refusal(engine_on(etcd3, tmp_path / "one", prefix="/joining/a"))
-    assert "belongs to replica a, not b" in await refusal(engine_on(etcd1, tmp_path / "one", "b", prefix="/joining/a"))
-    assert "belongs to etcd prefix /joining/a" in await refusal(engine_on(etcd1, tmp_path / "one", prefix="/other"))
+    assert "cluster id: directory says" in await rejection(engine_on(etcd3, tmp_path / "one", prefix="/joining/a"))
+    assert "belongs to replica a, not b" in await rejection(
+        engine_on(etcd1, tmp_path / "one", "b", prefix="/joining/a")
+    )
+    assert "belongs to etcd prefix /joining/a" in await rejection(engine_on(etcd1, tmp_path / "one", prefix="/other"))
 
 
 async def test_a_known_directory_never_starts_on_an_empty_prefix(etcd1: EtcdCluster, tmp_path: Path) -> None:
@@ -59,41 +61,41 @@ async def test_a_known_directory_never_starts_on_an_empty_prefix(etcd1: EtcdClus
     await engine.start()
     await engine.stop()
     await asyncio.to_thread(etcd1.delete, b"/joining/lost/")
-    assert "etcd has no cluster under prefix /joining/lost" in await refusal(
+    assert "etcd has no cluster under prefix /joining/lost" in await rejection(
         engine_on(etcd1, tmp_path, prefix="/joining/lost")
     )
 
 
 async def test_a_prefix_with_strange_keys_is_refused(etcd1: EtcdCluster, tmp_path: Path) -> None:
     await asyncio.to_thread(etcd1.put, b"/joining/strange/thing", b"x")
-    assert "holds /joining/strange/thing" in await refusal(engine_on(etcd1, tmp_path, prefix="/joining/strange"))
+    assert "holds /joining/strange/thing" in await rejection(engine_on(etcd1, tmp_path, prefix="/joining/strange"))
 
 
 async def test_damaged_locked_and_foreign_directories_are_refused(etcd1: EtcdCluster, tmp_path: Path) -> None:
     engine = engine_on(etcd1, tmp_path / "used", prefix="/joining/used")
     await engine.start()
-    assert "is used by another process" in await refusal(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
+    assert "is used by another process" in await rejection(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
     await engine.stop()
     identity = tmp_path / "used" / "identity.json"
     text = identity.read_text()
     identity.write_text(text.replace('"etcd"', '"other"'))
-    assert "belongs to engine 'other'" in await refusal(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
+    assert "belongs to engine 'other'" in await rejection(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
     identity.write_text(text[:20])
-    assert "identity.json: damaged" in await refusal(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
+    assert "identity.json: damaged" in await rejection(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
     (tmp_path / "strange").mkdir()
     (tmp_path / "strange" / "journal").write_text("another engine's")
-    assert "holds journal but no file identity.json" in await refusal(engine_on(etcd1, tmp_path / "strange"))
+    assert "holds journal but no file identity.json" in await rejection(engine_on(etcd1, tmp_path / "strange"))
     (tmp_path / "strange" / "identity").write_text("")
-    assert "with --engine pysyncobj" in await refusal(engine_on(etcd1, tmp_path / "strange"))
+    assert "with --engine pysyncobj" in await rejection(engine_on(etcd1, tmp_path / "strange"))
     (tmp_path / "file").write_text("")
-    assert f"directory {tmp_path / 'file'} cannot be created" in await refusal(engine_on(etcd1, tmp_path / "file"))
+    assert f"directory {tmp_path / 'file'} cannot be created" in await rejection(engine_on(etcd1, tmp_path / "file"))
 
 
 async def test_unreachable_etcd_is_named(tmp_path: Path) -> None:
     lease = PortLease(1)
     endpoint = f"127.0.0.1:{lease.ports[0]}"
     settings = EtcdSettings(data_dir=tmp_path, endpoints=endpoint, start_timeout_ms=300)
-    message = await refusal(EtcdEngine(ListMachine(), replica_id="a", settings=settings))
+    message = await rejection(EtcdEngine(ListMachine(), replica_id="a", settings=settings))
     assert endpoint in message
     assert "within 300 ms" in message
     lease.release()
@@ -113,7 +115,7 @@ async def test_endpoints_of_two_etcd_clusters_are_noticed(etcd1: EtcdCluster, et
     client = EtcdClient((etcd1.endpoints[0], etcd3.endpoints[0]))
     await client.open()
     await client.range(b"x", timeout_ms=TIMEOUT_MS)
-    client._turn_from(client._endpoint())
+    client._rotate_endpoint(client._get_endpoint())
     with pytest.raises(WrongEtcd, match="must belong to one etcd cluster"):
         await client.range(b"x", timeout_ms=TIMEOUT_MS)
     await client.close()
@@ -135,10 +137,10 @@ async def test_user_and_password(tmp_path: Path) -> None:
             assert await cluster.engine(await cluster.leader()).write_snapshot()
             assert await settled(cluster) == [b"one", b"two"]
             wrong = engine_on(etcd, tmp_path / "w", "w", prefix=cluster.prefix, user="keeper", password_file=unknown)
-            assert "authentication failed" in await refusal(wrong)
-            assert "user name is empty" in await refusal(engine_on(etcd, tmp_path / "n", "n", prefix=cluster.prefix))
+            assert "authentication failed" in await rejection(wrong)
+            assert "user name is empty" in await rejection(engine_on(etcd, tmp_path / "n", "n", prefix=cluster.prefix))
             elsewhere = engine_on(etcd, tmp_path / "e", "e", prefix="/elsewhere", user="keeper", password_file=known)
-            assert "permission denied" in await refusal(elsewhere)
+            assert "permission denied" in await rejection(elsewhere)
 
 
 async def test_a_leader_that_etcd_refuses_everything_but_renewals_gives_way(
@@ -148,8 +150,8 @@ async def test_a_leader_that_etcd_refuses_everything_but_renewals_gives_way(
     with EtcdCluster(tmp_path / "etcd", 1) as etcd:
         async with EtcdReplicas(["a", "b"], etcd, tmp_path) as cluster:
             former = await cluster.leader()
-            refused = AsyncMock(side_effect=EtcdRefused("permission denied"))
-            monkeypatch.setattr(cluster.engine(former)._client, "txn", refused)
+            rejected = AsyncMock(side_effect=EtcdRejected("permission denied"))
+            monkeypatch.setattr(cluster.engine(former)._client, "txn", rejected)
             other = cluster.engine("a" if former == "b" else "b")
             await wait_until(lambda: other.leadership().is_local, what="the other replica leads")
 
@@ -157,18 +159,18 @@ async def test_a_leader_that_etcd_refuses_everything_but_renewals_gives_way(
 async def test_the_password_is_used_once_etcd_begins_to_ask_for_users() -> None:
     asks = False
 
-    def refused(code: grpc.StatusCode, text: str) -> Exception:
+    def rejected(code: grpc.StatusCode, text: str) -> Exception:
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), f"etcdserver: {text}")
 
-    def unary(path: str, answer: Any) -> Any:
+    def unary(path: str, reply: Any) -> Any:
         async def call(_request: object, *, metadata: object = (), **_: object) -> Any:
             if path.endswith("Authenticate"):
                 if not asks:
-                    raise refused(grpc.StatusCode.FAILED_PRECONDITION, "authentication is not enabled")
-                return answer(token="given")
+                    raise rejected(grpc.StatusCode.FAILED_PRECONDITION, "authentication is not enabled")
+                return reply(token="given")
             if metadata != ((("token", "given"),) if asks else ()):
-                raise refused(grpc.StatusCode.INVALID_ARGUMENT, "user name is empty")
-            return answer()
+                raise rejected(grpc.StatusCode.INVALID_ARGUMENT, "user name is empty")
+            return reply()
 
         return call
 
@@ -180,9 +182,9 @@ async def test_the_password_is_used_once_etcd_begins_to_ask_for_users() -> None:
     await client.range(b"x", timeout_ms=TIMEOUT_MS)
 
 
-def certified(folder: Path) -> ClientTlsFiles:
+def certified(directory: Path) -> ClientTlsFiles:
     """Files of a new authority."""
-    files = Authority().write(folder, "127.0.0.1", "localhost")
+    files = CertificateAuthority().write(directory, "127.0.0.1", "localhost")
     return ClientTlsFiles(files.ca, files.certificate, files.key)
 
 
@@ -204,10 +206,10 @@ async def test_tls_keeps_strangers_out_and_its_files_may_be_renewed(tmp_path: Pa
                 ),
             }.items():
                 engine = engine_on(etcd, tmp_path / name, "x", **flags(files), start_timeout_ms=700)
-                assert etcd.endpoints[0] in await refusal(engine), name
-            assert etcd.endpoints[0] in await refusal(engine_on(etcd, tmp_path / "plain", "p", start_timeout_ms=700))
+                assert etcd.endpoints[0] in await rejection(engine), name
+            assert etcd.endpoints[0] in await rejection(engine_on(etcd, tmp_path / "plain", "p", start_timeout_ms=700))
             missing = ClientTlsFiles(ca=tmp_path / "missing.pem")
-            assert "missing.pem" in await refusal(engine_on(etcd, tmp_path / "m", "m", **flags(missing)))
+            assert "missing.pem" in await rejection(engine_on(etcd, tmp_path / "m", "m", **flags(missing)))
             etcd.members[0].kill()
             certified(tmp_path / "ours")  # a new authority's, which the running engine finds
             etcd.members[0].start()

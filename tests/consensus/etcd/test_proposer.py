@@ -14,11 +14,11 @@ import pytest
 from attrs import define, field
 
 from callboard.consensus.etcd_engine import proposer as proposer_module
-from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
 from callboard.consensus.etcd_engine.layout import Head, Keys, LogEntry, decode, encode, end_of
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
 from callboard.consensus.etcd_engine.snapshots import Fence
-from callboard.consensus.interface import Applied, EngineLimits, NotApplied, OutcomeUnknown
+from callboard.consensus.interface import ApplyResult, EngineLimits, NotApplied, OutcomeUnknown
 from callboard.protos.generated import etcd_kv_pb2 as kv_messages
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
 from harness.cluster.processes import DEADLINE_S
@@ -26,7 +26,7 @@ from tests.consensus.conformance import assert_outcomes, outcome
 
 KEYS = Keys("/model")
 SCHEDULES = 150
-Outcomes = dict[bytes, Applied | NotApplied | OutcomeUnknown]
+Outcomes = dict[bytes, ApplyResult | NotApplied | OutcomeUnknown]
 
 
 @define
@@ -60,10 +60,10 @@ class Store:
             self.revision += 1
         response = rpc.TxnResponse(succeeded=succeeded, header=rpc.ResponseHeader(revision=self.revision))
         for step in steps:
-            answer = response.responses.add()
+            reply = response.responses.add()
             if step.WhichOneof("request") == "request_range":
                 found = self.keys.get(step.request_range.key)
-                answer.response_range.CopyFrom(rpc.RangeResponse(kvs=[found] if found else []))
+                reply.response_range.CopyFrom(rpc.RangeResponse(kvs=[found] if found else []))
                 continue
             put = step.request_put
             old = self.keys.get(put.key)
@@ -106,17 +106,17 @@ class UnreliableClient:
         await asyncio.sleep(0)
         fate = "answer" if self.calm else self._chance.choice(["answer", "answer", "lose", "mute", "delay", "refuse"])
         if fate == "refuse":
-            raise EtcdRefused("not now")
+            raise EtcdRejected("not now")
         if fate == "lose":
             raise EtcdUnreachable("lost", may_have_run=True)
         if fate == "delay":
             self.delayed.append(request)
             raise EtcdUnreachable("late", may_have_run=True)
-        answer = self._store.txn(request)
+        reply = self._store.txn(request)
         await asyncio.sleep(0)
         if fate == "mute":
             raise EtcdUnreachable("answer lost", may_have_run=True)
-        return answer
+        return reply
 
     def run_a_delayed_one(self) -> None:
         """An old request arrives at last."""
@@ -222,7 +222,7 @@ async def test_outcomes_are_true_in_random_schedules() -> None:
         log, outcomes = await run_schedule(seed)
         assert_outcomes(log, list(outcomes), list(outcomes.values()))
         kinds |= {type(end) for end in outcomes.values()}
-    assert Applied in kinds
+    assert ApplyResult in kinds
     assert OutcomeUnknown in kinds
     assert any(issubclass(kind, NotApplied) for kind in kinds)
 
@@ -259,14 +259,14 @@ async def test_a_mutant_without_the_head_is_caught() -> None:
 async def test_a_mutant_that_calls_doubt_a_refusal_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hasty(self: EtcdProposer, batch: Any) -> None:
         try:
-            verdict = self._judge(batch, await self._send(batch))
-        except (EtcdRefused, EtcdUnreachable) as error:
-            batch.refuse(NotApplied(str(error)))
+            verdict = self._determine_outcome(batch, await self._send(batch))
+        except (EtcdRejected, EtcdUnreachable) as error:
+            batch.reject(NotApplied(str(error)))
             return
         if verdict.committed:
             await self._deliver(batch.entry)
         else:
-            batch.refuse(NotApplied("no"))
+            batch.reject(NotApplied("no"))
         self.close()
 
     monkeypatch.setattr(EtcdProposer, "_settle", hasty)
@@ -284,10 +284,10 @@ async def test_a_transaction_of_a_deposed_leader_changes_nothing_unless_it_forge
     await leader.start_term()
     leader.depose()
     run = asyncio.ensure_future(leader.proposer.run())
-    refused = isinstance(await outcome(leader.proposer.propose(b"late", timeout_ms=5000)), NotApplied)
-    assert refused is (alter is unaltered)
-    assert leader.proposer.is_open is not refused
-    assert store.log() == ([] if refused else [b"late"])
+    rejected = isinstance(await outcome(leader.proposer.propose(b"late", timeout_ms=5000)), NotApplied)
+    assert rejected is (alter is unaltered)
+    assert leader.proposer.is_open is not rejected
+    assert store.log() == ([] if rejected else [b"late"])
     run.cancel()
 
 
@@ -299,7 +299,7 @@ async def test_a_command_that_etcd_writes_as_its_space_runs_out_is_applied() -> 
         if any(step.HasField("request_put") for step in request.success):
             if not store.log():
                 store.txn(request)
-            raise EtcdRefused("etcdserver: mvcc: database space exceeded")
+            raise EtcdRejected("etcdserver: mvcc: database space exceeded")
 
     leader = Leader("a", store, random.Random(0), without_space)
     leader.client.calm = True
@@ -308,4 +308,4 @@ async def test_a_command_that_etcd_writes_as_its_space_runs_out_is_applied() -> 
     ends = [await outcome(leader.proposer.propose(each, timeout_ms=5000)) for each in (b"written", b"refused")]
     running.cancel()
     assert store.log() == [b"written"]
-    assert [type(each) for each in ends] == [Applied, NotApplied]
+    assert [type(each) for each in ends] == [ApplyResult, NotApplied]

@@ -35,7 +35,7 @@ from callboard.core.dapr.events import (
 )
 from callboard.core.state.commands import RaiseGeneration
 from callboard.core.state.sidecar_records import SidecarMember, SidecarNamespace
-from harness.checkers.rounds import RoundBook
+from harness.checkers.rounds import RoundChecker
 from harness.checkers.violation import PropertyViolation
 from tests.support.barrier_log import BarrierLog
 
@@ -140,7 +140,7 @@ class Link:
     stream_id: int
     sidecar: Sidecar
     unwritten: deque[Order] = Factory(deque)
-    wire: deque[Order] = Factory(deque)
+    transport: deque[Order] = Factory(deque)
     uplink: deque[SidecarReport | None] = Factory(deque)
     hung_up: bool = False
 
@@ -158,7 +158,7 @@ class BarrierNetwork:
     batch: ProposeBatch | None = None
     next_stream_id: int = 1
     protocol: BarrierNamespace = field(init=False)
-    book: RoundBook = field(init=False)
+    checker: RoundChecker = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._lead()
@@ -167,7 +167,7 @@ class BarrierNetwork:
         """A leader's protocol begins."""
         self._note_table()
         self.protocol = BarrierNamespace(self.settings)
-        self.book = RoundBook(self.settings, _nobody)
+        self.checker = RoundChecker(self.settings, _nobody)
         self.handle(self.log.started)
 
     # ---- the replicated state
@@ -223,26 +223,26 @@ class BarrierNetwork:
         self.next_stream_id += 1
         sidecar.connected()
         self.links[link.stream_id] = link
-        self.book.opened(link.stream_id, sidecar.name)
+        self.checker.on_opened(link.stream_id, sidecar.name)
         self.handle(StreamOpened(link.stream_id, sidecar.report()))
 
     def hang_up(self, link: Link) -> None:
         """The sidecar's end of the stream is gone; the leader learns of it later."""
         link.hung_up = True
-        link.wire.clear()
+        link.transport.clear()
         link.uplink.append(None)
 
     def write(self, link: Link) -> None:
         """The oldest order leaves the leader's process."""
         order = link.unwritten.popleft()
-        self.book.written(link.stream_id, order.phase, order.version)
+        self.checker.on_written(link.stream_id, order.phase, order.version)
         if not link.hung_up:
-            link.wire.append(order)
+            link.transport.append(order)
         self.handle(OrderWritten(link.stream_id, order.phase, order.version))
 
     def deliver(self, link: Link) -> None:
         """The sidecar obeys its oldest order."""
-        order = link.wire.popleft()
+        order = link.transport.popleft()
         try:
             acknowledgement = link.sidecar.obey(order)
         except ConnectionError:
@@ -256,10 +256,10 @@ class BarrierNetwork:
         message = link.uplink.popleft()
         if message is None:
             del self.links[link.stream_id]
-            self.book.closed(link.stream_id)
+            self.checker.on_closed(link.stream_id)
             self.handle(StreamClosed(link.stream_id))
             return
-        self.book.heard(link.stream_id, message)
+        self.checker.on_report(link.stream_id, message)
         self.handle(MessageReceived(link.stream_id, message))
 
     def change_types(self, sidecar: Sidecar, types: tuple[str, ...]) -> None:
@@ -273,8 +273,8 @@ class BarrierNetwork:
         if link is not None and sidecar.heartbeats:
             link.uplink.append(sidecar.report())
 
-    def answer_batch(self, how: str) -> None:
-        """Answer the batch in flight: `committed`, `failed` (to be tried again) or `refused`."""
+    def finish_batch(self, how: str) -> None:
+        """Answer the batch in flight: `committed`, `failed` (to be tried again) or `rejected`."""
         batch, self.batch = self.batch, None
         assert batch is not None
         if how == "committed":
@@ -305,14 +305,14 @@ class BarrierNetwork:
         effects = self.protocol.handle(event, self.now_ms)
         self.observe(event, effects)
         for effect in effects:
-            self._carry_out(effect)
-        self.book.look()
-        self.book.ticked(self.now_ms, 0)
+            self._apply_effect(effect)
+        self.checker.check_progress()
+        self.checker.on_tick(self.now_ms, 0)
 
     def observe(self, event: Event, effects: list[Effect]) -> None:
         """For those who watch as well."""
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _apply_effect(self, effect: Effect) -> None:
         match effect:
             case ProposeBatch():
                 assert self.batch is None, "two batches in flight"
@@ -324,18 +324,18 @@ class BarrierNetwork:
             case CloseSidecar(stream_id, status, text):
                 link = self.links.pop(stream_id)
                 if status == "DEADLINE_EXCEEDED":
-                    self.book.cut(stream_id, self.now_ms)
+                    self.checker.cut(stream_id, self.now_ms)
                 elif status not in {"ABORTED", "RESOURCE_EXHAUSTED"}:
                     raise PropertyViolation("Convergence", f"{link.sidecar.name} did nothing wrong: {status}: {text}")
-                self.book.closed(stream_id)
+                self.checker.on_closed(stream_id)
                 link.hung_up = True
             case RoundFinished(version):
-                self.book.finished(version)
+                self.checker.on_finished(version)
 
     def _send(self, effect: SendOrder) -> None:
         link = self.links[effect.stream_id]
         phase, version = effect.phase, effect.version
-        self.book.sends(link.stream_id, phase, version, self.now_ms)
+        self.checker.on_send(link.stream_id, phase, version, self.now_ms)
         table = None
         if phase is Phase.UPDATE:
             table = table_of(self.protocol.members_at(version))
@@ -369,7 +369,7 @@ class BarrierNetwork:
                 self.connect(sidecar)
                 moved = True
         if self.batch is not None:
-            self.answer_batch("committed")
+            self.finish_batch("committed")
             moved = True
         for link in list(self.links.values()):
             if link.sidecar.gone and not link.hung_up:
@@ -379,10 +379,10 @@ class BarrierNetwork:
 
     def flow(self, link: Link) -> bool:
         """Everything under way on a stream arrives, as far as the sidecar takes part; returns whether there was any."""
-        moved = bool(link.unwritten or link.wire or link.uplink)
+        moved = bool(link.unwritten or link.transport or link.uplink)
         while link.unwritten and link.stream_id in self.links:
             self.write(link)
-        while link.wire and not link.hung_up and not link.sidecar.silent:
+        while link.transport and not link.hung_up and not link.sidecar.silent:
             self.deliver(link)
         if link.sidecar.heartbeats and not link.hung_up and not link.sidecar.silent:
             link.uplink.append(link.sidecar.report())
@@ -403,9 +403,9 @@ class BarrierNetwork:
                 raise PropertyViolation("Convergence", text)
             link = self.link_of(sidecar)
             assert link is not None
-            book = self.book.streams[link.stream_id]
-            if book.newest != (Phase.UNLOCK, newest) or book.owed:
-                text = f"the last order to {sidecar.name} on this stream is {book.newest}, it owes {book.owed}"
+            checker = self.checker.streams[link.stream_id]
+            if checker.newest != (Phase.UNLOCK, newest) or checker.owed:
+                text = f"the last order to {sidecar.name} on this stream is {checker.newest}, it owes {checker.owed}"
                 raise PropertyViolation("Convergence", text)
 
 
@@ -413,7 +413,7 @@ def one_move(network: BarrierNetwork, link: Link, which: int) -> None:
     """One order written, one obeyed, or one message received, if there is any."""
     if which == 0 and link.unwritten:
         network.write(link)
-    elif which == 1 and link.wire and not link.sidecar.silent and not link.hung_up:
+    elif which == 1 and link.transport and not link.sidecar.silent and not link.hung_up:
         network.deliver(link)
     elif which == 2 and link.uplink:
         network.receive(link)

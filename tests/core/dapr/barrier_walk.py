@@ -48,9 +48,9 @@ def _heartbeat(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
     network.heartbeat(sidecar)
 
 
-def _answer_batch(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+def _finish_batch(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
     if network.batch is not None:
-        network.answer_batch(random.choices(["committed", "failed", "refused"], [8, 1, 1])[0])
+        network.finish_batch(random.choices(["committed", "failed", "refused"], [8, 1, 1])[0])
 
 
 def _change_leader(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
@@ -85,7 +85,7 @@ STEPS: dict[Step, int] = {
     _hang_up: 20,
     _reconnect: 70,
     _heartbeat: 50,
-    _answer_batch: 200,
+    _finish_batch: 200,
     _change_leader: 3,
     _raise_generation: 3,
     _advance: 90,

@@ -7,10 +7,10 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.core.dapr.checks import Refusal, SidecarMessage, check_message, first_message_problem, report_of
+from callboard.core.dapr.checks import Rejection, SidecarMessage, check_message, find_first_message_problem, report_of
 from callboard.core.dapr.events import ACKNOWLEDGED_PHASE, HostOperation, SidecarReport
 from callboard.core.state.commands import encoded_bytes
-from callboard.core.state.sidecar_membership import host_problem
+from callboard.core.state.sidecar_membership import find_sidecar_problem
 from callboard.core.state.sidecar_records import SidecarRecord
 
 GOOD = SidecarMessage(
@@ -23,16 +23,16 @@ GOOD = SidecarMessage(
 OWN = "prod", "shop"
 
 
-def refused(message: SidecarMessage, certified: tuple[str, str] | None = None) -> tuple[str, str]:
-    refusal = check_message(message, certified)
-    assert refusal is not None
-    return refusal.status, refusal.text
+def rejected(message: SidecarMessage, certified: tuple[str, str] | None = None) -> tuple[str, str]:
+    rejection = check_message(message, certified)
+    assert rejection is not None
+    return rejection.status, rejection.text
 
 
 def test_good_messages_pass() -> None:
     assert check_message(GOOD, None) is None
     assert check_message(GOOD, OWN) is None
-    assert first_message_problem(GOOD) is None
+    assert find_first_message_problem(GOOD) is None
     acknowledgement = SidecarMessage(app_id="shop", namespace="prod", operation=HostOperation.LOCK, version=3)
     assert check_message(acknowledgement, OWN) is None
     heartbeat = evolve(GOOD, operation=HostOperation.UNKNOWN)
@@ -95,30 +95,30 @@ def test_good_messages_pass() -> None:
     ],
 )
 def test_refused_messages(message: SidecarMessage, status: str, text: str) -> None:
-    assert refused(message) == (status, text)
+    assert rejected(message) == (status, text)
 
 
 def test_identity_of_the_certificate() -> None:
-    assert refused(GOOD, ("prod", "till")) == (
+    assert rejected(GOOD, ("prod", "till")) == (
         "PERMISSION_DENIED",
         "provided app ID shop doesn't match the one in the SPIFFE ID (till)",
     )
-    assert refused(GOOD, ("test", "shop")) == (
+    assert rejected(GOOD, ("test", "shop")) == (
         "PERMISSION_DENIED",
         "provided client namespace prod doesn't match the one in the SPIFFE ID (test)",
     )
     for length, end in ((255, ""), (256, "...")):
-        assert f"app ID {'i' * 255}{end} doesn't" in refused(evolve(GOOD, app_id="i" * length), OWN)[1]
+        assert f"app ID {'i' * 255}{end} doesn't" in rejected(evolve(GOOD, app_id="i" * length), OWN)[1]
 
 
 def test_order_of_checks() -> None:
     everything = SidecarMessage(version=1, actor_types=("dapr.internal.x",))
-    assert "both operation and version" in refused(everything, OWN)[1]
-    assert "must be provided" in refused(evolve(everything, version=None), OWN)[1]
+    assert "both operation and version" in rejected(everything, OWN)[1]
+    assert "must be provided" in rejected(evolve(everything, version=None), OWN)[1]
     other = evolve(everything, version=None, app_id="till", namespace="test")
-    assert "app ID till" in refused(other, OWN)[1]
-    assert "client namespace test" in refused(evolve(other, app_id="shop"), OWN)[1]
-    assert "entity dapr.internal.x" in refused(evolve(other, app_id="shop", namespace="prod"), OWN)[1]
+    assert "app ID till" in rejected(other, OWN)[1]
+    assert "client namespace test" in rejected(evolve(other, app_id="shop"), OWN)[1]
+    assert "entity dapr.internal.x" in rejected(evolve(other, app_id="shop", namespace="prod"), OWN)[1]
 
 
 @pytest.mark.parametrize(
@@ -141,14 +141,14 @@ def test_own_internal_types_are_allowed(actor_type: str) -> None:
     ],
 )
 def test_internal_types_of_others_are_refused(actor_type: str) -> None:
-    assert refused(evolve(GOOD, actor_types=("Cart", actor_type))) == (
+    assert rejected(evolve(GOOD, actor_types=("Cart", actor_type))) == (
         "PERMISSION_DENIED",
         f"entity {actor_type} is not allowed for app ID shop in namespace prod",
     )
 
 
 def test_first_messages() -> None:
-    assert first_message_problem(evolve(GOOD, operation=HostOperation.UNLOCK, version=1)) == Refusal(
+    assert find_first_message_problem(evolve(GOOD, operation=HostOperation.UNLOCK, version=1)) == Rejection(
         "INVALID_ARGUMENT", "the first message must be a report, not the acknowledgement UNLOCK"
     )
 
@@ -177,7 +177,7 @@ def test_whatever_passes_fits_the_log(message: SidecarMessage) -> None:
     if message.operation not in ACKNOWLEDGED_PHASE and check_message(message, None) is None:
         report = report_of(message)
         host = SidecarRecord(report.name, report.app_id, report.actor_types, report.port)
-        assert not report.actor_types or host_problem(host) is None
+        assert not report.actor_types or find_sidecar_problem(host) is None
 
 
 @pytest.mark.parametrize(
@@ -202,4 +202,4 @@ def test_one_byte_beyond_the_largest_record_is_refused() -> None:
     fitting = evolve(GOOD, name="10.0.0.1:500021", actor_types=(*types, "y" * (32 + 32768 - size)))
     assert check_message(fitting, None) is None
     beyond = evolve(fitting, name=fitting.name + "2")
-    assert "take 32769 bytes; the limit is 32768" in refused(beyond)[1]
+    assert "take 32769 bytes; the limit is 32768" in rejected(beyond)[1]

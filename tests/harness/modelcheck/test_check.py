@@ -13,8 +13,8 @@ import pytest
 CHECK = Path(__file__).parents[3] / "tla" / "check"
 
 
-def check(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([CHECK, *arguments], cwd=folder, capture_output=True, text=True, check=False)
+def check(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([CHECK, *arguments], cwd=directory, capture_output=True, text=True, check=False)
 
 
 def explain(model: Path) -> str:
@@ -48,7 +48,7 @@ def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, compl
 def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
     copy = shutil.copytree(CHECK.parent, tmp_path / "copy")
     cases = {"Placement_Small": "", "MCLeases": "", "MCLeases_Renewed": "leases", "Leases": "leases"}
-    runs = [check(copy / folder, name) for name, folder in cases.items()]
+    runs = [check(copy / directory, name) for name, directory in cases.items()]
     runs.append(subprocess.run([copy / "check"], cwd=tmp_path, capture_output=True, text=True, check=False))
     copy = copy.rename(tmp_path / "tla")
     runs.append(subprocess.run([copy / "check"], cwd=tmp_path, capture_output=True, text=True, check=False))
@@ -79,7 +79,7 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
     assert "at most 100 steps, not in all states" in check(tmp_path, "SIMOwn.tla").stdout
     write_model(tmp_path / "SIMNone", "Init == x = FALSE\nNext == x' = ~x\nC == x", "INIT Init NEXT Next CONSTRAINT C")
     assert "Nothing was checked" in check(tmp_path, "SIMNone.tla").stderr
-    assert "on purpose" in check(tmp_path, "MCExclusiveTurns_ReachTurnOutlivesRight").stdout
+    assert "on purpose" in check(tmp_path, "MCExclusiveTurns_ReachTurnOutlivesGrant").stdout
 
 
 @pytest.mark.slow
@@ -153,8 +153,8 @@ def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_p
 @pytest.mark.slow
 def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Path) -> None:
     root = CHECK.parents[1]
-    for folder in ("tla", "harness"):
-        shutil.copytree(root / folder, tmp_path / folder)
+    for directory in ("tla", "harness"):
+        shutil.copytree(root / directory, tmp_path / directory)
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "harness" / "setup.sh").write_text("#!/bin/sh\n")  # it would install into the .venv of these tests
     leases = tmp_path / "tla" / "leases" / "Leases.tla"

@@ -9,7 +9,7 @@ import pytest
 from harness.cluster.processes import REPOSITORY
 from harness.modelcheck.cfgfile import parse_cfg
 from harness.modelcheck.lint import lint_model, lint_next, lint_text, lint_view
-from harness.modelcheck.modules import read_module, replace_once, whole_text
+from harness.modelcheck.modules import read_module, read_whole_text, replace_once
 from harness.modelcheck.tlamodule import blank, parse_module
 
 GOOD = r"""
@@ -150,7 +150,7 @@ def test_a_view_forgets_nothing_for_good() -> None:
 def test_a_new_action_that_the_proof_lacks_is_named() -> None:
     path = REPOSITORY / "tla" / "leases" / "LeasesProof.tla"
     action = "\\* @actor: everybody\n\\* Breaks the leases.\nSelfRenew == base' = hostClock\n"
-    changed = replace_once(whole_text(path), "\nNext ==", f"\n{action}\nNext == SelfRenew \\/")
+    changed = replace_once(read_whole_text(path), "\nNext ==", f"\n{action}\nNext == SelfRenew \\/")
     for name in ("SelfRenew", "PassToNext"):
         faults = lint_next(read_module(path), changed.replace("SelfRenew", name))
         assert list(faults) == [f"action {name} is not in ProofNext, so TLC never takes it"]
@@ -176,14 +176,16 @@ def test_an_action_that_was_taken_out_of_next_is_named() -> None:
 )
 def test_a_condition_in_next_that_a_model_would_ignore_is_named(old: str, new: str, ignored: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
-    (fault,) = lint_next(read_module(path), replace_once(whole_text(path), old, new))
+    (fault,) = lint_next(read_module(path), replace_once(read_whole_text(path), old, new))
     assert fault == f"MCNext does not evaluate Next, so TLC would ignore `{ignored}` there: put it into an action"
 
 
-@pytest.mark.parametrize("line", [r"\E m \in msgs: Admit(m)", r"\E S \in SUBSET msgs : Admit(S)", "Admit(Farewell(1))"])
+@pytest.mark.parametrize(
+    "line", [r"\E m \in msgs: Admit(m)", r"\E S \in SUBSET msgs : Admit(S)", "Admit(Deregistration(1))"]
+)
 def test_a_line_that_both_lists_have_is_accepted(line: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
-    changed = whole_text(path).replace("Next ==\n", f"Next ==\n    \\/ {line}\n")
+    changed = read_whole_text(path).replace("Next ==\n", f"Next ==\n    \\/ {line}\n")
     assert changed.count(line) == 2
     assert not list(lint_next(read_module(path), changed))
 
@@ -191,7 +193,7 @@ def test_a_line_that_both_lists_have_is_accepted(line: str) -> None:
 def test_a_guard_of_a_wrapper_does_not_count_as_a_choice_of_the_list() -> None:
     path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
     changed = replace_once(
-        whole_text(path), "\nNext ==\n    \\/ \\E i \\in Incarnations", "\nNext ==\n \\E i \\in members"
+        read_whole_text(path), "\nNext ==\n    \\/ \\E i \\in Incarnations", "\nNext ==\n \\E i \\in members"
     )
     (fault,) = lint_next(read_module(path), changed)
     assert r"`\E i \in members :`" in fault
@@ -208,9 +210,9 @@ def test_a_view_that_is_not_defined_is_named() -> None:
     assert list(lint_view(GOOD, "MyView")) == ["a config names the VIEW MyView, which is not defined"]
 
 
-def faults_of_own(folder: Path, text: str, cfg: str = "") -> list[str]:
-    (folder / "Own.tla").write_text(f"---- MODULE Own ----\n{text}\n====\n")
-    return list(lint_model(folder / "Own.tla", parse_cfg(cfg), REPOSITORY / "tla"))
+def faults_of_own(directory: Path, text: str, cfg: str = "") -> list[str]:
+    (directory / "Own.tla").write_text(f"---- MODULE Own ----\n{text}\n====\n")
+    return list(lint_model(directory / "Own.tla", parse_cfg(cfg), REPOSITORY / "tla"))
 
 
 @pytest.mark.parametrize("text", [" EXTENDS TLC, \\* and\n  MCLeases", "L == INSTANCE MCLeases"])
@@ -233,9 +235,11 @@ def test_an_invariant_does_not_pass_as_a_property(tmp_path: Path) -> None:
     text = "EXTENDS Placement\nI == INSTANCE Placement\nSet == TRUE\n"
     text += "\n".join(f"{name} == {body}" for name, body in bodies.items())
     faults = faults_of_own(tmp_path, text, f"PROPERTY Served OneOwner {' '.join(bodies)}")
-    refused = ["OneOwner", *list(bodies)[: len(invariants)]]
-    assert faults == [f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT" for name in refused]
-    assert not faults_of_own(tmp_path, text, f"CONSTANT Set <- Spec PROPERTY {refused[-1]}")
+    rejected = ["OneOwner", *list(bodies)[: len(invariants)]]
+    assert faults == [
+        f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT" for name in rejected
+    ]
+    assert not faults_of_own(tmp_path, text, f"CONSTANT Set <- Spec PROPERTY {rejected[-1]}")
 
 
 def test_a_configuration_has_to_check_something(tmp_path: Path) -> None:
@@ -257,7 +261,7 @@ def test_a_later_list_does_not_hide_what_the_list_of_the_spec_lacks() -> None:
     path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
     later = "MCStartEpoch\nMCLaterNext == MCNext \\/ MCLose"
     own, whole = (
-        replace_once(text, r"MCStartEpoch \/ MCLose", later) for text in (read_module(path), whole_text(path))
+        replace_once(text, r"MCStartEpoch \/ MCLose", later) for text in (read_module(path), read_whole_text(path))
     )
     assert "action Lose is not in MCNext, so TLC never takes it" in lint_next(own, whole)
 
@@ -273,4 +277,4 @@ def test_a_line_in_a_comment_does_not_end_a_module(tmp_path: Path) -> None:
 
 def test_an_operator_is_used_as_the_domain_of_a_function_but_not_as_a_field() -> None:
     module = parse_module("Peers == {}\nField == 0\n")
-    assert [name for name, *_ in module.calls(r"[Field |-> [j \in Peers |-> 0]]")] == ["Peers"]
+    assert [name for name, *_ in module.find_calls(r"[Field |-> [j \in Peers |-> 0]]")] == ["Peers"]

@@ -16,11 +16,11 @@ SPECS = Path(__file__).parent / "specs"
 
 
 def load_changed(tmp_path: Path, file: str, old: str, new: str) -> None:
-    folder = Path(shutil.copytree(SPECS, tmp_path / "specs"))
-    text = (folder / file).read_text(encoding="utf-8")
+    directory = Path(shutil.copytree(SPECS, tmp_path / "specs"))
+    text = (directory / file).read_text(encoding="utf-8")
     assert old in text
-    (folder / file).write_text(text.replace(old, new, 1), encoding="utf-8")
-    load_suite(folder)
+    (directory / file).write_text(text.replace(old, new, 1), encoding="utf-8")
+    load_suite(directory)
 
 
 def test_the_tests_own_manifest_is_good() -> None:
@@ -80,10 +80,10 @@ def test_a_violated_property_that_tlc_would_not_name_must_stand_alone(tmp_path: 
 
 
 def test_a_cfg_in_no_manifest_is_refused(tmp_path: Path) -> None:
-    folder = Path(shutil.copytree(SPECS, tmp_path / "specs"))
-    (folder / "counter" / "MCForgotten.cfg").write_text("SPECIFICATION Spec\n", encoding="utf-8")
+    directory = Path(shutil.copytree(SPECS, tmp_path / "specs"))
+    (directory / "counter" / "MCForgotten.cfg").write_text("SPECIFICATION Spec\n", encoding="utf-8")
     with pytest.raises(TlaError, match=r"MCForgotten\.cfg is in no manifest"):
-        load_suite(folder)
+        load_suite(directory)
 
 
 def test_a_property_counts_only_where_something_can_break_it() -> None:

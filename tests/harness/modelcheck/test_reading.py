@@ -8,12 +8,12 @@ import attrs
 import pytest
 
 from harness.modelcheck.cfgfile import parse_cfg
-from harness.modelcheck.explain import differences
+from harness.modelcheck.explain import find_differences
 from harness.modelcheck.manifest import Config, load_suite
-from harness.modelcheck.messages import Output, parse_output, variables_of
+from harness.modelcheck.messages import Output, parse_output, parse_variables
 from harness.modelcheck.tlc import Run
-from harness.modelcheck.values import parse_value, tla
-from harness.modelcheck.verdict import judge, judge_violation
+from harness.modelcheck.values import parse_value, to_tla
+from harness.modelcheck.verdict import check_run, check_violation
 
 CFG = parse_cfg("SPECIFICATION Spec\nINVARIANT Bounded\nPROPERTY Steps\n")
 
@@ -72,7 +72,7 @@ def test_errors_of_the_checker_are_collected() -> None:
 
 
 def test_a_value_over_several_lines_is_one_value() -> None:
-    assert variables_of("/\\ a = (1 :> {} @@\n  2 :> {3})\n/\\ b = 1") == {"a": "(1 :> {} @@ 2 :> {3})", "b": "1"}
+    assert parse_variables("/\\ a = (1 :> {} @@\n  2 :> {3})\n/\\ b = 1") == {"a": "(1 :> {} @@ 2 :> {3})", "b": "1"}
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_value_over_several_lines_is_one_value() -> None:
     ["-1", '"a b"', "TRUE", "r1", "<<>>", "{}", '<<1, "x">>', "{{2}, <<1>>}", "[a |-> 1, b |-> {}]", "(r1 :> 2)"],
 )
 def test_values_are_written_as_they_were_read(text: str) -> None:
-    assert tla(parse_value(text)) == text
+    assert to_tla(parse_value(text)) == text
 
 
 def test_functions_and_intervals_are_read() -> None:
@@ -105,7 +105,7 @@ def test_what_is_no_value_is_refused(text: str) -> None:
     ],
 )
 def test_differences_are_the_smallest(before: str, after: str, changes: list[str]) -> None:
-    assert [str(c) for c in differences("v", parse_value(before), parse_value(after))] == changes
+    assert [str(c) for c in find_differences("v", parse_value(before), parse_value(after))] == changes
 
 
 def test_cfg_sections_comments_and_overrides() -> None:
@@ -117,7 +117,7 @@ def test_cfg_sections_comments_and_overrides() -> None:
     assert cfg.properties == ("Three",)
     assert cfg.has("SYMMETRY")
     assert not cfg.has("VIEW")
-    narrowed = cfg.checking_only("Two").render()
+    narrowed = cfg.restrict_to("Two").render()
     assert "INVARIANT Two" in narrowed
     assert "One" not in narrowed
     assert "Three" not in narrowed
@@ -125,7 +125,7 @@ def test_cfg_sections_comments_and_overrides() -> None:
     bare = parse_cfg("SPECIFICATION Fair\nPROPERTY Three").without_fairness("I", "N").render()
     assert bare == "INIT I\nNEXT N\nPROPERTY Three\n"
     with pytest.raises(KeyError):
-        cfg.checking_only("Four")
+        cfg.restrict_to("Four")
 
 
 @pytest.fixture
@@ -137,39 +137,39 @@ GOOD_OUTPUT = Output(finished=True, generated=9, distinct=8, depth=8)
 
 
 def test_success_needs_the_message_the_exit_code_and_no_error(config: Config) -> None:
-    assert judge(config, CFG, run(0, GOOD_OUTPUT)).ok
-    assert not judge(config, CFG, run(0, attrs.evolve(GOOD_OUTPUT, finished=False))).ok
-    assert not judge(config, CFG, run(1, GOOD_OUTPUT)).ok
-    assert not judge(config, CFG, run(0, attrs.evolve(GOOD_OUTPUT, errors=["1000: Out of memory"]))).ok
-    assert judge(config, CFG, run(None, GOOD_OUTPUT)).result == "timeout"
+    assert check_run(config, CFG, run(0, GOOD_OUTPUT)).ok
+    assert not check_run(config, CFG, run(0, attrs.evolve(GOOD_OUTPUT, finished=False))).ok
+    assert not check_run(config, CFG, run(1, GOOD_OUTPUT)).ok
+    assert not check_run(config, CFG, run(0, attrs.evolve(GOOD_OUTPUT, errors=["1000: Out of memory"]))).ok
+    assert check_run(config, CFG, run(None, GOOD_OUTPUT)).result == "timeout"
     # With -continue TLC prints violations and still ends with 0.
-    assert not judge(config, CFG, run(0, attrs.evolve(GOOD_OUTPUT, violated="Bounded"))).ok
+    assert not check_run(config, CFG, run(0, attrs.evolve(GOOD_OUTPUT, violated="Bounded"))).ok
 
 
 @pytest.mark.parametrize("field", ["generated", "distinct", "depth"])
 def test_a_changed_count_is_a_surprise(config: Config, field: str) -> None:
     output = attrs.evolve(GOOD_OUTPUT)
     setattr(output, field, 7)
-    verdict = judge(config, CFG, run(0, output))
+    verdict = check_run(config, CFG, run(0, output))
     assert verdict.surprises[0].startswith(f"{field} is 7")
 
 
 def test_coverage_must_be_reported_and_complete(config: Config) -> None:
     watched = attrs.evolve(config, coverage=True, coverage_exempt={"Overflow": "never"})
-    assert not judge(watched, CFG, run(0, GOOD_OUTPUT)).ok
-    assert judge(watched, CFG, run(0, attrs.evolve(GOOD_OUTPUT, coverage={"Send": 1, "Overflow": 0}))).ok
-    assert not judge(watched, CFG, run(0, attrs.evolve(GOOD_OUTPUT, coverage={"Send": 0, "Overflow": 0}))).ok
-    assert not judge(watched, CFG, run(0, attrs.evolve(GOOD_OUTPUT, coverage={"Send": 1, "Overflow": 1}))).ok
+    assert not check_run(watched, CFG, run(0, GOOD_OUTPUT)).ok
+    assert check_run(watched, CFG, run(0, attrs.evolve(GOOD_OUTPUT, coverage={"Send": 1, "Overflow": 0}))).ok
+    assert not check_run(watched, CFG, run(0, attrs.evolve(GOOD_OUTPUT, coverage={"Send": 0, "Overflow": 0}))).ok
+    assert not check_run(watched, CFG, run(0, attrs.evolve(GOOD_OUTPUT, coverage={"Send": 1, "Overflow": 1}))).ok
 
 
 def test_the_right_property_must_be_violated() -> None:
     violated = Output(violated="Bounded")
-    assert judge_violation("Bounded", CFG, run(12, violated)).ok
-    assert not judge_violation("Agree", CFG, run(12, violated)).ok
-    assert not judge_violation("Bounded", CFG, run(0, violated)).ok
-    assert not judge_violation("Bounded", CFG, run(0, GOOD_OUTPUT)).ok
-    broken_off = judge_violation("Bounded", CFG, run(255, attrs.evolve(violated, errors=["NullPointerException"])))
+    assert check_violation("Bounded", CFG, run(12, violated)).ok
+    assert not check_violation("Agree", CFG, run(12, violated)).ok
+    assert not check_violation("Bounded", CFG, run(0, violated)).ok
+    assert not check_violation("Bounded", CFG, run(0, GOOD_OUTPUT)).ok
+    broken_off = check_violation("Bounded", CFG, run(255, attrs.evolve(violated, errors=["NullPointerException"])))
     assert "TLC found Bounded violated, and then stopped" in broken_off.surprises[0]
     # TLC names no temporal property, and a refinement's action by its place: the only property of the cfg is meant.
-    assert judge_violation("Steps", CFG, run(13, Output(violated="(temporal)"))).ok
-    assert judge_violation("Steps", CFG, run(13, Output(violated="line 7, col 17 to line 7, col 26 of module A"))).ok
+    assert check_violation("Steps", CFG, run(13, Output(violated="(temporal)"))).ok
+    assert check_violation("Steps", CFG, run(13, Output(violated="line 7, col 17 to line 7, col 26 of module A"))).ok

@@ -51,7 +51,7 @@ def runs_of(result: Result) -> dict[str, dict[str, Any]]:
 def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
     def modules(*tiers: str) -> set[Path]:
         tasks = plan(load_suite(REPOSITORY / "tla"), tiers=frozenset(tiers))
-        return {task.job.folder / f"{task.job.module}.tla" for task in tasks if task.category == "config"}
+        return {task.job.directory / f"{task.job.module}.tla" for task in tasks if task.category == "config"}
 
     for module in sorted(modules(*TIERS) - modules("quick")):
         tlc.check_syntax(module)

@@ -10,8 +10,8 @@ from harness.modelcheck import tools
 from harness.modelcheck.tools import TlaError
 
 
-def fake_java(folder: Path, version: str) -> Path:
-    java = folder / "bin" / "java"
+def fake_java(directory: Path, version: str) -> Path:
+    java = directory / "bin" / "java"
     java.parent.mkdir(parents=True)
     java.write_text(f"#!/bin/sh\necho 'openjdk version \"{version}\"' >&2\n", encoding="utf-8")
     java.chmod(0o755)

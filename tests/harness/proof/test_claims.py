@@ -12,12 +12,12 @@ import z3
 
 from harness.modelcheck.tlc import Job, run_tlc
 from harness.modelcheck.tools import TlaError, find_tools
-from harness.proof.obligations import Theory, gaps, obligations, prove
+from harness.proof.obligations import Theory, find_gaps, generate_obligations, prove
 from harness.proof.shapes import NUMBER, TEXT, Shape, function, growing, messages, record, subset
-from harness.proof.symbols import Kind, Known, Value, numbers
+from harness.proof.symbols import Kind, SymbolicSet, Value, numbers
 
 INTEGER = z3.IntSort()
-NATURAL = Known(lambda each: each >= 0, INTEGER)
+NATURAL = SymbolicSet(lambda each: each >= 0, INTEGER)
 LETTERS = messages(a=Kind({"kind": "a", "n": INTEGER}), b=Kind({"kind": "b", "m": INTEGER}))
 
 STATES = r"""
@@ -138,7 +138,7 @@ CLAIMS = [
 ]
 
 # TLC refuses to evaluate each of these, or to read it.
-REFUSED = [
+REJECTED = [
     r"f[3] = f[3]",
     r"[i \in 1..3 |-> i][7] = 7",
     r"f[x + 2] \in 0..1 \/ TRUE",
@@ -170,7 +170,7 @@ REFUSED = [
 
 
 def theory(
-    folder: Path,
+    directory: Path,
     text: str,
     variables: Mapping[str, Shape],
     *,
@@ -180,15 +180,15 @@ def theory(
     constants: Mapping[str, Value] | None = None,
 ) -> Theory:
     """A proof about a small module."""
-    path = folder / "Toy.tla"
+    path = directory / "Toy.tla"
     path.write_text(f"---- MODULE Toy ----\nEXTENDS Integers, FiniteSets, Sequences, TLC\n{text}\n====\n")
     return Theory(path, lemmas, theorems, of_steps, {"Nat": NATURAL, **(constants or {})}, variables)
 
 
-def gaps_or_refusal(toy: Theory) -> list[str]:
+def gaps_or_rejection(toy: Theory) -> list[str]:
     """What the prover cannot show, or why it refuses the module."""
     try:
-        return list(gaps(obligations(toy)))
+        return list(find_gaps(generate_obligations(toy)))
     except TlaError as error:
         return [str(error)]
 
@@ -202,15 +202,15 @@ def test_claims_about_states_that_are_proved_hold_for_tlc(tmp_path: Path) -> Non
     run = run_tlc(job, find_tools(), tmp_path / "output", threading.Event())
     assert run.exit_code == 0, run.output.errors
     refuted = set(re.findall(r"(Claim\d+) fails", run.output_file.read_text()))
-    unproved = {gap.split()[0] for gap in gaps(obligations(toy))}
+    unproved = {gap.split()[0] for gap in find_gaps(generate_obligations(toy))}
     assert {name: CLAIMS[names.index(name)] for name in refuted - unproved} == {}
     assert {name: CLAIMS[names.index(name)] for name in unproved - refuted} == {}
 
 
-@pytest.mark.parametrize("claim", REFUSED)
+@pytest.mark.parametrize("claim", REJECTED)
 def test_claims_that_mean_nothing_are_not_proved(tmp_path: Path, claim: str) -> None:
     toy = theory(tmp_path, f"{STATES}\nClaim ==\n    {claim}", SHAPES, lemmas=("Bounds",))
-    assert any(re.match(r"Toy\.tla:\d+:\d+: ", gap) for gap in gaps_or_refusal(toy))
+    assert any(re.match(r"Toy\.tla:\d+:\d+: ", gap) for gap in gaps_or_rejection(toy))
 
 
 NUMBERS: Mapping[str, Shape] = {"x": NUMBER, "y": NUMBER}
@@ -411,7 +411,7 @@ def test_a_false_claim_is_not_proved(tmp_path: Path, name: str) -> None:
     declared = f"VARIABLES {', '.join(variables)}\n"
     theorems, of_steps = ((name,) if f"{name} ==" in text else () for name in ("Claim", "Step"))
     toy = theory(tmp_path, declared + text.strip(), variables, theorems=theorems, of_steps=of_steps)
-    found = gaps_or_refusal(toy)
+    found = gaps_or_rejection(toy)
     assert any(gap.startswith(reason) for gap in found), found
 
 
@@ -439,7 +439,9 @@ def test_a_step_may_choose_a_function_of_texts(tmp_path: Path, claim: str, is_pr
     text = (
         f"VARIABLE x\nInit == x = 0\n\\* @actor: host\nSay == {step}\nNext == Say\nBounds == {claim}\nClaim == Bounds"
     )
-    assert (not list(gaps(obligations(theory(tmp_path, text, {"x": NUMBER}, lemmas=("Bounds",)))))) is is_proved
+    assert (
+        not list(find_gaps(generate_obligations(theory(tmp_path, text, {"x": NUMBER}, lemmas=("Bounds",)))))
+    ) is is_proved
 
 
 def test_the_proof_names_a_number_that_is_not_decimal(tmp_path: Path) -> None:

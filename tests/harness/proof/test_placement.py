@@ -7,9 +7,9 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from harness.modelcheck.graph import state_graph
+from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
-from harness.modelcheck.plan import config_task
+from harness.modelcheck.plan import make_config_task
 from harness.modelcheck.values import State
 from harness.proof.theorems import PAGE, TLA
 
@@ -18,7 +18,7 @@ TABLES_MAX = 3
 OF_HOSTS = ("Install", "Serve", "Stop", "LeaseEnds")
 
 
-def answers(text: str) -> list[str]:
+def replies(text: str) -> list[str]:
     """What z3 says to each question."""
     command = [str(Path(sys.executable).with_name("z3")), "-in"]
     return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
@@ -26,15 +26,15 @@ def answers(text: str) -> list[str]:
 
 def test_a_dropped_rule_is_noticed() -> None:
     text = PAGE.read_text()
-    assert answers(text) == ["unsat"] * 9
+    assert replies(text) == ["unsat"] * 9
     has_stopped = "(= (serves s h) 0)) (not (lease s h))"  # an earlier owner, when Grant comes
     assert text.count(has_stopped) == 1
-    assert "sat" in answers(text.replace(has_stopped, "true) (not (lease s h))"))
+    assert "sat" in replies(text.replace(has_stopped, "true) (not (lease s h))"))
 
 
 def test_the_proof_has_the_steps_of_the_page() -> None:
     """In every sixtieth state of a small model, z3 finds each step that TLC takes, and no other one."""
-    graph = state_graph(config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)
+    graph = build_state_graph(make_config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)
     questions = [
         PAGE.read_text().split("; The questions")[0],
         "(declare-const s State) (declare-const t State) (declare-const a Host) (declare-const b Host)",
@@ -51,7 +51,7 @@ def test_the_proof_has_the_steps_of_the_page() -> None:
         any_step = f"(or {' '.join(map(step_of, ('Change', 'Grant', *OF_HOSTS)))})"
         questions += [asserted([any_step, f"(<= (newest t) {TABLES_MAX})", *others]), "(check-sat)", "(pop)"]
         expected += ["sat"] * len(steps) + ["unsat"]
-    assert answers("\n".join(questions)) == expected
+    assert replies("\n".join(questions)) == expected
 
 
 def step_of(action: str) -> str:

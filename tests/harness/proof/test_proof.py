@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from harness.modelcheck.graph import state_graph
+from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
-from harness.modelcheck.modules import whole_text
-from harness.modelcheck.plan import config_task
+from harness.modelcheck.modules import read_whole_text
+from harness.modelcheck.plan import make_config_task
 from harness.modelcheck.values import Record
-from harness.proof.obligations import gap_after
-from harness.proof.states import model, successors
-from harness.proof.theorems import THEORIES, TLA, mutants_of
+from harness.proof.obligations import find_gap_after
+from harness.proof.states import load_model, successors
+from harness.proof.theorems import THEORIES, TLA, list_mutants
 
 
 def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
     """In every fourth state of a small model."""
     config = load_suite(TLA, ["ExclusiveHandoff"]).config("MCExclusiveHandoff_Small")
-    graph = state_graph(config_task(config).job)
+    graph = build_state_graph(make_config_task(config).job)
     path = config.file.with_name(f"{config.module}.tla")
-    module = model(whole_text(path), config.read())
+    module = load_model(read_whole_text(path), config.read())
     assert len(graph.states) == config.distinct
     for place, state in list(enumerate(graph.states))[::4]:
         taken = set(successors(module, "MCNext", state))
@@ -30,12 +30,16 @@ def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
     ("module", "mutant", "gap"),
     [
         ("ExclusiveHandoff", "pending_forgets_earlier_owners", "EarlierGrantsAreSpent after Upsert"),
-        ("ExclusiveHandoff", "closing_counts_as_farewell", "ExclusiveHandoff.tla:205:33: no kind of elements that"),
+        (
+            "ExclusiveHandoff",
+            "closing_counts_as_deregistration",
+            "ExclusiveHandoff.tla:205:33: no kind of elements that",
+        ),
         ("RetainedActors", "log_forgets_retained_actors", "OthersAreClear after Confirm"),
-        ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendAnswer"),
+        ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendReply"),
     ],
 )
 def test_a_dropped_rule_leaves_a_gap(module: str, mutant: str, gap: str) -> None:
     theory = THEORIES[module]()
-    (dropped,) = (each for each in mutants_of(module, theory) if each.name == mutant)
-    assert (gap_after(theory, dropped) or "").startswith(gap)
+    (dropped,) = (each for each in list_mutants(module, theory) if each.name == mutant)
+    assert (find_gap_after(theory, dropped) or "").startswith(gap)

@@ -101,7 +101,7 @@ class Slow(Actor):
         return self.count
 
     @method(interleave=True)
-    async def add_beside(self) -> int:
+    async def add_interleaved(self) -> int:
         self.count += 100
         return self.count
 
@@ -147,10 +147,10 @@ async def test_a_turn_that_is_cancelled_changes_nothing_but_what_others_share() 
         with pytest.raises(CallError):
             await cluster.client.actor(Slow, "a", timeout_ms=1000).add_slowly()
         slow = cluster.client.actor(Slow, "a")
-        assert await slow.add_beside() == 100, "the turn was undone"
+        assert await slow.add_interleaved() == 100, "the turn was undone"
         adding = asyncio.ensure_future(slow.add_slowly())
         await cluster.advance(10)
-        assert await slow.add_beside() == 201
+        assert await slow.add_interleaved() == 201
         await cluster.advance(5000)
         assert await adding == 201
 
@@ -620,7 +620,7 @@ class Chat(Actor):
     said = persistent(list[str])
 
     @method
-    async def answer(self) -> AsyncIterator[str]:
+    async def reply(self) -> AsyncIterator[str]:
         try:
             self.said.append("a")
             yield "a"
@@ -640,19 +640,19 @@ class Chat(Actor):
 
 async def test_a_stream_that_catches_its_cancellation_does_not_wait_for_its_reader() -> None:
     async with ActorTestCluster([Chat]) as cluster:
-        async for _ in cluster.client.actor(Chat, "a", timeout_ms=60_000).answer():
+        async for _ in cluster.client.actor(Chat, "a", timeout_ms=60_000).reply():
             break
         assert await cluster.client.actor(Chat, "a").get() == ["a"]
 
 
 async def test_a_load_by_hand_does_not_hide_a_save_whose_outcome_is_unknown() -> None:
-    class LosesAnswer(MemoryStore):
+    class LosesReply(MemoryStore):
         async def save(self, *arguments: Any, **options: Any) -> int:
             if (version := await super().save(*arguments, **options)) == 1:
                 raise StoreUnavailableError("the answer is lost")
             return version
 
-    async with ActorTestCluster([Chat], hosts=2, store=LosesAnswer()) as cluster:
+    async with ActorTestCluster([Chat], hosts=2, store=LosesReply()) as cluster:
         chat = cluster.client.actor(Chat, "a")
         with pytest.raises(CallError):
             await chat.say()

@@ -52,7 +52,7 @@ class Session(Actor):
             raise
 
     @method
-    async def answer(self, parts: int, pause_ms: int = 0) -> AsyncIterator[str]:
+    async def reply(self, parts: int, pause_ms: int = 0) -> AsyncIterator[str]:
         try:
             for part in range(parts):
                 if self.stopped.is_set():
@@ -137,9 +137,9 @@ async def test_a_call_that_is_given_up_cancels_its_turn(session: Session) -> Non
     assert await session.pass_on([]), "the actor serves others"
 
 
-@pytest.mark.parametrize(("patience_s", "error"), [(None, OutcomeUnknownError), (1.5, TimeoutError)])
+@pytest.mark.parametrize(("timeout_s", "error"), [(None, OutcomeUnknownError), (1.5, TimeoutError)])
 async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
-    patience_s: float | None, error: type[Exception]
+    timeout_s: float | None, error: type[Exception]
 ) -> None:
     """A silent connection is not used again, also if its callers never wait until their deadlines."""
     async with ActorTestCluster(actors=[Session], calls=CallSettings(timeout_ms=2_000)) as cluster:
@@ -147,7 +147,7 @@ async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
         assert await session.pass_on([]) == ["a"]
         cluster.network.cut("client", "host-1")
         with pytest.raises(error):
-            await asyncio.wait_for(session.pass_on([]), patience_s)
+            await asyncio.wait_for(session.pass_on([]), timeout_s)
         with pytest.raises(NotServedError, match="accepts no connection"):
             await session.pass_on([])
         cluster.network.heal("client", "host-1")
@@ -155,8 +155,8 @@ async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
 
 
 async def test_results_are_streamed_no_further_than_the_reader_takes_them(session: Session) -> None:
-    assert [part async for part in session.answer(100)] == [str(part) for part in range(100)]
-    parts = session.answer(1_000)
+    assert [part async for part in session.reply(100)] == [str(part) for part in range(100)]
+    parts = session.reply(1_000)
     assert [await anext(parts) for _ in range(3)] == ["0", "1", "2"]
     await asyncio.sleep(1)
     ahead = await session.stop() - 100 - 3
@@ -167,19 +167,19 @@ async def test_results_are_streamed_no_further_than_the_reader_takes_them(sessio
 
 
 async def test_a_stream_lasts_as_long_as_both_sides_go_on(session: Session) -> None:
-    parts = session.answer(1_000, pause_ms=9_000)
+    parts = session.reply(1_000, pause_ms=9_000)
     taken = [await anext(parts) for _ in range(5)]
     assert taken[-1] == "4", "each part has the time of a call"
     await parts.aclose()  # type: ignore[attr-defined]
     await asyncio.sleep(0.1)
     assert Session.ended == ["answered 5"]
     with pytest.raises(OutcomeUnknownError, match="still ran at the call's deadline"):
-        [part async for part in session.answer(2, pause_ms=60_000)]
-    parts = session.answer(60)  # more than the actor may be ahead
+        [part async for part in session.reply(2, pause_ms=60_000)]
+    parts = session.reply(60)  # more than the actor may be ahead
     for part in range(60):
         assert await anext(parts) == str(part), "a slow reader gets everything"
         await asyncio.sleep(9)
-    parts = session.answer(1_000)
+    parts = session.reply(1_000)
     await anext(parts)
     await asyncio.sleep(60)  # a reader that takes nothing does not block the actor
     assert await session.pass_on([])
@@ -190,7 +190,7 @@ async def test_a_stream_lasts_as_long_as_both_sides_go_on(session: Session) -> N
 async def test_a_reader_that_leaves_while_results_come_is_no_failure_of_the_actor(
     session: Session, caplog: pytest.LogCaptureFixture
 ) -> None:
-    parts = session.answer(1_000)
+    parts = session.reply(1_000)
     await anext(parts)
     await parts.aclose()  # type: ignore[attr-defined]
     await asyncio.sleep(0.1)

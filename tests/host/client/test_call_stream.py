@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from callboard.host.client import stream as call_stream
+from callboard.host.client import stream
 from callboard.host.client.stream import DEPTHS_MAX, REPLY_BYTES_MAX, UNREAD_MS, ReplySize, ReplySizes, ServerCallStream
 from callboard.host.common.results import AHEAD_MAX, Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
@@ -67,7 +67,7 @@ class Actors:
         self.kept_bytes = 0
         self.woken = asyncio.Event()
 
-    async def answer(self, request: InvokeRequest, _bytes_max: int, results: Sink | None) -> InvokeReply:
+    async def reply(self, request: InvokeRequest, _bytes_max: int, results: Sink | None) -> InvokeReply:
         if "slow" in request.method:
             await asyncio.sleep(1)
         if request.method == "wakes":
@@ -97,7 +97,7 @@ def actors() -> Actors:
 
 
 def serve(caller: Caller, actors: Actors) -> asyncio.Task[Status]:
-    return asyncio.ensure_future(ServerCallStream(caller, actors.answer, MB, 2 * MB, {}).serve())
+    return asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, 2 * MB, {}).serve())
 
 
 @pytest.mark.parametrize("method", ["large", "slow large"])
@@ -122,7 +122,7 @@ async def test_unread_replies_are_bounded_and_no_call_is_lost(method: str, calle
 async def test_calls_that_wait_for_room_all_begin_once_their_replies_prove_small(
     sizes: ReplySizes, caller: Caller, actors: Actors
 ) -> None:
-    serving = asyncio.ensure_future(ServerCallStream(caller, actors.answer, MB, MB, dict(sizes)).serve())
+    serving = asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, MB, dict(sizes)).serve())
     caller.reads.set()
     caller.call(["slow small"] * 250)
     await advance(2500)
@@ -141,7 +141,7 @@ async def test_room_that_was_guessed_is_given_back_also_if_the_size_has_become_k
     caller: Caller, actors: Actors
 ) -> None:
     sizes: ReplySizes = {}
-    serving = asyncio.ensure_future(ServerCallStream(caller, actors.answer, MB, REPLY_BYTES_MAX, sizes).serve())
+    serving = asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, REPLY_BYTES_MAX, sizes).serve())
     caller.reads.set()
     caller.call(["waits", "waits", "wakes"])
     await advance(50)
@@ -153,7 +153,7 @@ async def test_room_that_was_guessed_is_given_back_also_if_the_size_has_become_k
 
 async def test_a_call_that_gets_no_room_fails_as_busy_before_its_deadline(caller: Caller, actors: Actors) -> None:
     serving = asyncio.ensure_future(
-        ServerCallStream(caller, actors.answer, MB, MB, {("A", "waits"): ReplySize(MB, MB)}).serve()
+        ServerCallStream(caller, actors.reply, MB, MB, {("A", "waits"): ReplySize(MB, MB)}).serve()
     )
     caller.reads.set()
     caller.call(["waits"] * 20)
@@ -198,7 +198,7 @@ async def test_outer_calls_leave_room_for_the_inner_ones_that_they_wait_for(
     caller: Caller, actors: Actors, depth: int
 ) -> None:
     sizes = {("A", "waits"): ReplySize(MB, MB), ("A", "wakes"): ReplySize(MB, MB)}
-    serving = asyncio.ensure_future(ServerCallStream(caller, actors.answer, MB, 2 * MB, sizes).serve())
+    serving = asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, 2 * MB, sizes).serve())
     caller.reads.set()
     caller.call(["waits"] * 100, depth=depth)
     caller.call(["wakes"], first=101, depth=depth + 1)
@@ -215,7 +215,7 @@ async def test_a_host_takes_in_a_bounded_load_of_calls_from_one_caller(
     *, bound: str, limit: int, answered: int, caller: Caller, actors: Actors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It leaves further arguments unread, and refuses further calls."""
-    monkeypatch.setattr(call_stream, bound, limit)
+    monkeypatch.setattr(stream, bound, limit)
     serving = serve(caller, actors)
     caller.reads.set()
     for number in range(1, 11):
@@ -248,7 +248,7 @@ async def test_a_host_that_streams_more_than_was_asked_for_is_refused() -> None:
 async def test_a_first_call_gets_room_beside_small_ones_whatever_its_caller_accepts(
     caller: Caller, actors: Actors
 ) -> None:
-    served = ServerCallStream(caller, actors.answer, MB, REPLY_BYTES_MAX, {("A", "waits"): ReplySize(10, 10)})
+    served = ServerCallStream(caller, actors.reply, MB, REPLY_BYTES_MAX, {("A", "waits"): ReplySize(10, 10)})
     serving = asyncio.ensure_future(served.serve())
     caller.reads.set()
     caller.call(["waits", "small"])
@@ -260,7 +260,7 @@ async def test_a_first_call_gets_room_beside_small_ones_whatever_its_caller_acce
 async def test_a_turn_streams_its_results_while_calls_that_wait_for_it_hold_all_room(
     caller: Caller, actors: Actors
 ) -> None:
-    served = ServerCallStream(caller, actors.answer, MB, 2 * MB, {("A", "waits"): ReplySize(MB, MB)})
+    served = ServerCallStream(caller, actors.reply, MB, 2 * MB, {("A", "waits"): ReplySize(MB, MB)})
     serving = asyncio.ensure_future(served.serve())
     caller.reads.set()
     caller.call(["slow stream"], results_wait_ms=600_000)
@@ -282,7 +282,7 @@ async def test_a_turn_streams_its_results_while_large_replies_keep_the_caller_bu
         await asyncio.sleep(0.1)
 
     monkeypatch.setattr(caller, "write", read_slowly)
-    served = ServerCallStream(caller, actors.answer, MB, 2 * MB, {("A", "large"): ReplySize(MB, MB)})
+    served = ServerCallStream(caller, actors.reply, MB, 2 * MB, {("A", "large"): ReplySize(MB, MB)})
     serving = asyncio.ensure_future(served.serve())
     caller.call(["slow stream"], results_wait_ms=600_000)
     caller.call(["large"] * CALLS, 2)

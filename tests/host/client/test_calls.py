@@ -13,14 +13,14 @@ from attrs import evolve
 from callboard.cli.dev_server import is_listening
 from callboard.core.state.slot_records import slot_of
 from callboard.host import Actor, CallSettings, Client, MemoryStore, NotServedError, Router, method
-from callboard.host.client import stream as call_stream
+from callboard.host.client import stream
 from callboard.host.client.stream import EXCHANGE
 from callboard.host.settings import HostSettings
 from callboard.protos.generated import actors_pb2
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings
-from harness.cluster.processes import dialled
-from tests.server.support import PATIENT, ending, host_of, memory_settings, serving, streamed, until
+from callboard.server.settings import HostServiceSettings
+from harness.cluster.processes import open_channel
+from tests.server.support import LONG_TIMEOUTS, ending, host_of, memory_settings, serving, streamed, until
 from tests.support.cart import Cart
 
 CALLS = CallSettings(timeout_ms=120_000)
@@ -28,7 +28,9 @@ CALLS = CallSettings(timeout_ms=120_000)
 
 @pytest.fixture
 async def replica() -> AsyncIterator[Replica]:
-    async with serving(evolve(memory_settings(), native=NativeSettings(slot_bits=5, handoff=PATIENT))) as replica:
+    async with serving(
+        evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=5, handoff=LONG_TIMEOUTS))
+    ) as replica:
         yield replica
 
 
@@ -38,7 +40,7 @@ async def test_a_host_listens_no_longer_than_its_program_runs(replica: Replica) 
     host = host_of(replica, "h1", Cart, store=MemoryStore(), settings=settings)
     await host.start()
     leaving = asyncio.ensure_future(host.__aexit__(None))
-    await until(lambda: host.runner.farewell_confirmed, "it only answers former callers")
+    await until(lambda: host.runner.deregistration_confirmed, "it only answers former callers")
     assert await is_listening(host.address)
     leaving.cancel()
     await asyncio.wait([leaving])
@@ -56,24 +58,24 @@ async def test_a_router_calls_without_hosting(replica: Replica) -> None:
             assert router.watched.leader_known
             assert router.watched.applied_index > 0
         async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", namespace="nowhere") as router:
-            await until(lambda: "nowhere" in router.trouble, "the router knows why")
+            await until(lambda: "nowhere" in router.last_error, "the router knows why")
             with pytest.raises(NotServedError, match=r"where actors are: .*: no namespace"):
                 await router.client.actor(Cart, "alice", timeout_ms=100).add()
 
 
 async def test_a_router_follows_a_new_namespace_that_no_host_has_joined(replica: Replica) -> None:
-    await (await replica.wait_for_leader_epoch()).native_runner("default")
+    await (await replica.wait_for_leader_epoch()).leader_runner("default")
     async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS) as router:
         await until(lambda: router.view is not None, "the router has the empty table")
         async with host_of(replica, "h1", Cart, store=MemoryStore()):
             assert await router.client.actor(Cart, "alice").add() == 1
-        assert router.trouble == "no replica has answered", "its first stream has never ended"
+        assert router.last_error == "no replica has answered", "its first stream has never ended"
 
 
 async def test_a_router_follows_a_cluster_that_has_lost_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
     """It had tables of higher versions. Without this, its calls would fail until it is started again."""
     monkeypatch.setattr("callboard.host.router.OLDER_TABLES_S", 0.2)
-    settings = evolve(memory_settings(), native=NativeSettings(slot_bits=5, handoff=PATIENT))
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=5, handoff=LONG_TIMEOUTS))
     async with AsyncExitStack() as stack:
         async with serving(settings) as replica:
             port = replica.grpc_port
@@ -108,9 +110,9 @@ async def test_an_answer_heals_an_older_table_at_once(replica: Replica) -> None:
             assert [await router.client.actor(Cart, name).add() for name in moved] == [1] * len(moved)
             assert {owner_name(router.client, name) for name in moved} == {"h1"}
             slots = {slot_of("Cart", name, 5) for name in moved}
-            assert router.client.figures.healed == len(slots), "once for each slot, not for each call"
+            assert router.client.stats.healed == len(slots), "once for each slot, not for each call"
             assert [await router.client.actor(Cart, name).add() for name in moved] == [2] * len(moved)
-            assert router.client.figures.healed == len(slots)
+            assert router.client.stats.healed == len(slots)
 
 
 class Bell(Actor):
@@ -128,14 +130,14 @@ class Bell(Actor):
 
 async def test_a_call_beyond_the_limit_surely_did_not_run(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     Bell.waiting, Bell.rings = 0, asyncio.Event()
-    monkeypatch.setattr(call_stream, "CALLS_MAX", 4)
+    monkeypatch.setattr(stream, "CALLS_MAX", 4)
     host = host_of(replica, "h1", Bell, store=MemoryStore())
     async with host, Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS) as router:
         calls = [asyncio.ensure_future(router.client.actor(Bell, f"b{number}").wait()) for number in range(4)]
         await until(lambda: Bell.waiting == 4, "four calls run")
-        with pytest.raises(NotServedError, match="4 calls are open already") as refused:
+        with pytest.raises(NotServedError, match="4 calls are open already") as rejected:
             await router.client.actor(Bell, "late", timeout_ms=100).wait()
-        assert refused.value.definite
+        assert rejected.value.definite
         patient = asyncio.ensure_future(router.client.actor(Bell, "patient").wait())
         Bell.rings.set()
         await asyncio.gather(*calls, patient)
@@ -144,6 +146,6 @@ async def test_a_call_beyond_the_limit_surely_did_not_run(replica: Replica, monk
 
 async def test_a_host_does_not_repeat_endless_names(replica: Replica) -> None:
     opening = actors_pb2.CallerMessage(namespace="x" * 500_000)
-    async with host_of(replica, "h1", Cart, store=MemoryStore()) as host, dialled(host.address) as channel:
+    async with host_of(replica, "h1", Cart, store=MemoryStore()) as host, open_channel(host.address) as channel:
         status = await ending(await streamed(channel, EXCHANGE, opening.SerializeToString()))
         assert status.text == "namespace has 500000 characters; the limit is 255"

@@ -98,14 +98,14 @@ def test_a_sender_cannot_choose_other_classes_and_unknown_members_arrive_as_valu
 
 
 @attrs.define
-class RefusedError(Exception):
+class RejectedError(Exception):
     item: str
     shelf: object
     unset: int = attrs.field(init=False)
 
 
 @dataclass(slots=True)
-class LateError(RefusedError):
+class LateError(RejectedError):
     days: int
 
 
@@ -115,9 +115,9 @@ def test_the_error_of_a_call_can_be_pickled() -> None:
 
 
 def test_attributes_in_slots_arrive() -> None:
-    refused, late = caught(RefusedError("tea", object())).to_exception(), LateError(2)
-    assert isinstance(refused, RefusedError)
-    assert (refused.item, hasattr(refused, "shelf"), hasattr(refused, "unset")) == ("tea", False, False)
+    rejected, late = caught(RejectedError("tea", object())).to_exception(), LateError(2)
+    assert isinstance(rejected, RejectedError)
+    assert (rejected.item, hasattr(rejected, "shelf"), hasattr(rejected, "unset")) == ("tea", False, False)
     late.item = "tea"
     arrived = caught(late).to_exception()
     assert isinstance(arrived, LateError)
@@ -125,8 +125,8 @@ def test_attributes_in_slots_arrive() -> None:
 
 
 def test_the_exceptions_of_a_group_arrive_with_it() -> None:
-    def group(refused: object) -> BaseException:
-        inner = ExceptionGroup("two tasks", [SoldOutError("tea", 0), ValueError(refused)])
+    def group(rejected: object) -> BaseException:
+        inner = ExceptionGroup("two tasks", [SoldOutError("tea", 0), ValueError(rejected)])
         return BaseExceptionGroup("all", [inner, KeyboardInterrupt()])
 
     arrived = caught(group(object)).to_exception()
@@ -155,8 +155,8 @@ class ManyError(Exception):
 
 
 def test_a_caller_can_print_an_error_whose_cause_lacks_an_attribute() -> None:
-    with HTTPError("/hook", 501, "Not Implemented", Message(), io.BytesIO()) as refused:
-        for error in (refused, ManyError()):
+    with HTTPError("/hook", 501, "Not Implemented", Message(), io.BytesIO()) as rejected:
+        for error in (rejected, ManyError()):
             arrived = ActorFailedError(type(error).__name__, str(error), caught(error))
             assert "raise error" in "".join(traceback.format_exception(arrived))
 
@@ -172,7 +172,7 @@ ENDING = (SystemExit, KeyboardInterrupt, GeneratorExit)
 """Exceptions with which Python ends programs, event loops and coroutines, and which actors raise too."""
 
 
-class Refusing(msgspec.Struct):
+class Rejecting(msgspec.Struct):
     """An argument that ends the program of whoever reads it."""
 
     text: str
@@ -191,7 +191,7 @@ class Leaver(Actor):
         raise ENDING[kind]("usage: ...")
 
     @method
-    async def read(self, argument: Refusing) -> None:
+    async def read(self, argument: Rejecting) -> None:
         raise NotImplementedError
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
@@ -206,7 +206,7 @@ async def test_an_actor_that_exits_does_not_end_its_host() -> None:
                 with pytest.raises(ActorFailedError, match=f"{error.__name__}: usage"):
                     await cluster.client.actor(Leaver, "a").parse(kind)
                 await cluster.move(Leaver, "a")
-        bad = msgspec.convert({"text": "fine"}, Refusing)
+        bad = msgspec.convert({"text": "fine"}, Rejecting)
         bad.text = "usage"
         with pytest.raises(BadCallError, match="usage"):
             await cluster.client.actor(Leaver, "a").read(bad)

@@ -23,7 +23,7 @@ class Lamp(Actor):
 class OneTable:
     """A caller's older table."""
 
-    trouble = ""
+    last_error = ""
     incarnation = 0
 
     def __init__(self, address: str) -> None:
@@ -45,7 +45,7 @@ async def test_a_host_without_a_table_is_asked_again(tmp_path: Path) -> None:
 
     async def tried_again() -> bool:
         assert not call.done(), "the call failed instead of being tried again"
-        return client.figures.retried > 2
+        return client.stats.retried > 2
 
     try:
         await wait_until(tried_again, what="some attempts")

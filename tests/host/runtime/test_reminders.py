@@ -13,13 +13,13 @@ from typing import Any, ClassVar
 import pytest
 from attrs import evolve
 
-from callboard.core.hosts.messages import Held
+from callboard.core.hosts.messages import HeldSpan
 from callboard.host import Actor, ActorFailedError, ActorKey, MemoryStore, Reminder, ReminderQuery, method
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.host.runtime.cron import compute_next_time_ms
 from callboard.testing import ActorTestCluster, settle
-from callboard.testing.virtual_time import advance, virtual_time_of_running_loop
+from callboard.testing.virtual_time import advance, get_virtual_loop
 from tests.host.lone_host import NAMESPACE, LoneHost
 
 pytestmark = pytest.mark.virtual_time
@@ -43,7 +43,7 @@ class Sleeper(Actor):
         await self.context.remind(name, due_ms=due_ms, period_ms=period_ms, payload=payload)
 
     @method(interleave=True)
-    async def remind_beside(self, name: str, payload: bytes) -> None:
+    async def remind_interleaved(self, name: str, payload: bytes) -> None:
         await self.context.remind(name, due_ms=MINUTE_MS, payload=payload)
 
     @method
@@ -71,7 +71,7 @@ class Sleeper(Actor):
         return await self.context.cancel_reminder(name)
 
     @method(interleave=True)
-    async def cancel_beside(self, name: str) -> None:
+    async def cancel_interleaved(self, name: str) -> None:
         await self.context.cancel_reminder(name)
 
     @method
@@ -139,7 +139,7 @@ class Hosts:
 
 
 def now_ms() -> int:
-    return virtual_time_of_running_loop("a reminder").wall_ms()
+    return get_virtual_loop("a reminder").wall_ms()
 
 
 @pytest.fixture
@@ -309,9 +309,9 @@ async def remind_in_each_way(sleeper: Sleeper, when: str) -> None:
 
 def set_clock(monkeypatch: pytest.MonkeyPatch, ahead_ms: int) -> None:
     monkeypatch.undo()
-    clock = type(virtual_time_of_running_loop("a reminder"))
-    right = clock.wall_ms
-    monkeypatch.setattr(clock, "wall_ms", lambda self: right(self) + ahead_ms)
+    clock = type(get_virtual_loop("a reminder"))
+    grant = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda self: grant(self) + ahead_ms)
 
 
 @pytest.mark.parametrize("ahead_ms", [0, 3 * MINUTE_MS, -3 * MINUTE_MS, YEAR_MS, -YEAR_MS])
@@ -399,7 +399,7 @@ async def test_a_handler_that_sets_its_own_reminder_anew_loses_no_run(hosts: Hos
         hosts.add()
     if mishap == "another `remind` fails":
         with pytest.raises(ActorFailedError, match="payload has"):
-            await first.actor(Sleeper).remind_beside("again", bytes(100_000))
+            await first.actor(Sleeper).remind_interleaved("again", bytes(100_000))
     await advance(MINUTE_MS)
     assert Sleeper.woken == [("a", "again", b"")]
     await advance(10 * MINUTE_MS)
@@ -447,12 +447,12 @@ async def test_old_owners_deliver_nothing(hosts: Hosts) -> None:
     new.take_away()
     await advance(6000)
     assert Sleeper.woken == []
-    assert old.runtime.figures.stale_refused > 0
+    assert old.runtime.stats.stale_rejected > 0
     assert await hosts.kept() == ["wake"]
     await old.runtime.close()
 
 
-class LosesAnswers(MemoryStore):
+class LosesReplies(MemoryStore):
     """The connection ends when a reminder has been written, or before a reminder is deleted."""
 
     loses = True
@@ -469,8 +469,8 @@ class LosesAnswers(MemoryStore):
         return await super().delete_reminder(key, name, fence=fence, token=token)
 
 
-@pytest.mark.parametrize("store", [LosesAnswers()])
-async def test_a_reminder_comes_in_time_if_nobody_knows_whether_it_is_stored(hosts: Hosts, store: LosesAnswers) -> None:
+@pytest.mark.parametrize("store", [LosesReplies()])
+async def test_a_reminder_comes_in_time_if_nobody_knows_whether_it_is_stored(hosts: Hosts, store: LosesReplies) -> None:
     host = hosts.add()
     for call in (host.actor(Sleeper).remind("wake", 500), host.actor(Sleeper).cancel("wake")):
         with pytest.raises(ActorFailedError, match="no answer"):
@@ -582,7 +582,7 @@ async def test_slots_that_come_again_and_again_do_not_put_off_the_scan_of_the_ot
     await host.actor(Sleeper).remind("far", 5 * MINUTE_MS)
     for _ in range(11):
         await advance(MINUTE_MS / 2)
-        host.runtime.reminders.scanner.add_spans([Held("Stuck", 0, 1, host.version, host.fence)])
+        host.runtime.reminders.scanner.add_spans([HeldSpan("Stuck", 0, 1, host.version, host.fence)])
     assert Sleeper.woken == [("a", "far", b"")]
 
 
@@ -594,8 +594,8 @@ async def test_a_reminder_that_waits_for_a_place_outlasts_a_small_step_back_of_t
     await host.actor(Sleeper, "b").remind("waits", 1500)
     await advance(1600)
     clock = type(host.clock)
-    right = clock.wall_ms
-    monkeypatch.setattr(clock, "wall_ms", lambda self: right(self) - 1000)
+    grant = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda self: grant(self) - 1000)
     await advance(2000)
     assert ("b", "waits", b"") in Sleeper.woken
 
@@ -662,7 +662,7 @@ async def test_the_reminder_of_a_deleted_actor_does_not_activate_it() -> None:
     assert len(activations) == 1
 
 
-class AnswersLate(MemoryStore):
+class RepliesLate(MemoryStore):
     """Takes 20 ms to answer the accesses by which a host prepares a delivery."""
 
     async def load_reminder(self, *arguments: Any, **named: Any) -> Reminder | None:
@@ -679,7 +679,7 @@ class AnswersLate(MemoryStore):
 async def test_no_delivery_begins_after_an_interleaving_method_has_ended_the_reminder(
     hosts: Hosts, name: str, replaces: bool, is_active: bool
 ) -> None:
-    hosts.store = AnswersLate()
+    hosts.store = RepliesLate()
     await hosts.store.open()
     host, due_ms = hosts.add(), 1000 if is_active else 2 * MINUTE_MS
     for late_ms in range(-5, 70, 10):
@@ -687,7 +687,7 @@ async def test_no_delivery_begins_after_an_interleaving_method_has_ended_the_rem
         sleeper, old = host.actor(Sleeper, str(late_ms)), (str(late_ms), "r", b"old")
         await sleeper.remind("r", due_ms, payload=b"old")
         await advance(due_ms + late_ms)
-        await (sleeper.remind_beside(name, b"new") if replaces else sleeper.cancel_beside(name))
+        await (sleeper.remind_interleaved(name, b"new") if replaces else sleeper.cancel_interleaved(name))
         before = Sleeper.woken.count(old)
         await advance(MINUTE_MS + 1000)
         assert Sleeper.woken.count(old) == (before if name == "r" else 1), late_ms

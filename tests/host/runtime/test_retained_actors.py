@@ -15,7 +15,7 @@ import pytest
 
 from callboard.host import Actor, DeactivationReason, OutcomeUnknownError, method
 from callboard.protos.generated import admin_pb2
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.testing import ActorTestCluster
 from callboard.transport import StatusError
 
@@ -46,7 +46,7 @@ class Export(Actor):
         return actor_id
 
     @method(interleave=True)
-    async def write_beside(self) -> str:
+    async def write_interleaved(self) -> str:
         return await self.write()
 
     @method
@@ -61,7 +61,7 @@ def nothing_has_run() -> None:
     Talk.turns = Talk.most = 0
 
 
-both_kinds_of_methods = pytest.mark.parametrize("name", ["write", "write_beside"])
+both_kinds_of_methods = pytest.mark.parametrize("name", ["write", "write_interleaved"])
 
 
 async def writing(cluster: ActorTestCluster, actor_id: str, name: str) -> asyncio.Task[str]:
@@ -200,9 +200,9 @@ async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytes
     assert sum("an operator cancels the turn" in each.message for each in caplog.records) == 1
 
 
-def told(cluster: ActorTestCluster) -> list[tuple[NativeRunner, int]]:
+def told(cluster: ActorTestCluster) -> list[tuple[LeaderRunner, int]]:
     """The leader's view of the namespace, for each host."""
-    runners = [runner for each in cluster.replicas.values() for runner in each.epochs.native_runners().values()]
+    runners = [runner for each in cluster.replicas.values() for runner in each.epochs.leader_runners().values()]
     incarnations = [host.runner.protocol.incarnation for host in cluster.hosts.values()]
     return [(runner, each) for runner in runners for each in incarnations]
 
@@ -232,7 +232,7 @@ class Talk(Actor):
                 await self.ask.wait()
                 self.ask.clear()
                 if not self.stopped:
-                    await self.context.actor(Friend, "f").answer(self.context.actor_id)
+                    await self.context.actor(Friend, "f").reply(self.context.actor_id)
             return self.heard
         finally:
             Talk.turns -= 1
@@ -254,7 +254,7 @@ class Talk(Actor):
         return len(self.heard)
 
     @method(interleave=True)
-    async def go_on(self, *, stop: bool) -> int:
+    async def proceed(self, *, stop: bool) -> int:
         self.stopped = stop
         self.ask.set()
         return Talk.turns
@@ -268,7 +268,7 @@ class Talk(Actor):
 
 class Friend(Actor):
     @method
-    async def answer(self, actor_id: str) -> int:
+    async def reply(self, actor_id: str) -> int:
         return await self.context.actor(Talk, actor_id).hear("hello")
 
 
@@ -291,7 +291,7 @@ async def test_a_moved_turn_is_called_back_and_stopped(moves: list[str]) -> None
         assert words == ["hello"]
         assert not other.done()
         began_ms = cluster.clock.now_ms()
-        assert await talk.go_on(stop=True) == 1
+        assert await talk.proceed(stop=True) == 1
         assert await turn == ["hello"]
         assert await other == 1
         assert cluster.clock.now_ms() - began_ms <= DRAIN_MS
@@ -303,7 +303,7 @@ async def listening(cluster: ActorTestCluster) -> AsyncIterator[str]:
     talk = cluster.client.actor(Talk, "a")
     heard = talk.listen()
     first = asyncio.ensure_future(anext(heard))
-    await talk.go_on(stop=False)
+    await talk.proceed(stop=False)
     yield await first
     async for word in heard:
         yield word
@@ -315,7 +315,7 @@ async def test_a_stop_reaches_an_interleaving_call_that_holds_up_a_move() -> Non
         poll = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=TURN_MS).poll(600))
         await cluster.advance(1000)
         await move_to(cluster, Talk, "host-2")
-        await cluster.client.actor(Talk, "a").go_on(stop=True)
+        await cluster.client.actor(Talk, "a").proceed(stop=True)
         assert await poll
         assert await cluster.client.actor(Talk, "a").hear("new here") == 1
 

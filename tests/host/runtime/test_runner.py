@@ -16,7 +16,7 @@ from callboard.core.hosts.leader_events import SendWelcome
 from callboard.core.hosts.messages import NO_INCARNATION, Welcome
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
-from callboard.host import Host, HostRefusedError, MemoryStore, StoreFloor, StoreUnavailableError
+from callboard.host import Host, HostRefusedError, MemoryStore, StoreOwnership, StoreUnavailableError
 from callboard.host.runtime.handoff import Handoff
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
@@ -25,7 +25,7 @@ from callboard.system import System
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.network import Network
-from callboard.testing.virtual_time import compute, virtual_time_of_running_loop
+from callboard.testing.virtual_time import compute, get_virtual_loop
 from callboard.transport import OK, ServerCall, ServerLimits, Service, Status
 from tests.support.cart import Cart
 
@@ -39,18 +39,18 @@ class FailsEachSecondTime(MemoryStore):
 
     asked = 0
 
-    def _answer(self, error: Exception) -> None:
+    def _reply(self, error: Exception) -> None:
         self.asked += 1
         if self.asked % 2 == 0:
             raise error
 
-    async def floor(self, namespace: str) -> StoreFloor:
-        self._answer(ConnectionError("no connection"))
-        return await super().floor(namespace)
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
+        self._reply(ConnectionError("no connection"))
+        return await super().get_ownership(namespace)
 
-    async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
-        self._answer(StoreUnavailableError("no connection"))
-        return await super().set_floor(namespace, floor, replaces=replaces)
+    async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
+        self._reply(StoreUnavailableError("no connection"))
+        return await super().set_ownership(namespace, ownership, replaces=replaces)
 
 
 async def test_a_host_joins_when_its_store_answers(caplog: pytest.LogCaptureFixture) -> None:
@@ -65,9 +65,9 @@ async def test_a_newcomer_whose_store_is_slow_does_not_blame_the_replica() -> No
     """Between its welcome and the first floor in its store a host reads nothing more."""
 
     class SlowStore(MemoryStore):
-        async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
+        async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
             await asyncio.sleep(5)
-            return await super().set_floor(namespace, floor, replaces=replaces)
+            return await super().set_ownership(namespace, ownership, replaces=replaces)
 
     async with ActorTestCluster([Cart], store=SlowStore()) as cluster:
         assert cluster.hosts["host-1"].runner.connection.streams_ended == 0
@@ -91,7 +91,7 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
 async def test_renewals_leave_in_their_order_also_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """The runtime answers `StopAdmitting` while the host still has other effects of the same event to carry out."""
     renewals: dict[int, list[int]] = defaultdict(list)
-    encode, stop_admitting = convert.host_message, Handoff.stop_admitting
+    encode, stop_admitting = convert.encode_host_message, Handoff.stop_admitting
 
     def host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
         if isinstance(effect, SendRenewal):
@@ -102,7 +102,7 @@ async def test_renewals_leave_in_their_order_also_if_deactivations_take_long(mon
         compute(100)
         stop_admitting(handoff, effect)
 
-    monkeypatch.setattr(convert, "host_message", host_message)
+    monkeypatch.setattr(convert, "encode_host_message", host_message)
     monkeypatch.setattr(Handoff, "stop_admitting", take_long)
     async with ActorTestCluster([Cart], hosts=4) as cluster:
         for _ in range(12):
@@ -115,21 +115,21 @@ async def test_renewals_leave_in_their_order_also_if_deactivations_take_long(mon
 
 @asynccontextmanager
 async def host_at(
-    answers: Callable[[host_pb2.HostMessage], list[host_pb2.ServerMessage]], store: MemoryStore
+    replies: Callable[[host_pb2.HostMessage], list[host_pb2.ServerMessage]], store: MemoryStore
 ) -> AsyncIterator[Host]:
     """A host whose only replica gives these answers."""
 
     async def talk(call: ServerCall) -> Status:
         while (message := await call.read()) is not None:
-            for answer in answers(host_pb2.HostMessage.FromString(message)):
-                await call.write(answer.SerializeToString())
+            for reply in replies(host_pb2.HostMessage.FromString(message)):
+                await call.write(reply.SerializeToString())
         return OK
 
     network = Network(Random(1))
     service = Service(SERVICE, streams={"Session": talk})
-    server = network.wire("r1").bind("r1", 1, [service], ServerLimits(message_bytes=1 << 20), flag="--port")
+    server = network.transport("r1").bind("r1", 1, [service], ServerLimits(message_bytes=1 << 20), flag="--port")
     await server.start()
-    system = System(network.wire("h1"), virtual_time_of_running_loop("a host"), Random(1))
+    system = System(network.transport("h1"), get_virtual_loop("a host"), Random(1))
     yield Host(listen="h1:1", cluster="r1:1", actors=[Cart], name="h1", store=store, system=system)
     await server.stop(0)
 
@@ -142,7 +142,7 @@ async def test_a_member_waits_longer_at_the_second_silent_replica_if_it_accepts_
         hellos.append(message.hello.connection)
         if 3 in hellos:
             dialled_thrice.set()
-        welcome = convert.server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
+        welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
         return [welcome] if len(hellos) == 1 else []
 
     async with host_at(welcomes_once, MemoryStore()) as host, asyncio.timeout(60), host:
@@ -154,58 +154,58 @@ async def test_a_host_that_leaves_while_it_joins_again_does_not_touch_its_store(
     """A deposed leader that still knows the host's former incarnation welcomes it, and names a former floor. The store
     does not answer: the farewell of the former incarnation must not wait for that."""
     asked = asyncio.Event()
-    former, newest = StoreFloor("us/1", 0, 1), StoreFloor("us/2", 2 << 32, 1)
+    former, newest = StoreOwnership("us/1", 0, 1), StoreOwnership("us/2", 2 << 32, 1)
 
     class SlowStore(MemoryStore):
-        async def floor(self, namespace: str) -> StoreFloor:
-            if self._floors:
+        async def get_ownership(self, namespace: str) -> StoreOwnership:
+            if self._ownerships:
                 asked.set()
                 await asyncio.Event().wait()
-            return await super().floor(namespace)
+            return await super().get_ownership(namespace)
 
-    hellos, farewells = list[int](), set[int]()
+    hellos, deregistrations = list[int](), set[int]()
 
     def deposed(message: host_pb2.HostMessage) -> list[host_pb2.ServerMessage]:
-        answers = []
+        replies = []
         if message.HasField("hello"):
             hellos.append(message.hello.incarnation)
             welcome = Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES, former)
-            answers.append(convert.server_message(SendWelcome(1, welcome), "r1"))
-        if message.HasField("farewell"):
-            farewells.add(message.farewell.incarnation)
-        if message.HasField("farewell") or not asked.is_set():
+            replies.append(convert.encode_server_message(SendWelcome(1, welcome), "r1"))
+        if message.HasField("deregistration"):
+            deregistrations.add(message.deregistration.incarnation)
+        if message.HasField("deregistration") or not asked.is_set():
             gone = host_pb2.Gone(incarnation=7, text="an operator takes the store back")
-            answers.append(host_pb2.ServerMessage(gone=gone))
-        return answers
+            replies.append(host_pb2.ServerMessage(gone=gone))
+        return replies
 
     store = SlowStore()
     async with host_at(deposed, store) as host:
         await host.start()
         await asked.wait()
-        store._floors["default"] = newest
+        store._ownerships["default"] = newest
         await host.leave()
-        assert host.runner.farewell_confirmed
-    assert store._floors == {"default": newest}
+        assert host.runner.deregistration_confirmed
+    assert store._ownerships == {"default": newest}
     assert hellos == [0, 7]
-    assert farewells == {7}
+    assert deregistrations == {7}
 
 
 @pytest.mark.parametrize(
-    ("floor", "text"),
+    ("ownership", "text"),
     [
         (
-            StoreFloor("us/1", ((1 << 31) - 1) << 32, 1),
+            StoreOwnership("us/1", ((1 << 31) - 1) << 32, 1),
             "is of generation 2147483647, which lies more than ten years after",
         ),
         (
-            StoreFloor("us/1", 0, 1 << 62),
+            StoreOwnership("us/1", 0, 1 << 62),
             "lease_ms 4611686018427387904 in a store's floor is not between 0 and 86400000",
         ),
-        (StoreFloor("u" * 256), "the owner in a store's floor has 256 characters"),
+        (StoreOwnership("u" * 256), "the owner in a store's floor has 256 characters"),
     ],
 )
 async def test_a_host_writes_no_floor_into_its_store_that_no_cluster_has(
-    floor: StoreFloor, text: str, caplog: pytest.LogCaptureFixture
+    ownership: StoreOwnership, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     comes_again, hellos = asyncio.Event(), list[int]()
 
@@ -215,7 +215,9 @@ async def test_a_host_writes_no_floor_into_its_store_that_no_cluster_has(
         hellos.append(message.hello.incarnation)
         if len(hellos) == 10:
             comes_again.set()
-        return [convert.server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES, floor)), "r1")]
+        return [
+            convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES, ownership)), "r1")
+        ]
 
     store = MemoryStore()
     async with host_at(impostor, store) as host:
@@ -223,7 +225,7 @@ async def test_a_host_writes_no_floor_into_its_store_that_no_cluster_has(
         await comes_again.wait()
         starting.cancel()
         await host.kill()
-    assert store._floors == {}
+    assert store._ownerships == {}
     assert set(hellos) == {0}
     assert any(text in each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING)
 
@@ -232,8 +234,8 @@ async def test_a_host_does_not_blame_the_replica_for_a_fault_of_its_own(monkeypa
     def faulty(*_: object) -> None:
         raise ValueError("its own")
 
-    monkeypatch.setattr("callboard.host.runtime.driver.HostRunner._take_floor", faulty)
-    welcome = convert.server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
+    monkeypatch.setattr("callboard.host.runtime.driver.HostRunner._take_ownership", faulty)
+    welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
     async with host_at(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
         with pytest.raises(HostRefusedError, match=r"a fault in callboard: ValueError\('its own'\)"):
             await host.start()
@@ -243,8 +245,8 @@ async def test_a_host_whose_name_another_took_before_it_was_welcomed_does_not_st
     """It comes again after a message that no replica sends."""
     nonsense = host_pb2.ServerMessage(welcome=host_pb2.Welcome(incarnation=1, policy="exclusive", slot_bits=99))
     gone = host_pb2.Gone(incarnation=NO_INCARNATION, text="this process of h1 was removed", replaced=True)
-    answers = iter((nonsense, host_pb2.ServerMessage(gone=gone)))
+    replies = iter((nonsense, host_pb2.ServerMessage(gone=gone)))
     text = r"another process took the name h1 \(each host needs its own\): this process of h1 was removed"
-    async with host_at(lambda _hello: [next(answers)], MemoryStore()) as host:
+    async with host_at(lambda _hello: [next(replies)], MemoryStore()) as host:
         with pytest.raises(HostRefusedError, match=text):
             await host.start()

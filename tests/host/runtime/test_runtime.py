@@ -174,8 +174,8 @@ async def test_chains_come_back_only_to_reentrant_actors() -> None:
     assert await host.actor(Circle).ring(3) == 3
     too_deep = await host.begin(host.actor(Circle).ring(6))
     ended_with(too_deep, ActorFailedError, "ReentrancyError: Circle/a is called at depth 5; the limit is 4")
-    refused = await host.begin(host.actor(Straight).ring())
-    ended_with(refused, ActorFailedError, "ReentrancyError: Straight/a is called by a chain of calls")
+    rejected = await host.begin(host.actor(Straight).ring())
+    ended_with(rejected, ActorFailedError, "ReentrancyError: Straight/a is called by a chain of calls")
     assert ReentrancyError.definite
     assert await host.actor(Straight).quick() == "quick", "the actor is stuck"
 
@@ -245,7 +245,7 @@ async def test_a_call_waits_for_the_next_activation_while_a_method_still_runs_be
     assert not waiting.done()
     await open_door("one")
     assert waiting.result() == "quick"
-    assert host.client.figures.retried == 0
+    assert host.client.stats.retried == 0
 
 
 # -- drains and gates ------------------------------------------------------------------------------------
@@ -266,9 +266,9 @@ async def test_last_turns_end_before_the_gate() -> None:
 async def test_a_lease_that_once_nearly_ended_does_not_cut_a_later_on_deactivate_short() -> None:
     host = host_of()
     await host.actor(Worker).quick()
-    host.answers = False
+    host.replies = False
     await advance(host.leased_ms + SETTINGS.lease_ms - SETTINGS.margin_ms // 2 - host.clock.now_ms())
-    host.answers = True
+    host.replies = True
     host.renew()
     await advance(LATE_MS)
     Worker.slow_ends = True
@@ -284,7 +284,7 @@ async def test_calls_that_wait_go_to_the_next_owner_before_the_running_turn_ends
     await host.begin(host.actor(Worker).quick())
     host.take_away()
     await settle()
-    assert (running.done(), host.client.figures.retried) == (False, 1)
+    assert (running.done(), host.client.stats.retried) == (False, 1)
 
 
 async def test_no_reply_passes_a_shut_gate() -> None:
@@ -295,7 +295,7 @@ async def test_no_reply_passes_a_shut_gate() -> None:
         compute(LATE_MS)
         await open_door("late")
         ended_with(running, OutcomeUnknownError, "ran, but its host had lost the actor meanwhile")
-        assert host.runtime.figures.gate_shut == 1
+        assert host.runtime.stats.failed_lease_checks == 1
 
 
 async def test_no_effect_passes_a_shut_gate(caplog: pytest.LogCaptureFixture) -> None:
@@ -315,7 +315,7 @@ async def test_no_method_begins_after_its_right() -> None:
     compute(LATE_MS)
     await open_door("awake")
     assert not call.done(), "it ran"
-    assert (host.client.figures.retried, host.runtime.figures.turns) == (1, 0)
+    assert (host.client.stats.retried, host.runtime.stats.turns) == (1, 0)
 
 
 # -- timers ----------------------------------------------------------------------------------------------
@@ -355,7 +355,7 @@ async def test_a_timer_that_is_replaced_just_as_it_is_due_does_not_fire() -> Non
 async def test_timers_need_a_right() -> None:
     host = host_of()
     await host.actor(Worker).tick_every(SETTINGS.lease_ms - SETTINGS.margin_ms - 1)
-    host.answers = False
+    host.replies = False
     await advance(LATE_MS)
     assert Worker.told == [], "a timer fired when no turn may begin"
 

@@ -17,7 +17,7 @@ from callboard.host import (
     StateStore,
     Stored,
     StoreError,
-    StoreFloor,
+    StoreOwnership,
     StoreTakenError,
     VersionConflictError,
 )
@@ -54,7 +54,7 @@ async def values_have_versions(connect: Connect) -> None:
     assert [await one.load(each, 0) for each in others] == [Stored(None, 0)] * 3
 
 
-async def old_fences_are_refused(connect: Connect) -> None:
+async def old_fences_are_rejected(connect: Connect) -> None:
     old, new = await connect(), await connect()
     assert await old.save(KEY, b"old", expected_version=0, fence=5) == 1
     assert await old.load(KEY, 5) == Stored(b"old", 1)
@@ -70,7 +70,7 @@ async def old_fences_are_refused(connect: Connect) -> None:
     assert await old.load(BOB, 1) == Stored(None, 0), "fences are each actor's own"
 
 
-async def a_refused_write_changes_nothing(connect: Connect) -> None:
+async def a_rejected_write_changes_nothing(connect: Connect) -> None:
     store = await connect()
     await store.save(KEY, b"value", expected_version=0, fence=5)
     with pytest.raises(VersionConflictError):
@@ -97,19 +97,19 @@ async def fences_reach_reminders(connect: Connect) -> None:
         await new.load(KEY, 6)
 
 
-async def floors_shut_other_clusters_out(connect: Connect) -> None:
+async def ownership_shuts_other_clusters_out(connect: Connect) -> None:
     """StoreHasOneCluster: also from actors that the new cluster has not touched."""
     old, new = await connect(), await connect()
-    assert await old.floor("shop") == StoreFloor()
+    assert await old.get_ownership("shop") == StoreOwnership()
     await old.save(KEY, b"old", expected_version=0, fence=5)
     await old.save_reminder(reminder(), fence=7)
     await old.save(ActorKey("other", "Cart", "alice"), b"old", expected_version=0, fence=9)
-    assert await new.floor("shop") == StoreFloor(fence=7)
-    first, second = StoreFloor("first", 1 << 32, 6000), StoreFloor("second", 2 << 32, 500)
-    assert await new.set_floor("shop", first, replaces="")
-    assert await old.set_floor("shop", first, replaces=""), "another host of the cluster has set it"
-    assert not await old.set_floor("shop", second, replaces=""), "somebody else was faster"
-    assert await old.floor("shop") == first
+    assert await new.get_ownership("shop") == StoreOwnership(fence=7)
+    first, second = StoreOwnership("first", 1 << 32, 6000), StoreOwnership("second", 2 << 32, 500)
+    assert await new.set_ownership("shop", first, replaces="")
+    assert await old.set_ownership("shop", first, replaces=""), "another host of the cluster has set it"
+    assert not await old.set_ownership("shop", second, replaces=""), "somebody else was faster"
+    assert await old.get_ownership("shop") == first
     accesses: tuple[Callable[[], Awaitable[object]], ...] = (
         lambda: old.load(KEY, 7),
         lambda: old.save(KEY, b"late", expected_version=1, fence=8),
@@ -126,8 +126,8 @@ async def floors_shut_other_clusters_out(connect: Connect) -> None:
     assert await new.save(KEY, b"new", expected_version=1, fence=(1 << 32) + 1) == 2
     assert await new.load(BOB, (1 << 32) + 1) == Stored(None, 0)
     assert await new.load_reminder(KEY, "wake", fence=(1 << 32) + 1) == reminder()
-    assert await new.set_floor("shop", second, replaces="first")
-    assert await new.floor("shop") == second
+    assert await new.set_ownership("shop", second, replaces="first")
+    assert await new.get_ownership("shop") == second
     with pytest.raises(StoreTakenError):
         await new.load(KEY, (1 << 32) + 1)
     assert await new.load(ActorKey("other", "Cart", "alice"), 9) == Stored(b"old", 1), "floors are of a namespace"
@@ -137,11 +137,11 @@ async def no_fence_is_the_last(connect: Connect) -> None:
     """StoreHasOneCluster: whatever numbers a store has, its next owner can use it, and the former one cannot."""
     old, new = await connect(), await connect()
     highest, lower = (1 << 63) - 1, 5 << 32
-    assert await old.set_floor("shop", StoreFloor("last", highest, highest), replaces="")
-    assert await old.floor("shop") == StoreFloor("last", highest, highest)
+    assert await old.set_ownership("shop", StoreOwnership("last", highest, highest), replaces="")
+    assert await old.get_ownership("shop") == StoreOwnership("last", highest, highest)
     assert await old.save(KEY, b"old", expected_version=0, fence=highest) == 1
     assert await old.save_reminder(reminder(), fence=highest)
-    assert await new.set_floor("shop", StoreFloor("next", lower, 1), replaces="last")
+    assert await new.set_ownership("shop", StoreOwnership("next", lower, 1), replaces="last")
     for late in (lambda: old.save(KEY, b"late", expected_version=1, fence=highest), lambda: old.load(BOB, highest)):
         with pytest.raises(StoreTakenError, match=r"\(generation 2147483647\) has lost .* \(generation 5\)"):
             await late()
@@ -313,7 +313,7 @@ async def writers_at_the_same_time_lose_nothing(connect: Connect) -> None:
     assert await stores[0].load(KEY, 3) == Stored(str(writers * writes).encode(), writers * writes)
 
 
-async def a_read_shuts_writers_out_at_once(connect: Connect) -> None:
+async def a_read_shuts_writers_out_immediately(connect: Connect) -> None:
     """What a successor reads is the last that its predecessor wrote."""
     old, new = await connect(), await connect()
     version, began = 0, asyncio.Event()
@@ -374,10 +374,10 @@ async def pages(store: StateStore, query: ReminderQuery) -> list[Reminder]:
 
 SCENARIOS: tuple[StoreScenario, ...] = (
     values_have_versions,
-    old_fences_are_refused,
-    a_refused_write_changes_nothing,
+    old_fences_are_rejected,
+    a_rejected_write_changes_nothing,
     fences_reach_reminders,
-    floors_shut_other_clusters_out,
+    ownership_shuts_other_clusters_out,
     no_fence_is_the_last,
     ids_are_of_the_data,
     sizes_are_bounded,
@@ -387,5 +387,5 @@ SCENARIOS: tuple[StoreScenario, ...] = (
     what_is_deleted_stays_away,
     actors_come_in_pages,
     writers_at_the_same_time_lose_nothing,
-    a_read_shuts_writers_out_at_once,
+    a_read_shuts_writers_out_immediately,
 )

@@ -15,7 +15,7 @@ from callboard.host import (
     PostgresStore,
     Reminder,
     StaleFenceError,
-    StoreFloor,
+    StoreOwnership,
     StoreUnavailableError,
     method,
     persistent,
@@ -43,7 +43,7 @@ class Counter(Actor):
 @pytest.fixture
 def primary() -> Iterator[PostgresServer]:
     with PostgresServer() as server:
-        server.sql("CREATE ROLE application LOGIN", "CREATE DATABASE shop OWNER application")
+        server.run_sql("CREATE ROLE application LOGIN", "CREATE DATABASE shop OWNER application")
         yield server
 
 
@@ -73,7 +73,7 @@ async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_acto
                 await other.save(KEY, b"late", expected_version=1, fence=6)
             with pytest.raises(asyncpg.RaiseError, match="the database has failed over"):
                 await application.execute(PostgresStore.fence_check(context(6)))
-            assert await other.floor("unused") == StoreFloor()
+            assert await other.get_ownership("unused") == StoreOwnership()
 
             await cluster.advance(30_000)
             assert [await each.add(0) for each in counters] == [1] * 8, "no actor shows what the database forgot"
@@ -94,7 +94,7 @@ async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: P
     keys = [ActorKey("shop", "Cart", str(number)) for number in range(5)]
     for key in keys:
         await patient.load(key, 1)
-    primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
+    primary.run_sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
     primary.stop()  # a reload would reach the sessions at a time that no query shows
     primary.start()
 

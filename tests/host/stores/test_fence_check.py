@@ -18,7 +18,7 @@ from callboard.host import (
     SqliteStore,
     StaleFenceError,
     Stored,
-    StoreFloor,
+    StoreOwnership,
     StoreTakenError,
     StoreUnavailableError,
 )
@@ -58,7 +58,7 @@ async def test_in_postgres(database_server: PostgresServer) -> None:
     with pytest.raises(asyncpg.RaiseError, match=f"fence 5 is older than 6: {NEWER}"):
         await pay(10, context(5))
     await pay(100, context(0))
-    await store.set_floor("shop", StoreFloor("new", 1 << 32, 1), replaces="")
+    await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
     with pytest.raises(asyncpg.RaiseError, match=NEWER):
         await pay(1000, context(6))
     with pytest.raises(asyncpg.RaiseError, match=NEWER):
@@ -94,7 +94,7 @@ async def test_who_waited_for_the_lock_of_an_actor_sees_the_newest_floor(databas
         return bool(await watcher.fetchval(waiting) == len(late))
 
     await wait_until(all_wait, what="all accesses wait for the lock")
-    await store.set_floor("shop", StoreFloor("new", 1 << 32, 1), replaces="")
+    await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
     await using.commit()
     for access in late:
         with pytest.raises((StoreTakenError, asyncpg.RaiseError)):
@@ -162,7 +162,7 @@ async def test_in_sqlite(tmp_path: Path) -> None:
         with pytest.raises(sqlite3.IntegrityError, match=NEWER):
             pay(10, context(5))
         pay(100, context(0))
-        await store.set_floor("shop", StoreFloor("new", 1 << 32, 1), replaces="")
+        await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
         for actor in (context(6), context(6, "somebody else")):
             with pytest.raises(sqlite3.IntegrityError, match=NEWER):
                 pay(1000, actor)

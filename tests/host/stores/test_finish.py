@@ -28,7 +28,7 @@ from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.testing import ActorTestCluster
 
 HOUR_MS = 3_600_000
-REFUSED = (sqlite3.IntegrityError, asyncpg.RaiseError)
+REJECTED = (sqlite3.IntegrityError, asyncpg.RaiseError)
 
 
 class Database:
@@ -105,16 +105,16 @@ async def commits(job: Job) -> None:
 
 
 @end
-async def loses_the_answer(job: Job) -> None:
+async def loses_the_reply(job: Job) -> None:
     await commits(job)
     raise ConnectionError
 
 
 @end
-async def loses_the_answer_and_tries_again(job: Job) -> None:
+async def loses_the_reply_and_tries_again(job: Job) -> None:
     await commits(job)
     job.count += 1
-    with suppress(*REFUSED):
+    with suppress(*REJECTED):
         await commits(job)
 
 
@@ -133,7 +133,7 @@ async def rolls_back_and_tries_again(job: Job) -> None:
 async def gives_up_and_commits_late(job: Job) -> None:
     async def late(statements: tuple[str, str]) -> None:
         await asyncio.sleep(0.5)
-        with suppress(*REFUSED):
+        with suppress(*REJECTED):
             await job.database.run(*statements)
 
     Job.tasks.append(asyncio.ensure_future(late(job.statements())))
@@ -154,50 +154,50 @@ async def cancels_the_reminder_first(job: Job) -> None:
     await commits(job)
 
 
-async def _sets_itself_anew(job: Job) -> None:
+async def _sets_itself_again(job: Job) -> None:
     await job.context.remind(job.name, due_ms=HOUR_MS, payload=b"successor")
     assert [each.payload for each in await job.context.reminders()] == [b"successor"]
 
 
-def _after_setting_itself_anew(ending: Callable[[Job], Awaitable[None]]) -> None:
+def _after_setting_itself_again(ending: Callable[[Job], Awaitable[None]]) -> None:
     async def both(job: Job) -> None:
-        await _sets_itself_anew(job)
+        await _sets_itself_again(job)
         await ending(job)
 
     ENDS[f"anew and {ending.__name__}"] = both
 
 
 for each in (commits, rolls_back_silently, gives_up_and_commits_late):
-    _after_setting_itself_anew(each)
+    _after_setting_itself_again(each)
 
 
-@_after_setting_itself_anew
+@_after_setting_itself_again
 async def commits_twice_without_state(job: Job) -> None:
     job.count -= 1
     await commits(job)
-    with suppress(*REFUSED):
+    with suppress(*REJECTED):
         await commits(job)
     job.count += 1
 
 
 @end
-async def rolls_back_and_sets_itself_anew(job: Job) -> None:
+async def rolls_back_and_sets_itself_again(job: Job) -> None:
     await rolls_back_silently(job)
-    await _sets_itself_anew(job)
+    await _sets_itself_again(job)
     await commits(job)
 
 
 @end
-async def commits_and_sets_itself_anew(job: Job) -> None:
+async def commits_and_sets_itself_again(job: Job) -> None:
     await commits(job)
-    await _sets_itself_anew(job)
-    with suppress(*REFUSED):
+    await _sets_itself_again(job)
+    with suppress(*REJECTED):
         await commits(job)
     raise ConnectionError
 
 
 @end
-async def loses_the_store_with_the_answer(job: Job) -> None:
+async def loses_the_store_with_the_reply(job: Job) -> None:
     load = job.database.store.load_reminder
 
     async def fail_once(key: Any, name: str, *, fence: int) -> Any:
@@ -254,7 +254,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
     assert [await job.add(1) for job in jobs.values()] == [2] * len(ENDS), "and its version"
     left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
     successors = {"anew and commits", "anew and commits_twice_without_state"}
-    successors |= {"rolls_back_and_sets_itself_anew", "commits_and_sets_itself_anew"}
+    successors |= {"rolls_back_and_sets_itself_again", "commits_and_sets_itself_again"}
     assert {each.key.actor_id: each.period_ms for each in left if each.payload} == dict.fromkeys(successors)
     assert [each.attempts for each in left] == [0] * (len(ENDS) - 1 if period_ms else len(successors))
     assert all(each.due_at_ms > cluster.clock.wall_ms() for each in left)

@@ -19,7 +19,7 @@ from callboard.host import (
     MemoryStore,
     PostgresStore,
     StateStore,
-    StoreFloor,
+    StoreOwnership,
     method,
     persistent,
 )
@@ -37,7 +37,7 @@ class LaterGeneration(ActorTestCluster):
 
     generation = 0
 
-    async def _create_namespace_after(self, former: StoreFloor) -> None:
+    async def _create_namespace_after(self, former: StoreOwnership) -> None:
         """Waits for the leases of the former cluster, as a cluster in production does."""
         await self._create_namespace()
 
@@ -177,11 +177,11 @@ async def test_a_cluster_that_lost_the_race_for_a_store_is_refused() -> None:
     class Raced(MemoryStore):
         """Another cluster is a moment faster."""
 
-        async def set_floor(self, namespace: str, floor: object, *, replaces: str) -> bool:
-            if namespace not in self._floors:
+        async def set_ownership(self, namespace: str, ownership: object, *, replaces: str) -> bool:
+            if namespace not in self._ownerships:
                 async with ActorTestCluster(actors=[Cart], store=other):
-                    self._floors = other._floors
-            return await super().set_floor(namespace, floor, replaces=replaces)  # type: ignore[arg-type]
+                    self._ownerships = other._ownerships
+            return await super().set_ownership(namespace, ownership, replaces=replaces)  # type: ignore[arg-type]
 
     other, store = MemoryStore(), Raced()
     with pytest.raises(HostRefusedError, match="belongs to another placement cluster"):
@@ -197,7 +197,7 @@ async def test_no_number_in_a_store_takes_it_away_for_good(fence: int) -> None:
         cart = cluster.client.actor(Cart, "a")
         assert await cart.add() == 1
         for number in range(1, 4):
-            store._floors[NAMESPACE] = StoreFloor(f"impostor {number}", fence)
+            store._ownerships[NAMESPACE] = StoreOwnership(f"impostor {number}", fence)
             store._fences = dict.fromkeys(store._fences, fence)
             with pytest.raises(ActorFailedError, match="StoreTakenError"):
                 await cart.add()

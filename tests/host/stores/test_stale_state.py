@@ -21,7 +21,7 @@ from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import compute
 
 
-class Trouble(MemoryStore):
+class StoreFault(MemoryStore):
     """Does to the next writes what `plan` says, one entry for each."""
 
     def __init__(self, *plan: str) -> None:
@@ -100,27 +100,27 @@ def fresh() -> None:
 
 
 async def test_a_write_whose_answer_was_lost_costs_one_call() -> None:
-    async with ActorTestCluster(actors=[Cart], store=Trouble("answer lost")) as cluster:
+    async with ActorTestCluster(actors=[Cart], store=StoreFault("answer lost")) as cluster:
         assert await added(cluster, 3) == ["StoreUnavailableError", 2, 3]
         assert Cart.ends == ["store: StoreError"], "the actor may clean up, but not replace what is stored"
 
 
 async def test_changes_of_failed_calls_are_not_written_later() -> None:
-    async with ActorTestCluster(actors=[Cart], store=Trouble("works", "fails", "fails", "fails")) as cluster:
+    async with ActorTestCluster(actors=[Cart], store=StoreFault("works", "fails", "fails", "fails")) as cluster:
         assert await added(cluster, 5) == [1, *["StoreUnavailableError"] * 3, 2]
 
 
-@pytest.mark.parametrize("trouble", ["fails", "answer lost", "hangs"])
-async def test_it_does_not_matter_whether_the_actor_hides_the_error(trouble: str) -> None:
-    async with ActorTestCluster(actors=[Cart], store=Trouble("works", trouble)) as cluster:
+@pytest.mark.parametrize("last_error", ["fails", "answer lost", "hangs"])
+async def test_it_does_not_matter_whether_the_actor_hides_the_error(last_error: str) -> None:
+    async with ActorTestCluster(actors=[Cart], store=StoreFault("works", last_error)) as cluster:
         cart = cluster.client.actor(Cart, "a")
         assert await cart.add() == 1
         assert await cart.add_and_hide_errors() == -1
-        assert await cart.add() == (2 if trouble == "fails" else 3)
+        assert await cart.add() == (2 if last_error == "fails" else 3)
 
 
 async def test_unsaved_state_is_saved_at_the_end_if_only_a_reminder_failed() -> None:
-    async with ActorTestCluster(actors=[Cart], store=Trouble("no reminders")) as cluster:
+    async with ActorTestCluster(actors=[Cart], store=StoreFault("no reminders")) as cluster:
         with pytest.raises(ActorFailedError, match="StoreUnavailableError"):
             await cluster.client.actor(Cart, "a").add_without_saving()
         await settle()

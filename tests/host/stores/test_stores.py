@@ -22,7 +22,7 @@ from callboard.host import (
     StateStore,
     Stored,
     StoreError,
-    StoreFloor,
+    StoreOwnership,
     StoreUnavailableError,
     VersionConflictError,
 )
@@ -31,7 +31,7 @@ from callboard.host.stores import postgres, sqlite
 from harness import seeded_bugs
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
-from harness.seeded_bugs import put_in
+from harness.seeded_bugs import inject_bug
 from tests.host.stores.store_scenarios import BOB, KEY, SCENARIOS, Connect, StoreScenario
 from tests.support.cart import Cart
 
@@ -100,7 +100,7 @@ async def test_deleted_actors_are_forgotten_after_a_while(connect: Connect) -> N
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_few_accesses_wait_for_a_store(kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     store = await connect()
-    monkeypatch.setattr(f"callboard.host.{kind}.WAITING_MAX", 2)
+    monkeypatch.setattr(f"callboard.host.stores.{kind}.WAITING_MAX", 2)
     for _ in range(2):
         loaded = await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)), return_exceptions=True)
         assert [type(each) for each in loaded] == [Stored, Stored, StoreUnavailableError]
@@ -114,15 +114,15 @@ async def test_the_next_release_leaves_a_store_to_this_one(
     running = await connect()
     tables = ("callboard_store", "callboard_actor", "callboard_reminder", "callboard_floor")
     with monkeypatch.context() as release:
-        release.setattr(f"callboard.host.{kind}.FORMAT", 2)
+        release.setattr(f"callboard.host.stores.{kind}.FORMAT", 2)
         release.setattr(sqlite, "_ADDED", [(table, "invented", "TEXT") for table in tables])
         release.setattr(postgres, "_LACKS_SCHEMA", "SELECT true")
         added = "".join(f"ALTER TABLE {table} ADD invented TEXT;" for table in tables)
         release.setattr(postgres, "_SCHEMA", postgres._SCHEMA + added)
         await connect()
     for number, store in enumerate((running, await connect())):
-        key, floor = ActorKey(f"shop{number}", "Cart", "a"), StoreFloor("ours", 0, 1)
-        assert await store.set_floor(key.namespace, floor, replaces="")
+        key, ownership = ActorKey(f"shop{number}", "Cart", "a"), StoreOwnership("ours", 0, 1)
+        assert await store.set_ownership(key.namespace, ownership, replaces="")
         assert await store.save_reminder(Reminder(key, "r", 1, None, b"", "t"), fence=1)
         await store.save(key, b"v", expected_version=0, fence=1)
         assert await store.load(key, 2) == Stored(b"v", 1)
@@ -149,7 +149,7 @@ class TwoSteps(MemoryStore):
     "bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence", "stores_compare_only_versions"]
 )
 async def test_scenarios_catch_bugs_of_fences(bug: str) -> None:
-    with put_in(seeded_bugs.BUGS[bug]):
+    with inject_bug(seeded_bugs.BUGS[bug]):
         assert await scenarios_that_fail(MemoryStore)
 
 
@@ -210,10 +210,10 @@ async def test_sqlite_says_what_is_wrong_with_its_file(tmp_path: Path) -> None:
 async def test_leases_in_an_sqlite_file_count_while_somebody_has_it_open(tmp_path: Path) -> None:
     first, second = SqliteStore(tmp_path / "state.db"), SqliteStore(tmp_path / "state.db")
     await first.open()
-    await first.set_floor("shop", StoreFloor("dev", 1 << 32, 120_000), replaces="")
+    await first.set_ownership("shop", StoreOwnership("dev", 1 << 32, 120_000), replaces="")
     for lease_ms in (120_000, 0):
         await second.open()
-        assert await second.floor("shop") == StoreFloor("dev", 1 << 32, lease_ms)
+        assert await second.get_ownership("shop") == StoreOwnership("dev", 1 << 32, lease_ms)
         await asyncio.gather(first.close(), second.close())
 
 

@@ -14,7 +14,7 @@ from callboard.consensus.interface import Engine
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.server.replica import Replica
-from callboard.server.settings import NativeSettings, ServerSettings
+from callboard.server.settings import HostServiceSettings, ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.cluster import STEADY
 from callboard.testing.shared_log import SharedLog, SimulatedEngine
@@ -35,7 +35,7 @@ class Group(Machine):
     leads in the end. The namespace "first" exists from the beginning."""
 
     names: ClassVar[tuple[str, ...]] = ("r1", "r2")
-    native: ClassVar = NativeSettings(slot_bits=4, handoff=HANDOFF)
+    host_service: ClassVar = HostServiceSettings(slot_bits=4, handoff=HANDOFF)
     lingering = ("_write", "_take_repeated")
 
     async def begin(self) -> None:
@@ -43,7 +43,7 @@ class Group(Machine):
         """A replica that hears nothing of the others' engines."""
         times = evolve(STEADY, heartbeat_ms=250, election_ms=(1e9, 1e9), check_quorum=False)
         self.log = SharedLog(Random(0), [*self.names, "voter"], self._reachable, times)
-        self.voter = self.log.engine("voter", ReplicatedStateMachine())
+        self.voter = self.log.build_engine("voter", ReplicatedStateMachine())
         await self.voter.start()
         self.engines: dict[str, HeldEngine] = {}
         self.replicas: dict[str, Replica] = {}
@@ -54,7 +54,7 @@ class Group(Machine):
                 listen_address=name,
                 healthz_port=None,
                 metrics_enabled=False,
-                native=self.native,
+                host_service=self.host_service,
                 keepalive_time_ms=1_000_000,
                 engine=SimulatedEngine(make=self._engine),
             )
@@ -62,17 +62,17 @@ class Group(Machine):
             await self.replicas[name].start()
             at_end(self.replicas[name].stop)
         self.log.elect("r1")
-        await (await self.replicas["r1"].wait_for_leader_epoch()).native_runner("first")
+        await (await self.replicas["r1"].wait_for_leader_epoch()).leader_runner("first")
 
     def _engine(self, name: str, state_machine: Any) -> Engine:
-        self.engines[name] = HeldEngine(self.gate, self.log.engine(name, state_machine))
+        self.engines[name] = HeldEngine(self.gate, self.log.build_engine(name, state_machine))
         return cast("Engine", self.engines[name])
 
     def _reachable(self, sender: str, receiver: str) -> bool:
         return sender == receiver or self.deaf not in (sender, receiver)
 
     def dial(self, replica: str) -> Channel:
-        self.channels.append(self.network.wire("client").dial(f"{replica}:50005", message_bytes=BYTES_MAX))
+        self.channels.append(self.network.transport("client").dial(f"{replica}:50005", message_bytes=BYTES_MAX))
         return self.channels[-1]
 
     @property

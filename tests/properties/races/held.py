@@ -14,12 +14,12 @@ from typing import Any, TypeAlias, TypeVar
 
 from attrs import define, evolve, field
 
-from callboard.consensus.feeding import LeadershipFeed
-from callboard.consensus.interface import Applied, Engine, Leadership, NotApplied, OutcomeUnknown, ReadFailed
+from callboard.consensus.common import LeadershipFeed
+from callboard.consensus.interface import ApplyResult, Engine, Leadership, NotApplied, OutcomeUnknown, ReadFailed
 from callboard.host import MemoryStore
 from callboard.host.common.errors import StoreUnavailableError
-from callboard.transport import ServerCall, Service, Status, StreamMethod, Wire
-from callboard.util.futures import shielded
+from callboard.transport import ServerCall, Service, Status, StreamMethod, Transport
+from callboard.util.futures import await_shielded
 
 Result = TypeVar("Result")
 
@@ -33,12 +33,12 @@ async def nothing() -> None:
 
 @define(eq=False)
 class Access:
-    """An await that waits for the test. `refusal`: the error that says that `work` is never done; `unknown`: the error
-    that leaves this open. An access without such an error cannot end that way."""
+    """An await that waits for the test. `rejection`: the error that says that `work` is never done; `unknown`: the
+    error that leaves this open. An access without such an error cannot end that way."""
 
     kind: str
     work: Callable[[], Awaitable[Any]]
-    refusal: Exception | None
+    rejection: Exception | None
     unknown: Exception | None
     context: Context = field(factory=copy_context)
     """The context variables of the task that waits."""
@@ -49,7 +49,7 @@ class Access:
     def __str__(self) -> str:
         return self.kind
 
-    def carry_out(self) -> None:
+    def apply_effect(self) -> None:
         """Do the work now. Its answer waits."""
         if self.outcome is None:
             self.outcome = asyncio.ensure_future(self.work())
@@ -73,26 +73,26 @@ class Gate:
         kind: str,
         work: Callable[[], Awaitable[Result]],
         *,
-        refusal: Exception | None = None,
+        rejection: Exception | None = None,
         unknown: Exception | None = None,
     ) -> Result:
         """Return the result of `work`, when the test lets the access go."""
         if kind not in self.held:
             return await work()
-        access = Access(kind, work, refusal, unknown)
+        access = Access(kind, work, rejection, unknown)
         self.waiting.append(access)
         try:
             await access.ended
         except (asyncio.CancelledError, Exception) as error:
-            if unknown is not None and error is not refusal and access.outcome is None:
+            if unknown is not None and error is not rejection and access.outcome is None:
                 self._given_up.append(access)
             raise
         finally:
             with suppress(ValueError):
                 self.waiting.remove(access)
-        return await (work() if access.outcome is None else shielded(access.outcome))
+        return await (work() if access.outcome is None else await_shielded(access.outcome))
 
-    def answer(self, access: Access) -> None:
+    def reply(self, access: Access) -> None:
         """Let an access go on."""
         self.waiting.remove(access)
         if not access.ended.done():
@@ -106,21 +106,21 @@ class Gate:
             access.ended.set_exception(error)
             access.ended.exception()  # its task may be cancelled before it looks
 
-    def lose_answer(self, access: Access) -> None:
+    def lose_reply(self, access: Access) -> None:
         """Carry an access out, and end it with an unknown outcome."""
         assert access.unknown is not None
-        access.carry_out()
+        access.apply_effect()
         self.fail(access, access.unknown)
 
     def free(self, *kinds: str) -> None:
         """Let all accesses of these kinds go on, and hold no further ones. Without kinds: of all kinds."""
         self.held -= set(kinds or self.held)
         for access in [each for each in self.waiting if each.kind not in self.held]:
-            self.answer(access)
+            self.reply(access)
 
     def _arrive_late(self, access: Access) -> None:
         self._given_up.remove(access)
-        access.carry_out()
+        access.apply_effect()
 
     def events(self) -> Iterator[Event]:
         """What the test can do to accesses now."""
@@ -130,25 +130,25 @@ class Gate:
             else:
                 yield "held", kind, partial(self.held.add, kind)
         for access in self.waiting:
-            yield "answered", access, partial(self.answer, access)
+            yield "answered", access, partial(self.reply, access)
             if access.outcome is None and access.work is not nothing:
-                yield "carried out", access, access.carry_out
-            if access.outcome is None and access.refusal is not None:
-                yield "refused", access, partial(self.fail, access, access.refusal)
+                yield "carried out", access, access.apply_effect
+            if access.outcome is None and access.rejection is not None:
+                yield "refused", access, partial(self.fail, access, access.rejection)
             if access.unknown is not None:
                 yield "timed out", access, partial(self.fail, access, access.unknown)
-                yield "answer lost", access, partial(self.lose_answer, access)
+                yield "answer lost", access, partial(self.lose_reply, access)
         for access in self._given_up:
             yield "carried out late", access, partial(self._arrive_late, access)
 
 
 class HeldStore:
-    """A state store whose accesses are of the kind "store". `stored` has the data, and never waits. `answers`:
+    """A state store whose accesses are of the kind "store". `stored` has the data, and never waits. `replies`:
     whether every access gets its answer in the end."""
 
     def __init__(self, gate: Gate) -> None:
         self.stored = MemoryStore()
-        self.answers = False
+        self.replies = False
         self._gate = gate
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
@@ -157,7 +157,7 @@ class HeldStore:
         def access(*arguments: Any, **named: Any) -> Awaitable[Any]:
             work = partial(method, *arguments, **named)
             return self._gate.access(
-                "store", work, unknown=None if self.answers else StoreUnavailableError("no answer")
+                "store", work, unknown=None if self.replies else StoreUnavailableError("no answer")
             )
 
         return access
@@ -187,15 +187,17 @@ class HeldEngine:
         """Know the leader again, which may lead in the same term as before."""
         self._feed.publish(self._engine.leadership())
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         """See `Engine`."""
         work = partial(self._engine.propose, command, timeout_ms=timeout_ms)
-        return await self._gate.access("proposal", work, refusal=NotApplied("full"), unknown=OutcomeUnknown("silence"))
+        return await self._gate.access(
+            "proposal", work, rejection=NotApplied("full"), unknown=OutcomeUnknown("silence")
+        )
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:
+    async def read_barrier(self, *, timeout_ms: int) -> int:
         """See `Engine`."""
-        work = partial(self._engine.confirm_read, timeout_ms=timeout_ms)
-        return await self._gate.access("read", work, refusal=ReadFailed("no quorum"))
+        work = partial(self._engine.read_barrier, timeout_ms=timeout_ms)
+        return await self._gate.access("read", work, rejection=ReadFailed("no quorum"))
 
 
 @define
@@ -220,15 +222,15 @@ class _HeldCall:
 
 
 @define
-class HeldWire:
+class HeldTransport:
     """The wire of a node, on whose streams accesses are of the kinds "NODE reads" and "NODE writes"."""
 
     _gate: Gate
     _node: str
-    _wire: Wire
+    _transport: Transport
 
     def bind(self, host: str, port: int, services: Sequence[Service], *more: Any, **named: Any) -> Any:
-        """See `Wire`."""
+        """See `Transport`."""
 
         def serve(method: StreamMethod, call: ServerCall) -> Awaitable[Status]:
             return method(_HeldCall(self._gate, self._node, call))
@@ -237,11 +239,11 @@ class HeldWire:
             evolve(service, streams={name: partial(serve, method) for name, method in service.streams.items()})
             for service in services
         ]
-        return self._wire.bind(host, port, held, *more, **named)
+        return self._transport.bind(host, port, held, *more, **named)
 
     def dial(self, address: str, **named: Any) -> Any:
-        """See `Wire`."""
-        channel: Any = self._wire.dial(address, **named)
+        """See `Transport`."""
+        channel: Any = self._transport.dial(address, **named)
         stream = channel.stream
         channel.stream = lambda method: _HeldCall(self._gate, self._node, stream(method))
         return channel

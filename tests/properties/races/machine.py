@@ -27,8 +27,8 @@ from structlog.testing import capture_logs
 
 from callboard.system import System
 from callboard.testing.network import Network
-from callboard.testing.virtual_time import advance, run, settle, virtual_time_of_running_loop
-from tests.properties.races.held import Event, Gate, HeldWire
+from callboard.testing.virtual_time import advance, get_virtual_loop, run, settle
+from tests.properties.races.held import Event, Gate, HeldTransport
 
 STEPS = 40
 SCRIPT_BYTES = 2 + 3 * STEPS
@@ -73,7 +73,7 @@ class Machine:
         """Check what holds once nothing is held any more, and stop the code."""
 
     def __init__(self) -> None:
-        self.loop = virtual_time_of_running_loop("a machine")
+        self.loop = get_virtual_loop("a machine")
         self.gate = Gate(*self.held)
         self.network = Network(Random(0), latency_ms=(0, 0))
         self.tasks: list[asyncio.Task[Any]] = []
@@ -82,7 +82,7 @@ class Machine:
 
     def system(self, node: str) -> System:
         """Return the surroundings of a process, with a held wire."""
-        return System(HeldWire(self.gate, node, self.network.wire(node)), self.loop, Random(node))
+        return System(HeldTransport(self.gate, node, self.network.transport(node)), self.loop, Random(node))
 
     def start(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a task. If it raises an exception, the machine fails."""
@@ -90,10 +90,10 @@ class Machine:
         self.tasks.append(task)
         return task
 
-    def require(self, holds: object, promise: str) -> None:
+    def require(self, holds: object, guarantee: str) -> None:
         """Assert something where the code under test would catch the AssertionError."""
         if not holds:
-            self._broken.append(promise)
+            self._broken.append(guarantee)
 
     # -- playing a script ------------------------------------------------------------------------------------------
 
@@ -130,8 +130,8 @@ class Machine:
             if lead < 0:
                 self._reach(due_s)
                 await self._iterate(-lead)
-            answers = [each for each in self.gate.events() if each[0] == "answered" and kind % 4]
-            await self._happen(answers or [*self.events(), *self.gate.events()], favours, kind // 4, whom)
+            replies = [each for each in self.gate.events() if each[0] == "answered" and kind % 4]
+            await self._happen(replies or [*self.events(), *self.gate.events()], favours, kind // 4, whom)
             if lead >= 0:
                 await self._iterate(lead)
                 self._reach(due_s)
@@ -242,7 +242,7 @@ def fixed_scripts(count: int) -> list[bytes]:
     return [Random(number).randbytes(SCRIPT_BYTES) for number in range(count)]
 
 
-def promises_hold(machine: type[Machine], *, scripts: int) -> Callable[[], None]:
+def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], None]:
     """Return a test that plays so many fixed scripts, so that what it notices is no matter of luck. Then Hypothesis
     draws a fifth as many new ones; with the profile `nightly` twenty times as many."""
 

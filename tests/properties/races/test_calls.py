@@ -16,13 +16,13 @@ from callboard.host.client.stream import ServerCallStream
 from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
 from callboard.host.common.invocation import encode_failure
-from callboard.host.common.limits import ANSWER_MS
+from callboard.host.common.limits import REPLY_MS
 from callboard.host.common.results import Results, Sink
 from callboard.protos.generated.actors_pb2 import InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance, compute, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
 from tests.properties.races.held import Event, nothing
-from tests.properties.races.machine import Machine, promises_hold
+from tests.properties.races.machine import Machine, guarantees_hold
 
 HOSTS = {number: HostEntry(number, f"h{number}", f"h{number}:1") for number in (1, 2, 3)}
 BYTES_MAX = 1 << 20
@@ -34,7 +34,7 @@ class Callers(Machine):
     cause of its own, and its turn is cancelled when its caller has given up. The machine is the client's
     `TableSource`."""
 
-    incarnation, trouble = 0, ""
+    incarnation, last_error = 0, ""
     view: TableView | None = None
 
     async def begin(self) -> None:
@@ -44,8 +44,8 @@ class Callers(Machine):
         self.served: list[ServerCallStream] = []
         for number, entry in HOSTS.items():
             service = Service("callboard.actors.v1.Actors", streams={"Exchange": partial(self._exchange, number)})
-            wire = self.system(entry.name).wire
-            self.servers[number] = wire.bind(entry.name, 1, [service], ServerLimits(BYTES_MAX), flag="")
+            transport = self.system(entry.name).transport
+            self.servers[number] = transport.bind(entry.name, 1, [service], ServerLimits(BYTES_MAX), flag="")
             await self.servers[number].start()
         self.calls: list[asyncio.Task[None]] = []
         self.attempts = Counter[int]()
@@ -65,21 +65,21 @@ class Callers(Machine):
 
     async def _exchange(self, host: int, call: ServerCall) -> Status:
         await call.read()
-        served = ServerCallStream(call, partial(self._answer, host), 1000, 1000, {})
+        served = ServerCallStream(call, partial(self._reply, host), 1000, 1000, {})
         self.served.append(served)
         try:
             return await served.serve()
         finally:
             self.served.remove(served)
 
-    def refusal(self, host: int) -> CallError | None:
+    def rejection(self, host: int) -> CallError | None:
         """Return why a host does not serve the actor."""
         return None
 
-    async def _answer(self, host: int, request: InvokeRequest, _bytes_max: int, results: Sink | None) -> InvokeReply:
+    async def _reply(self, host: int, request: InvokeRequest, _bytes_max: int, results: Sink | None) -> InvokeReply:
         number = int(request.arguments)
         self.attempts[number] += 1
-        if (error := self.refusal(host)) is not None:
+        if (error := self.rejection(host)) is not None:
             return InvokeReply(failure=encode_failure(error))
         self.require(number not in self.ran, f"call {number} runs twice")
         self.ran.add(number)
@@ -114,7 +114,7 @@ class Callers(Machine):
         except CallError as error:
             if error.definite:
                 self.not_run.add(number)
-            if self.loop.now_ms() < deadline_ms - ANSWER_MS and not self.has_cause(number, error):
+            if self.loop.now_ms() < deadline_ms - REPLY_MS and not self.has_cause(number, error):
                 raise AssertionError(f"call {number} has no cause to fail") from error
             assert self.loop.now_ms() <= deadline_ms + 1 or results, "a call outlasts its deadline"
             return
@@ -196,7 +196,7 @@ class OneStream(Callers):
             assert self.running <= set(self.open_calls()), "a turn goes on though its caller has given up"
 
 
-test_calls_on_one_stream = promises_hold(OneStream, scripts=400)
+test_calls_on_one_stream = guarantees_hold(OneStream, scripts=400)
 
 
 class Redirections(Callers):
@@ -214,7 +214,7 @@ class Redirections(Callers):
         self.began_ms, self.news = self.loop.now_ms(), 0
         await super().begin()
 
-    def refusal(self, host: int) -> CallError | None:
+    def rejection(self, host: int) -> CallError | None:
         version, owner = self.known[host]
         if host == self.former:
             return None
@@ -263,7 +263,7 @@ class Redirections(Callers):
         await super().end()
 
 
-test_a_call_finds_the_owner = promises_hold(Redirections, scripts=150)
+test_a_call_finds_the_owner = guarantees_hold(Redirections, scripts=150)
 
 
 # -- what the machines have found ------------------------------------------------------------------------------------

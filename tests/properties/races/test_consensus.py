@@ -12,16 +12,16 @@ import grpc
 
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.election import Election
-from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
 from callboard.consensus.etcd_engine.layout import Candidate, Keys, encode
 from callboard.consensus.interface import ReadFailed
 from callboard.consensus.pysyncobj_engine import codec
-from callboard.consensus.pysyncobj_engine.reads import ConfirmedReads, ReadTicket
+from callboard.consensus.pysyncobj_engine.reads import LinearizableReads, ReadTicket
 from callboard.protos.generated.etcd_kv_pb2 import Event as EtcdEvent
 from callboard.protos.generated.etcd_kv_pb2 import KeyValue
 from callboard.testing.virtual_time import advance
 from tests.properties.races.held import Event
-from tests.properties.races.machine import Machine, promises_hold
+from tests.properties.races.machine import Machine, guarantees_hold
 
 
 class Reads(Machine):
@@ -29,11 +29,11 @@ class Reads(Machine):
     confirms it by an entry that it has appended since."""
 
     async def begin(self) -> None:
-        self.leader, self.follower = ConfirmedReads(retry_s=1), ConfirmedReads(retry_s=1)
+        self.leader, self.follower = LinearizableReads(retry_s=1), LinearizableReads(retry_s=1)
         self.appended = self.committed = self.followed = self.waiting = 0
         self.now_s = 0.0
-        self.questions: list[codec.ConfirmRead] = []
-        self.answers: list[codec.ReadConfirmed] = []
+        self.questions: list[codec.ReadIndex] = []
+        self.replies: list[codec.ReadIndexReply] = []
 
     def events(self) -> Iterator[Event]:
         yield "a read begins", "at the leader", partial(self._read, self.leader)
@@ -43,13 +43,13 @@ class Reads(Machine):
         yield "the log goes on", "", self._commit
         yield "the follower applies", "", self._follow
         for reads in (self.leader, self.follower):
-            yield "the leader changes", "", reads.leader_changed
+            yield "the leader changes", "", reads.on_leader_changed
         for question in self.questions[-3:]:
             yield "a question arrives", question, partial(self._arrive, question)
-        for answer in self.answers[-3:]:
-            yield "an answer arrives", answer, partial(self._answered, answer)
+        for reply in self.replies[-3:]:
+            yield "an answer arrives", reply, partial(self._answered, reply)
 
-    def _read(self, reads: ConfirmedReads) -> None:
+    def _read(self, reads: LinearizableReads) -> None:
         appended = self.appended
 
         def done(outcome: int | ReadFailed) -> None:
@@ -69,17 +69,17 @@ class Reads(Machine):
         if (question := self.follower.ask_leader(self.now_s)) is not None:
             self.questions.append(question)
 
-    def _arrive(self, question: codec.ConfirmRead) -> None:
-        self.leader.add_remote("follower", question.number, self._answer)
+    def _arrive(self, question: codec.ReadIndex) -> None:
+        self.leader.add_remote("follower", question.number, self._reply)
         self._append()
 
-    def _answer(self, _peer: str, answer: codec.Message) -> None:
-        assert isinstance(answer, codec.ReadConfirmed)
-        self.answers.append(answer)
+    def _reply(self, _peer: str, reply: codec.Message) -> None:
+        assert isinstance(reply, codec.ReadIndexReply)
+        self.replies.append(reply)
 
-    def _answered(self, answer: codec.ReadConfirmed) -> None:
-        self.follower.confirmed(answer.number, answer.index)
-        self.follower.applied(self.followed)
+    def _answered(self, reply: codec.ReadIndexReply) -> None:
+        self.follower.on_confirmed(reply.number, reply.index)
+        self.follower.on_applied(self.followed)
 
     def _append(self, *, command: bool = False) -> None:
         self.appended += command
@@ -88,11 +88,11 @@ class Reads(Machine):
     def _commit(self) -> None:
         while self.committed < self.appended:
             self.committed += 1
-            self.leader.committed(self.committed)
+            self.leader.on_committed(self.committed)
 
     def _follow(self) -> None:
         self.followed = self.committed
-        self.follower.applied(self.followed)
+        self.follower.on_applied(self.followed)
 
     async def end(self) -> None:
         for _ in range(2):
@@ -104,12 +104,12 @@ class Reads(Machine):
             self._append()
             self._commit()
             self._follow()
-            for answer in self.answers[-1:]:
-                self._answered(answer)
+            for reply in self.replies[-1:]:
+                self._answered(reply)
         assert self.waiting == self.leader.waiting_count == self.follower.waiting_count == 0, "a read does not end"
 
 
-test_a_read_shows_what_was_acknowledged_before_it = promises_hold(Reads, scripts=100)
+test_a_read_shows_what_was_acknowledged_before_it = guarantees_hold(Reads, scripts=100)
 
 
 # -- etcd ------------------------------------------------------------------------------------------------------------
@@ -130,18 +130,18 @@ class EtcdCalls(Machine):
         self.not_run: set[bytes] = set()
         self.gate.held.add("attempt")
 
-    def _unary(self, _path: str, answer: Any) -> Callable[..., Awaitable[Any]]:
+    def _unary(self, _path: str, reply: Any) -> Callable[..., Awaitable[Any]]:
         def failure(code: grpc.StatusCode, text: str) -> Exception:
             return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text)
 
         async def run(request: Any) -> Any:
             self.ran.add(request.key)
-            return answer()
+            return reply()
 
         return lambda request, **_: self.gate.access(
             "attempt",
             partial(run, request),
-            refusal=failure(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
+            rejection=failure(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
             unknown=failure(grpc.StatusCode.UNAVAILABLE, "Socket closed"),
         )
 
@@ -153,7 +153,7 @@ class EtcdCalls(Machine):
         key, deadline_s = b"%d" % self.calls, self.loop.time() + 0.2
         try:
             await self.client.range(key, timeout_ms=200)
-        except (EtcdRefused, EtcdUnreachable) as error:
+        except (EtcdRejected, EtcdUnreachable) as error:
             if not error.may_have_run:
                 self.not_run.add(key)
             if isinstance(error, EtcdUnreachable) and self.loop.time() < deadline_s - 0.001:
@@ -167,7 +167,7 @@ class EtcdCalls(Machine):
         await self.check()
 
 
-test_errors_of_etcd_say_whether_a_call_may_have_run = promises_hold(EtcdCalls, scripts=50)
+test_errors_of_etcd_say_whether_a_call_may_have_run = guarantees_hold(EtcdCalls, scripts=50)
 
 
 class Candidates(Machine):
@@ -202,10 +202,10 @@ class Candidates(Machine):
 
     def _list(self, revision: int) -> None:
         self.heard = max(self.heard, revision)
-        self.election.see(list(self.history[revision].values()), revision)
+        self.election.set_candidates(list(self.history[revision].values()), revision)
 
     def _report(self) -> None:
-        self.election._see_event(self.changes[self.watched])
+        self.election._apply_event(self.changes[self.watched])
         self.watched += 1
         self.heard = max(self.heard, self.watched)
 
@@ -215,4 +215,4 @@ class Candidates(Machine):
         assert self.election.leader() == next(((name, kv.create_revision) for name, kv in known.items()), None)
 
 
-test_no_late_answer_brings_back_a_candidate = promises_hold(Candidates, scripts=20)
+test_no_late_answer_brings_back_a_candidate = guarantees_hold(Candidates, scripts=20)

@@ -12,7 +12,7 @@ from callboard.host import Host, HostSettings, MemoryStore
 from callboard.testing.virtual_time import advance
 from tests.properties.races.group import Group
 from tests.properties.races.held import Event, Gate, nothing
-from tests.properties.races.machine import promises_hold
+from tests.properties.races.machine import guarantees_hold
 from tests.support.cart import Cart
 
 
@@ -94,7 +94,7 @@ class Lives(Group):
         await super().end()
 
 
-test_hosts_start_and_stop_in_any_order = promises_hold(Lives, scripts=50)
+test_hosts_start_and_stop_in_any_order = guarantees_hold(Lives, scripts=50)
 
 
 @pytest.mark.virtual_time

@@ -11,17 +11,17 @@ from typing import Any, ClassVar, cast
 import msgspec
 import pytest
 
-from callboard.host import Actor, ActorKey, CallError, StateStore, method, persistent
+from callboard.host import Actor, ActorKey, CallError, DeactivationReason, StateStore, method, persistent
 from callboard.host.actor.state import MARK, PersistentAttribute
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
-from callboard.host.common.limits import ANSWER_MS, RuntimeLimits
-from callboard.host.runtime.context import ActivationContext, DeactivationReason
+from callboard.host.common.limits import REPLY_MS, RuntimeLimits
+from callboard.host.runtime.context import ActivationContext
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
 from callboard.testing.virtual_time import advance, run, settle
 from tests.host.lone_host import NAMESPACE, SETTINGS, LoneHost
 from tests.properties.races.held import Event, HeldStore, nothing
-from tests.properties.races.machine import Machine, fixed_scripts, play, promises_hold
+from tests.properties.races.machine import Machine, fixed_scripts, guarantees_hold, play
 
 
 class OneHost(Machine):
@@ -62,7 +62,7 @@ class OneHost(Machine):
         except CallError as error:
             if error.definite:
                 self.not_run.add(number)
-            if self.loop.now_ms() < deadline_ms - ANSWER_MS and not self.has_cause(number, error):
+            if self.loop.now_ms() < deadline_ms - REPLY_MS and not self.has_cause(number, error):
                 raise AssertionError(f"{name} {number} has no cause to fail") from error
 
     async def make(self, called: Any, number: int) -> None:
@@ -79,7 +79,7 @@ class OneHost(Machine):
         await advance(600)
         assert not self.open_calls(), "a call does not end"
         await self.check()
-        assert self.host.runtime.figures.types[self.actor.__name__].waiting == 0, "calls that are over count as waiting"
+        assert self.host.runtime.stats.types[self.actor.__name__].waiting == 0, "calls that are over count as waiting"
         await self.host.kill()
 
 
@@ -188,7 +188,7 @@ class Saves(OneHost):
         await super().end()
 
 
-test_what_a_caller_has_seen_is_stored = promises_hold(Saves, scripts=200)
+test_what_a_caller_has_seen_is_stored = guarantees_hold(Saves, scripts=200)
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ async def test_a_late_write_of_an_earlier_activation_replaces_nothing_that_a_cal
     with pytest.raises(CallError, match="no answer"):
         await unanswered
     assert [each async for each in journal.follow(30)][-1] == [10]
-    late.carry_out()
+    late.apply_effect()
     await settle()
     assert await machine.entries() == {10}
     assert await journal.note(40) == [10, 40]
@@ -240,7 +240,7 @@ def test_a_turn_beside_a_delete_without_an_answer_learns_whether_it_was_carried_
         clearing = await machine.host.begin(journal.clear())
         delete = gate.waiting[1]
         if carried_out:
-            delete.carry_out()
+            delete.apply_effect()
         gate.fail(delete, delete.unknown or Exception())
         with pytest.raises(CallError, match="no answer"):
             await clearing
@@ -263,9 +263,9 @@ async def test_a_write_that_arrives_between_the_next_load_and_save_costs_no_call
     await settle()
     machine.call("note")
     await settle()
-    machine.gate.answer(machine.gate.waiting[0])
+    machine.gate.reply(machine.gate.waiting[0])
     await settle()
-    late.carry_out()
+    late.apply_effect()
     machine.gate.free()
     await machine.calls[30]
 
@@ -293,7 +293,7 @@ class Accesses(OneHost):
 
     async def begin(self) -> None:
         await super().begin()
-        self.store.answers = True
+        self.store.replies = True
         self.call("save")
         await settle()
         self.gate.held.add("store")
@@ -303,7 +303,7 @@ class Accesses(OneHost):
             yield name, "a", partial(self.call, name)
 
 
-test_accesses_of_one_activation_do_not_hinder_each_other = promises_hold(Accesses, scripts=60)
+test_accesses_of_one_activation_do_not_hinder_each_other = guarantees_hold(Accesses, scripts=60)
 
 
 @pytest.mark.virtual_time
@@ -312,7 +312,7 @@ async def test_a_load_whose_answer_comes_after_a_save_does_not_bring_back_the_ol
     await machine.begin()
     machine.call("load")
     await settle()
-    machine.gate.waiting[0].carry_out()
+    machine.gate.waiting[0].apply_effect()
     machine.gate.held.clear()
     for _ in range(2):
         machine.call("save")
@@ -408,7 +408,7 @@ class Turns(OneHost):
         assert idle_ms <= IDLE_MS + IDLE_CHECK_MS + 1, "an idle actor stays"
 
 
-test_each_call_gets_its_turn = promises_hold(Turns, scripts=200)
+test_each_call_gets_its_turn = guarantees_hold(Turns, scripts=200)
 
 
 @pytest.mark.virtual_time
@@ -421,7 +421,7 @@ async def test_idle_actors_are_deactivated_while_new_ones_keep_coming() -> None:
         machine.check_at_rest()
 
 
-class Rights(Turns):
+class HeldGrants(Turns):
     """A call begins only under a right. A host releases the slots that it has lost, and stops in time."""
 
     pauses_ms = (120, 500)
@@ -438,14 +438,14 @@ class Rights(Turns):
 
     def events(self) -> Iterator[Event]:
         yield from super().events()
-        if self.host.answers:
-            yield "the leader falls silent", "", partial(setattr, self.host, "answers", False)
+        if self.host.replies:
+            yield "the leader falls silent", "", partial(setattr, self.host, "replies", False)
             if not self.owns:
                 yield "the slots come back", "", self._give
             elif not self.granted:
                 yield "the slots are granted", "", self._grant
         else:
-            yield "the leader answers again", "", self._answer
+            yield "the leader answers again", "", self._reply
         if self.owns:
             yield "the slots move away", "", self._take_away
 
@@ -469,9 +469,9 @@ class Rights(Turns):
         self.may_begin.update(self.open_calls())
         self.host.grant()
 
-    def _answer(self) -> None:
+    def _reply(self) -> None:
         self.may_fail.update(self.open_calls())
-        self.host.answers = True
+        self.host.replies = True
         self.host.renew()
 
     def begins(self, worker: Worker, number: int) -> None:
@@ -482,13 +482,13 @@ class Rights(Turns):
     def has_cause(self, number: int, error: CallError) -> bool:
         if isinstance(error, BusyError):
             return self.open_max > EARLY_CALLS
-        return isinstance(error, OutcomeUnknownError) and (number in self.may_fail or not self.host.answers)
+        return isinstance(error, OutcomeUnknownError) and (number in self.may_fail or not self.host.replies)
 
     def check_at_rest(self) -> None:
         assert self.owns or not self.host.holds(), "the host keeps a slot in which nothing runs"
 
     async def end(self) -> None:
-        self._answer()
+        self._reply()
         await advance(SETTINGS.lease_ms // 2)
         self._take_away()
         await settle()
@@ -507,4 +507,4 @@ class Rights(Turns):
         await super().end()
 
 
-test_calls_begin_only_under_a_right = promises_hold(Rights, scripts=150)
+test_calls_begin_only_under_a_right = guarantees_hold(HeldGrants, scripts=150)

@@ -25,22 +25,22 @@ from callboard.core.state.commands import (
     StartEpoch,
     encode_request,
 )
-from callboard.core.state.slot_records import NativeHostRecord
-from callboard.core.state.table_view import TableView, empty_view, view_of
+from callboard.core.state.slot_records import HostRecord
+from callboard.core.state.table_view import TableView, build_view, empty_view
 from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
-from callboard.server.hosts import relay as relay_call
+from callboard.server.hosts import relay
 from callboard.server.leader.proposer import ProposalLimits, Proposer
-from callboard.server.leader.quorum_checks import LeadershipChecks
+from callboard.server.leader.quorum_checks import QuorumChecks
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.cluster import ADMIN
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Code, StatusError, StreamCall
 from tests.properties.races.group import NAMESPACES, TICK_MS, Group
 from tests.properties.races.held import Event, HeldEngine
-from tests.properties.races.machine import Machine, promises_hold
+from tests.properties.races.machine import Machine, guarantees_hold
 
 # -- the way into the log --------------------------------------------------------------------------------------------
 
@@ -60,7 +60,7 @@ class Proposals(Machine):
         self.proposer = Proposer(held, observe_latency_s=lambda _: None, limits=ProposalLimits(attempts_max=2))
         epoch = (await self.proposer.propose_unprotected(StartEpoch("r1", "first"))).number
         await self.proposer.open()
-        self.checks = LeadershipChecks(self.proposer, epoch, lambda _: None)
+        self.checks = QuorumChecks(self.proposer, epoch, lambda _: None)
         self.proposals: list[asyncio.Task[None]] = []
         self.not_applied: set[str] = set()
         self.unanswered = 0
@@ -76,13 +76,13 @@ class Proposals(Machine):
     async def _propose(self) -> None:
         name = f"n{self.proposals.index(cast('Any', asyncio.current_task()))}"
         try:
-            answer, index = await self.proposer.propose_at(CreateNamespace(name))
+            result, index = await self.proposer.propose_at(CreateNamespace(name))
         except NotApplied:
             self.not_applied.add(name)
         except OutcomeUnknown:
             assert self.gate.failed, "an outcome is unknown without a cause"
         else:
-            assert answer.code.name == "OK", "a command that was repeated does not get its first answer"
+            assert result.code.name == "OK", "a command that was repeated does not get its first answer"
             assert name in self.state_machine.state.namespaces
             assert index or self.gate.failed, "the position of a command is not named"
 
@@ -111,7 +111,7 @@ class Proposals(Machine):
         assert len(session.answers) == 1, "the log keeps answers that nobody will ask for again"
 
 
-test_outcomes_of_proposals_are_true = promises_hold(Proposals, scripts=150)
+test_outcomes_of_proposals_are_true = guarantees_hold(Proposals, scripts=150)
 
 
 # -- operators' changes ----------------------------------------------------------------------------------------------
@@ -131,8 +131,8 @@ class Changes(Group):
         self.operators = {name: self.dial(name) for name in self.names}
         self.requests = 0
         self.attempts = Counter[int]()
-        self.refusals = Counter[int]()
-        self.answers: dict[int, admin_pb2.ChangeReply] = {}
+        self.rejections = Counter[int]()
+        self.replies: dict[int, admin_pb2.ChangeReply] = {}
         self.namespace = "first"
         """The newest namespace whose creation was acknowledged."""
         self.namespaces: list[str] = []
@@ -155,7 +155,7 @@ class Changes(Group):
     async def _fail_attempts(self, how: str) -> None:
         for _ in range(ProposalLimits().attempts_max):
             for access in list(self.gate.waiting):
-                error = access.unknown if how == "times out" or access.outcome else access.refusal
+                error = access.unknown if how == "times out" or access.outcome else access.rejection
                 if error is not None:
                     self.gate.fail(access, error)
             await advance(ProposalLimits().pause_ms)
@@ -187,9 +187,9 @@ class Changes(Group):
         except StatusError as error:
             if error.code not in {Code.UNAVAILABLE, Code.FAILED_PRECONDITION, Code.DEADLINE_EXCEEDED}:
                 raise AssertionError(f"request {number} is refused for what is not true") from error
-            self.refusals[number] += error.text.startswith((NOTHING_CHANGED, ONLY_THE_LEADER))
+            self.rejections[number] += error.text.startswith((NOTHING_CHANGED, ONLY_THE_LEADER))
         else:
-            assert self.answers.setdefault(number, reply) == reply, "a repeated request gets another answer"
+            assert self.replies.setdefault(number, reply) == reply, "a repeated request gets another answer"
 
     def _is_made(self, number: int) -> bool:
         mark = self.state.native[self.namespaces[number]].marks.get(f"h{number // 3}")
@@ -197,20 +197,20 @@ class Changes(Group):
 
     async def check(self) -> None:
         for number, attempts in self.attempts.items():
-            if self.refusals[number] == attempts:
+            if self.rejections[number] == attempts:
                 assert not self._is_made(number), f"nothing was changed, they say, but request {number} has effect"
-            if number in self.answers:
+            if number in self.replies:
                 assert self._is_made(number), f"request {number} was acknowledged, and has no effect"
 
     async def end(self) -> None:
         leader = await self.calm_down()
         await self._request(leader.settings.replica_id, self.requests, 10_000)
-        assert self.requests - 1 in self.answers, "the leader makes no more changes"
+        assert self.requests - 1 in self.replies, "the leader makes no more changes"
         await self.check()
         await super().end()
 
 
-test_operators_hear_the_truth_about_their_changes = promises_hold(Changes, scripts=70)
+test_operators_hear_the_truth_about_their_changes = guarantees_hold(Changes, scripts=70)
 
 
 # -- the streams of hosts --------------------------------------------------------------------------------------------
@@ -246,8 +246,8 @@ class HandHost:
         self.stream = self.welcome = None
 
     async def say_hello(self) -> None:
-        record = NativeHostRecord(self.name, f"{self.name}:1", ("Cart",), process="token")
-        hello = convert.hello_message(Hello(self.namespace, Policy.EXCLUSIVE, record))
+        record = HostRecord(self.name, f"{self.name}:1", ("Cart",), process="token")
+        hello = convert.encode_hello(Hello(self.namespace, Policy.EXCLUSIVE, record))
         hello.connection, hello.incarnation = self.connection, self.incarnation
         await self._write(host_pb2.HostMessage(hello=hello))
 
@@ -286,10 +286,10 @@ class HandHost:
         if message.HasField("welcome"):
             self.welcome, self.incarnation = message.welcome, message.welcome.incarnation
             self.welcomes, self.first_number = self.welcomes + 1, self.number + 1
-        elif message.HasField("answer"):
-            answer, self.answered = message.answer, message.answer.number
-            assert answer.epoch >= self.machine.epochs[self, answer.number], "a deposed leader renews a lease"
-            assert answer.holding_known or answer.number < self.first_number, "a renewal is lost or overtaken"
+        elif message.HasField("reply"):
+            reply, self.answered = message.reply, message.reply.number
+            assert reply.epoch >= self.machine.epochs[self, reply.number], "a deposed leader renews a lease"
+            assert reply.holding_known or reply.number < self.first_number, "a renewal is lost or overtaken"
 
 
 SESSION = "/callboard.host.v1.Placement/Session"
@@ -350,7 +350,7 @@ class HostStreams(Group):
         await advance(2 * TICK_MS)
         assert [host.answered for host in connected] == [host.number for host in connected], "a renewal is unanswered"
         assert welcomes == [host.welcomes for host in connected], "a route ends without a cause"
-        assert sum(each.stream_count() for each in leader.epochs.native_runners().values()) == len(connected)
+        assert sum(each.stream_count() for each in leader.epochs.leader_runners().values()) == len(connected)
         for host in self.hosts:
             host.stream = None  # the replicas end the streams now
         await super().end()
@@ -359,10 +359,10 @@ class HostStreams(Group):
 @pytest.fixture
 def _small_relays(monkeypatch: pytest.MonkeyPatch) -> None:
     """The relays of one script write more than may wait at once."""
-    monkeypatch.setattr(relay_call, "WAITING_BYTES", 1000)
+    monkeypatch.setattr(relay, "WAITING_BYTES", 1000)
 
 
-test_hosts_reach_each_leader = pytest.mark.usefixtures("_small_relays")(promises_hold(HostStreams, scripts=70))
+test_hosts_reach_each_leader = pytest.mark.usefixtures("_small_relays")(guarantees_hold(HostStreams, scripts=70))
 
 
 @pytest.mark.virtual_time
@@ -375,7 +375,7 @@ async def test_a_host_joins_though_the_epoch_ends_while_its_namespace_is_created
     await settle()
     if committed:
         for access in machine.gate.waiting:
-            access.carry_out()
+            access.apply_effect()
         await settle()
     machine.engines["r1"].lose_contact()
     machine.gate.free()
@@ -391,7 +391,7 @@ async def test_a_leader_whose_epoch_is_overtaken_while_it_starts_begins_another_
     machine.log.elect("r1")
     await settle()
     for access in list(machine.gate.waiting):
-        machine.gate.answer(access)
+        machine.gate.reply(access)
     await settle()  # its epoch has begun in the log, and its session is not open yet
     late = encode_request(Request(StartEpoch("r2", "late"), UNPROTECTED))
     await machine.engines["r1"]._engine.propose(late, timeout_ms=1000)
@@ -411,14 +411,14 @@ class Watches(Group):
     watch that has ended leaves its place to another one."""
 
     names = ("r1",)
-    native = evolve(Group.native, streams_max=3)
+    host_service = evolve(Group.host_service, streams_max=3)
     held = ("r1 writes",)
 
     async def begin(self) -> None:
         await super().begin()
         self.leader = await self.replicas["r1"].wait_for_leader_epoch()
-        await self.leader.native_runner("second")
-        self.views = [empty_view(4)] * self.native.streams_max
+        await self.leader.leader_runner("second")
+        self.views = [empty_view(4)] * self.host_service.streams_max
         self.watches: dict[int, asyncio.Task[None]] = {}
         self.closing = 0
         """Watches that have ended, though the replica may not know it yet."""
@@ -429,12 +429,12 @@ class Watches(Group):
         for watcher in range(len(self.views)):
             if watcher in self.watches:
                 yield "a watch ends", watcher, partial(self._close, watcher)
-            elif len(self.watches) + self.closing < self.native.streams_max:
+            elif len(self.watches) + self.closing < self.host_service.streams_max:
                 yield "a watch begins", watcher, partial(self._open, watcher)
 
     def _change(self, name: str) -> None:
         members = list(self.state.native[name].members.values())
-        host = NativeHostRecord(f"{name}-{self.state.applied_index}", "h:1", ("Cart",), process="token")
+        host = HostRecord(f"{name}-{self.state.applied_index}", "h:1", ("Cart",), process="token")
         removals = tuple(Removal(each.name, each.incarnation) for each in members[1:])
         self.start(
             self.leader.proposer.propose(CommitNativeBatch(self.leader.number, name, (host,), removals=removals))
@@ -462,7 +462,7 @@ class Watches(Group):
             while (payload := await stream.read()) is not None:
                 update = host_pb2.WatchUpdate.FromString(payload)
                 if update.table.to_version:
-                    self.views[watcher] = patch(self.views[watcher], convert.delta_record(update.table))
+                    self.views[watcher] = patch(self.views[watcher], convert.decode_delta(update.table))
         except StatusError:
             assert self.replicas["r1"].epochs.stopped, "a watch ends without a cause"
         finally:
@@ -471,29 +471,29 @@ class Watches(Group):
     def check_at_rest(self) -> None:
         self.closing = 0
         for watcher in self.watches:
-            newest = view_of(self.state.native[NAMESPACES[watcher % 2]])
+            newest = build_view(self.state.native[NAMESPACES[watcher % 2]])
             assert self.views[watcher].hosts == newest.hosts, f"watcher {watcher} does not have the newest table"
 
 
-test_watchers_have_the_newest_table = promises_hold(Watches, scripts=40)
+test_watchers_have_the_newest_table = guarantees_hold(Watches, scripts=40)
 
 
 @pytest.mark.virtual_time
 async def test_a_replica_refuses_watches_beyond_its_bound() -> None:
     machine = Watches()
     await machine.begin()
-    for _ in range(machine.native.streams_max):
+    for _ in range(machine.host_service.streams_max):
         machine._open(0)
         await settle()
-    with pytest.raises(AssertionError, match="a watch ends") as refused:
+    with pytest.raises(AssertionError, match="a watch ends") as rejected:
         await asyncio.wait_for(machine._watch(0), 1)
-    assert "3 watches, the most allowed" in str(refused.value.__context__)
+    assert "3 watches, the most allowed" in str(rejected.value.__context__)
 
 
 @pytest.mark.virtual_time
 async def test_a_replica_refuses_host_streams_beyond_its_bound() -> None:
     machine = Watches()
     await machine.begin()
-    streams = [machine.dial("r1").stream(SESSION) for _ in range(machine.native.streams_max + 1)]
+    streams = [machine.dial("r1").stream(SESSION) for _ in range(machine.host_service.streams_max + 1)]
     with pytest.raises(StatusError, match="3 host streams, the most allowed"):
         await streams[-1].read()

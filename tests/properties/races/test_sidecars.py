@@ -13,7 +13,7 @@ from callboard.testing.virtual_time import advance, settle
 from callboard.transport import StatusError
 from tests.properties.races.group import Group
 from tests.properties.races.held import Event
-from tests.properties.races.machine import promises_hold
+from tests.properties.races.machine import guarantees_hold
 from tests.server.support import HandSidecar, report_of
 
 
@@ -77,4 +77,4 @@ class Sidecars(Group):
         self.check_at_rest()
 
 
-test_only_a_leader_gives_orders = promises_hold(Sidecars, scripts=30)
+test_only_a_leader_gives_orders = guarantees_hold(Sidecars, scripts=30)

@@ -94,7 +94,7 @@ class ActorMachine(SideBySide):
         base = self.host.leased_ms
         self.model.admits_until = int(leases.admission_ends_at(TIMES, base))
         self.model.cancels_at = int(leases.turns_are_cancelled_at(TIMES, base))
-        self.model.gate_shuts_at = int(leases.gate_shuts_at(TIMES, base))
+        self.model.lease_expires_at = int(leases.lease_expires_at(TIMES, base))
 
     def _call(self, actor: str, timeout_ms: int, chain: Chain) -> None:
         number = len(self.tasks)
@@ -144,19 +144,19 @@ class ActorMachine(SideBySide):
         self.model.finishes(self.model.calls[number])
 
     @rule(what=st.sampled_from(("moved", "silent", "nothing")))
-    def trouble(self, what: str) -> None:
+    def last_error(self, what: str) -> None:
         """The slots move to another host, or the leader falls silent so that the lease runs out."""
         if what == "moved" and self.model.owner:
             self._do(self.host.take_away)
             self.model.loses()
         elif what == "silent":
-            self.host.answers = False
+            self.host.replies = False
 
     @rule(granted=st.booleans())
     def recovery(self, granted: bool) -> None:
         """The leader answers again, or the slots come back; who calls before they are granted comes early."""
-        if not self.host.answers:
-            self.host.answers = True
+        if not self.host.replies:
+            self.host.replies = True
             self._do(self.host.renew)
             self.model.look_again()
         elif not self.model.owner and not self.model.granted and not self.host.holds():
@@ -172,7 +172,7 @@ class ActorMachine(SideBySide):
         until = self.host.clock.now_ms() + duration_ms
         while (left := until - self.host.clock.now_ms()) > 0:
             self.loop.run_until_complete(advance(min(STEP_MS, left)))
-            if self.host.answers:
+            if self.host.replies:
                 self._follow_lease()
             self.model.advances(self.host.clock.now_ms())
 

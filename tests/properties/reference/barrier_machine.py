@@ -106,10 +106,10 @@ class ShadowedNetwork(BarrierNetwork):
                 orders.append((str(each[2]), int(str(each[3]))))
                 agree("BarrierOrder", BarrierOrder(orders), True)
 
-    def answer_batch(self, how: str) -> None:
+    def finish_batch(self, how: str) -> None:
         """See `BarrierNetwork`. Whom to blame when several were refused is not the model's business."""
         several = self.batch is not None and len(self.batch.upserts) + len(self.batch.removals) > 1
-        super().answer_batch("failed" if how == "refused" and several else how)
+        super().finish_batch("failed" if how == "refused" and several else how)
 
     def _tell(self, event: Event) -> None:
         if isinstance(event, Started):

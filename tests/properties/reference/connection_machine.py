@@ -14,7 +14,7 @@ from hypothesis.stateful import rule
 from callboard.core.hosts.connection import (
     FIRST_PAUSE_MS,
     LONGEST_PAUSE_MS,
-    PATIENCE_DOUBLED_MAX,
+    TIMEOUT_DOUBLINGS_MAX,
     Connection,
     ConnectionEffect,
     ConnectionEvent,
@@ -24,27 +24,27 @@ from callboard.core.hosts.connection import (
     Reached,
 )
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     Connected,
     Disconnected,
     GoneReceived,
     LeaveRequested,
     MessageFromLeader,
-    SendFarewell,
+    ReplyReceived,
+    SendDeregistration,
     SendHello,
     SendRenewal,
     WelcomeReceived,
 )
-from callboard.core.hosts.leases import patience_ms
-from callboard.core.hosts.messages import NO_INCARNATION, Gone, RenewalAnswer, Tick, Welcome
+from callboard.core.hosts.leases import reply_timeout_ms
+from callboard.core.hosts.messages import NO_INCARNATION, Gone, RenewalReply, Tick, Welcome
 from callboard.core.hosts.replicas import ReplicaAddresses
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
 from tests.properties.reference.support import SideBySide, agree
 
 REPLICAS = ("r1:1", "r2:1", "r3:1")
 TIMES = HandoffSettings()
-HEALED_MS = (patience_ms(Policy.EXCLUSIVE, TIMES) << PATIENCE_DOUBLED_MAX) + 2 * LONGEST_PAUSE_MS
+HEALED_MS = (reply_timeout_ms(Policy.EXCLUSIVE, TIMES) << TIMEOUT_DOUBLINGS_MAX) + 2 * LONGEST_PAUSE_MS
 """The longest patience with a replica that was silent, and the pauses before and after."""
 
 
@@ -58,13 +58,13 @@ class ConnectionMachine(SideBySide):
         self.members: dict[int, str] = {}
         """Token by incarnation."""
         self.joined = 0
-        self.farewells = set[int]()
+        self.deregistrations = set[int]()
         self.dialled: list[tuple[int, str]] = []
         """When the host dialled a replica, and whether that one was well."""
         self.stream: Dial | None = None
         self.heard = False
         random = Random(1)
-        record = NativeHostRecord("a", "a:1", ("cart",), process="-")
+        record = HostRecord("a", "a:1", ("cart",), process="-")
         addresses = ReplicaAddresses(REPLICAS, 0)
         token = lambda: random.randbytes(4).hex()  # noqa: E731
         self.connection = Connection("shop", Policy.EXCLUSIVE, record, addresses, token, random.random)
@@ -77,9 +77,9 @@ class ConnectionMachine(SideBySide):
         events = [event]
         while events:
             for effect in self.connection.handle(events.pop(0), self.now_ms):
-                events += self.carry_out(effect)
+                events += self.apply_effect(effect)
 
-    def carry_out(self, effect: ConnectionEffect) -> list[ConnectionEvent]:
+    def apply_effect(self, effect: ConnectionEffect) -> list[ConnectionEvent]:
         match effect:
             case Dial(connection, address):
                 agree("Convergence", self.stream, None)
@@ -91,9 +91,9 @@ class ConnectionMachine(SideBySide):
                 return [Connected(connection), Reached(connection)] if state == "well" else [Connected(connection)]
             case EndStream():
                 return self.end_stream()
-            case SendHello() | SendRenewal() | SendFarewell() if self.stream and self.stream.connection:
+            case SendHello() | SendRenewal() | SendDeregistration() if self.stream and self.stream.connection:
                 well = self.replicas[self.stream.address] == "well"
-                return list(self.answer(effect)) if well else []
+                return list(self.reply(effect)) if well else []
             case Left(is_heard):
                 last = [state for _, state in self.dialled[-len(REPLICAS) :]]
                 agree("Convergence", is_heard or last == ["down"] * len(REPLICAS), True)
@@ -104,7 +104,7 @@ class ConnectionMachine(SideBySide):
         stream, self.stream = self.stream, None
         return [] if stream is None else [Disconnected(stream.connection, "the stream ended")]
 
-    def answer(self, message: SendHello | SendRenewal | SendFarewell) -> list[MessageFromLeader]:
+    def reply(self, message: SendHello | SendRenewal | SendDeregistration) -> list[MessageFromLeader]:
         """What a leader does, but for slots."""
         connection = message.connection
         match message:
@@ -118,13 +118,17 @@ class ConnectionMachine(SideBySide):
             case SendRenewal(_, renewal):
                 incarnation = renewal.incarnation
                 if incarnation in self.members:
-                    answer = RenewalAnswer(renewal.number, incarnation, 1, 0, holding_known=True, leaves=False)
-                    return [AnswerReceived(connection, answer)]
-            case SendFarewell(_, farewell):
-                incarnation = farewell.incarnation
-                agree("Convergence", self.members.pop(incarnation, farewell.process), farewell.process)
-                self.farewells.add(incarnation)
-        return [GoneReceived(connection, Gone(incarnation, "left", awaits_farewell=incarnation not in self.farewells))]
+                    reply = RenewalReply(renewal.number, incarnation, 1, 0, holding_known=True, leaves=False)
+                    return [ReplyReceived(connection, reply)]
+            case SendDeregistration(_, deregistration):
+                incarnation = deregistration.incarnation
+                agree("Convergence", self.members.pop(incarnation, deregistration.process), deregistration.process)
+                self.deregistrations.add(incarnation)
+        return [
+            GoneReceived(
+                connection, Gone(incarnation, "left", awaits_deregistration=incarnation not in self.deregistrations)
+            )
+        ]
 
     # -- what happens
 
@@ -149,7 +153,7 @@ class ConnectionMachine(SideBySide):
         self.now_ms = until_ms
 
     @rule()
-    def process_stands_still(self) -> None:
+    def process_stalls(self) -> None:
         """Its replica's answers wait meanwhile, so that it has no reason to leave that replica."""
         stream = self.stream if self.members else None  # a removed host learns that now, and joins on another stream
         self.now_ms += 60_000
@@ -161,9 +165,9 @@ class ConnectionMachine(SideBySide):
         self.members = {}
 
     @rule()
-    def replicas_lose_a_farewell(self) -> None:
+    def replicas_lose_a_deregistration(self) -> None:
         """The next leader does not know it."""
-        self.farewells = set()
+        self.deregistrations = set()
 
     @rule()
     def application_stops(self) -> None:

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from spec.model.exclusive import EventuallyServed
-from tests.core.native_checks import check_healed
-from tests.core.native_walk import lose_renewals, walk
+from tests.core.protocol_checks import check_healed
+from tests.core.protocol_walk import lose_renewals, walk
 from tests.properties.reference.exclusive_network import ShadowedNetwork
 from tests.properties.reference.support import SideBySide, agree
 

@@ -11,35 +11,35 @@ from collections.abc import Iterable
 
 from attrs import define, field
 
-from callboard.core.hosts.host import HostPhase, NativeHost
+from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     CancelTurns,
     Connected,
     Disconnected,
     Drained,
     GoneReceived,
     GrantsReceived,
+    HeldGrant,
     HostEvent,
     LeaveRequested,
-    Right,
-    SendFarewell,
+    ReplyReceived,
+    SendDeregistration,
     SendRenewal,
     Stopped,
     WelcomeReceived,
 )
 from callboard.core.hosts.leader_events import (
-    FarewellReceived,
+    DeregistrationReceived,
     LeaderEffect,
     LeaderEvent,
     Propose,
     RenewalReceived,
-    RequestLeadershipCheck,
-    SendAnswer,
+    RequestQuorumCheck,
     SendGrants,
+    SendReply,
     StateChanged,
 )
-from callboard.core.hosts.messages import Held
+from callboard.core.hosts.messages import HeldSpan
 from callboard.core.state.commands import (
     Command,
     CommitNativeBatch,
@@ -49,16 +49,16 @@ from callboard.core.state.commands import (
     RaiseFences,
     RemoveTombstones,
 )
-from callboard.core.state.records import Answer
-from callboard.core.state.slot_records import NativeNamespace
+from callboard.core.state.records import CommandResult
+from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.versions import Policy
 from spec.model.exclusive import FenceMonotonic, Host, Leader, Member, Server, SingleActivation, SlotName
-from tests.core.native_network import NativeNetwork
-from tests.core.native_parts import SLOT_BITS, LeaderEpoch, PlainHost, Process, slots_of
-from tests.properties.reference.support import Disagreement, agree, agree_on_rights, times_of
+from tests.core.protocol_network import ProtocolNetwork
+from tests.core.protocol_parts import SLOT_BITS, LeaderEpoch, PlainHost, Process, slots_of
+from tests.properties.reference.support import Disagreement, agree, agree_on_grants, times_of
 
 
-def each_slot(spans: Iterable[Held | FenceSpan]) -> list[tuple[SlotName, int, int]]:
+def each_slot(spans: Iterable[HeldSpan | FenceSpan]) -> list[tuple[SlotName, int, int]]:
     """(slot, since, fence) of every slot."""
     return [(name, span.since, span.fence) for span in spans for name in slots_of(span)]
 
@@ -67,7 +67,7 @@ def _about_admission(host: Host, name: SlotName, now: int) -> str:
     """The property that breaks if a host does otherwise than the model: it begins a turn, or it does not."""
     if host.admits(name, now):
         return "EventuallyServed"
-    return "TurnsInsideRights" if host.rights[name].left_ms is not None else "DrainIsGiven"
+    return "TurnsInsideGrants" if host.grants[name].left_ms is not None else "DrainIsGiven"
 
 
 @define(eq=False)
@@ -81,34 +81,34 @@ class HostShadow:
 
 
 @define(eq=False)
-class ShadowedNetwork(NativeNetwork):
+class ShadowedNetwork(ProtocolNetwork):
     """See the module's description."""
 
     host_class = PlainHost
     server: Server = field(init=False)
     views: dict[int, tuple[frozenset[int], dict[SlotName, tuple[int, int]]]] = field(init=False, factory=dict)
     """By version: members and (owner, since)."""
-    states: dict[int, tuple[NativeNamespace, Server]] = field(init=False, factory=dict)
+    states: dict[int, tuple[HostNamespace, Server]] = field(init=False, factory=dict)
     """By identity of the real namespace: it, and the model at that moment."""
     said: dict[tuple[int, int], tuple[int, frozenset[SlotName]]] = field(init=False, factory=dict)
     """What each renewal (incarnation, number) meant, by the host's shadow."""
-    host_shadows: dict[NativeHost, HostShadow] = field(init=False, factory=dict)
+    host_shadows: dict[HostProtocol, HostShadow] = field(init=False, factory=dict)
     leader_shadows: dict[LeaderEpoch, Leader] = field(init=False, factory=dict)
     fences: dict[SlotName, int] = field(init=False, factory=dict)
 
     # -- the replicated state
 
-    def _apply(self, command: Command) -> Answer:
-        answer = super()._apply(command)
+    def _apply(self, command: Command) -> CommandResult:
+        result = super()._apply(command)
         if isinstance(command, CreateNativeNamespace):
             self.server = Server(1 << SLOT_BITS)
             self._compare_state()
         elif hasattr(self, "server"):
-            self._apply_to_model(command, answer)
+            self._apply_to_model(command, result)
             self._compare_state()
-        return answer
+        return result
 
-    def _apply_to_model(self, command: Command, answer: Answer) -> None:
+    def _apply_to_model(self, command: Command, result: CommandResult) -> None:
         match command:
             case CommitNativeBatch(epoch, _, upserts, removals):
                 if epoch == self.state.epoch:
@@ -116,7 +116,7 @@ class ShadowedNetwork(NativeNetwork):
                         (h.name, Member(0, h.process, h.actor_types, h.weight, (h.address, h.labels))) for h in upserts
                     ]
                     self.server.batch(hosts, [(removal.name, removal.incarnation) for removal in removals])
-                    agree("GenerationExact", answer.number, self.server.version)
+                    agree("GenerationExact", result.number, self.server.version)
             case ConfirmClear(_, spans):
                 for span in spans:
                     for name in slots_of(span):
@@ -129,7 +129,7 @@ class ShadowedNetwork(NativeNetwork):
 
     def _compare_state(self) -> None:
         namespace, server = self.namespace, self.server
-        agree_on_rights(namespace, server)
+        agree_on_grants(namespace, server)
         known = (
             frozenset(member.incarnation for member in namespace.members.values()),
             {name: (slot.owner, slot.since) for name, slot in server.slots.items()},
@@ -161,21 +161,25 @@ class ShadowedNetwork(NativeNetwork):
                 shadow.hears_renewal(renewal.incarnation, renewal.number, version, held)
                 for name, since, fence in each_slot(renewal.requests):
                     shadow.hears_request(renewal.incarnation, name, since, fence)
-            case FarewellReceived(stream_id, farewell) if leader_epoch.protocol._streams.get(stream_id) is not None:
-                shadow.farewells.add(farewell.incarnation)  # walks lose hellos, and then a farewell proves nothing
+            case DeregistrationReceived(stream_id, deregistration) if (
+                leader_epoch.protocol._streams.get(stream_id) is not None
+            ):
+                shadow.deregistrations.add(
+                    deregistration.incarnation
+                )  # walks lose hellos, and then a farewell proves nothing
         super().tell_leader(leader_epoch, event)
 
     def _carry_out_leader(self, leader_epoch: LeaderEpoch, effect: LeaderEffect) -> None:
         shadow, now_ms = self._shadow_of_epoch(leader_epoch), leader_epoch.clock.read(self.true_ms)
         match effect:
-            case RequestLeadershipCheck():
+            case RequestQuorumCheck():
                 shadow.begins_round()
             case Propose(_, command):
                 self._check_proposal(shadow, command, now_ms)
-            case SendAnswer(_, answer):
-                agree("SingleActivation", shadow.may_answer(answer.incarnation, answer.number), True)
-                shadow.answered[answer.incarnation] = now_ms
-                self._check_grants(shadow, answer.incarnation, answer.grants)
+            case SendReply(_, reply):
+                agree("SingleActivation", shadow.may_reply(reply.incarnation, reply.number), True)
+                shadow.answered[reply.incarnation] = now_ms
+                self._check_grants(shadow, reply.incarnation, reply.grants)
             case SendGrants(_, grants):
                 self._check_grants(shadow, grants.incarnation, grants.grants)
         super()._carry_out_leader(leader_epoch, effect)
@@ -192,12 +196,12 @@ class ShadowedNetwork(NativeNetwork):
                     if not shadow.may_remove_tombstone(incarnation, now_ms):
                         ends_ms = shadow.wait_ends(incarnation)
                         text = f"L2: the tombstone of {incarnation} goes at {now_ms}, but its wait ends at {ends_ms}"
-                        raise Disagreement("GoneImpliesGateShut", text)
+                        raise Disagreement("GoneImpliesLeaseExpired", text)
             case RaiseFences(_, fences):
                 for name, since, fence in each_slot(fences):
                     agree("FenceMonotonic", shadow.may_raise_fence(name, since, fence), True)
 
-    def _check_grants(self, shadow: Leader, incarnation: int, grants: Iterable[Held]) -> None:
+    def _check_grants(self, shadow: Leader, incarnation: int, grants: Iterable[HeldSpan]) -> None:
         for name, since, fence in each_slot(grants):
             if not shadow.may_grant(incarnation, name, since, fence):
                 text = f"L3: {name} is granted to {incarnation}, but it is {shadow.server.slots[name]}"
@@ -223,7 +227,7 @@ class ShadowedNetwork(NativeNetwork):
 
     def _tell(self, shadow: HostShadow, event: HostEvent, process: Process) -> None:
         host, now = shadow.host, process.clock.read(self.true_ms)
-        shadow.cancellable = frozenset(name for name in host.rights if host.may_cancel(name, now))
+        shadow.cancellable = frozenset(name for name in host.grants if host.may_cancel(name, now))
         host.clock(now)
         if host.over:
             return
@@ -238,9 +242,9 @@ class ShadowedNetwork(NativeNetwork):
                 shadow.connection = 0
             case WelcomeReceived(connection, welcome) if connection == shadow.connection:
                 host.welcomed(welcome.incarnation, welcome.epoch)
-            case AnswerReceived(connection, answer) if connection == shadow.connection:
-                if answer.incarnation == host.incarnation:
-                    host.answered(answer.number, answer.epoch, each_slot(answer.grants), now)
+            case ReplyReceived(connection, reply) if connection == shadow.connection:
+                if reply.incarnation == host.incarnation:
+                    host.answered(reply.number, reply.epoch, each_slot(reply.grants), now)
             case GrantsReceived(connection, grants) if connection == shadow.connection:
                 if grants.incarnation == host.incarnation:
                     host.granted(grants.epoch, each_slot(grants.grants), now)
@@ -257,9 +261,9 @@ class ShadowedNetwork(NativeNetwork):
             self._installed(process, shadow)
             number, now = effect.renewal.number, process.clock.read(self.true_ms)
             self.said[effect.renewal.incarnation, number] = shadow.host.sends_renewal(number, now)
-        elif isinstance(effect, SendFarewell):
+        elif isinstance(effect, SendDeregistration):
             self._installed(process, shadow)
-            agree("GoneImpliesGateShut", shadow.host.over, True)
+            agree("GoneImpliesLeaseExpired", shadow.host.over, True)
         elif isinstance(effect, CancelTurns):
             agree("DrainIsGiven", shadow.cancellable.issuperset(slots_of(*effect.spans)), True)
         super()._carry_out_host(process, effect)  # type: ignore[arg-type]
@@ -280,24 +284,28 @@ class ShadowedNetwork(NativeNetwork):
         agree("TableMonotonic", protocol.epoch, host.epoch)
         agree("Convergence", protocol.phase in {HostPhase.LEAVING, HostPhase.OVER}, host.leaving)
         live = {
-            (kind, slot): (right.since, right.fence)
-            for kind, of_kind in protocol._rights.live.items()
-            for slot, right in of_kind.items()
+            (kind, slot): (grant.since, grant.fence)
+            for kind, of_kind in protocol._held_grants.live.items()
+            for slot, grant in of_kind.items()
         }
-        agree("SingleActivation", live, {name: (right.since, right.fence) for name, right in host.rights.items()})
+        agree("SingleActivation", live, {name: (grant.since, grant.fence) for name, grant in host.grants.items()})
         for kind, slot in live:
-            right = protocol._rights.live[kind][slot]
+            grant = protocol._held_grants.live[kind][slot]
             admitted = protocol.admit(kind, slot, now)
-            for at_ms in (now, int(host.gate_shuts())):  # the gate is a comparison with the clock, not a timer
-                open_then = host.gate_is_open((kind, slot), right.fence, at_ms)
-                agree("SingleActivation", protocol.gate_open(right, at_ms), open_then)
+            for at_ms in (now, int(host.lease_expiry())):  # the gate is a comparison with the clock, not a timer
+                open_then = host.passes_lease_check((kind, slot), grant.fence, at_ms)
+                agree("SingleActivation", protocol.passes_lease_check(grant, at_ms), open_then)
             agree(
-                _about_admission(host, (kind, slot), now), isinstance(admitted, Right), host.admits((kind, slot), now)
+                _about_admission(host, (kind, slot), now),
+                isinstance(admitted, HeldGrant),
+                host.admits((kind, slot), now),
             )
         for turn in process.turns:
-            name = (turn.right.actor_type, turn.right.slot)
+            name = (turn.grant.actor_type, turn.grant.slot)
             agree(
-                "TurnsInsideRights", protocol.gate_open(turn.right, now), host.gate_is_open(name, turn.right.fence, now)
+                "TurnsInsideGrants",
+                protocol.passes_lease_check(turn.grant, now),
+                host.passes_lease_check(name, turn.grant.fence, now),
             )
 
     def _note_fences(self, host: Host) -> None:
@@ -309,7 +317,7 @@ class ShadowedNetwork(NativeNetwork):
     # -- all together
 
     def advance(self, duration_ms: int, *, settle: bool = False) -> None:
-        """See `NativeNetwork`. By the models of all hosts too, no two serve one slot."""
+        """See `ProtocolNetwork`. By the models of all hosts too, no two serve one slot."""
         super().advance(duration_ms, settle=settle)
         alive = [process for process in self.processes if not process.crashed]
         shadows = [(self.shadow_of(process).host, process.clock.read(self.true_ms)) for process in alive]

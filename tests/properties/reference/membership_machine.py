@@ -38,7 +38,7 @@ from callboard.core.state.commands import (
     TakeState,
 )
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
-from callboard.core.state.records import Answer, ReplicatedState
+from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace, SidecarRecord
 from spec.model.membership import GenerationExact, Host, IncarnationsUnique, Log, Version, wire
 from spec.model.membership import Namespace as ModelNamespace
@@ -49,7 +49,7 @@ NAMESPACES = ("default", "other")
 TYPES = ("Cart", "Lamp")
 OPERATORS = ("a", "b", "c", "d")
 ANSWERED_WITH_A_VERSION = (CreateNamespace, DeleteNamespace, CommitBatch, RaiseGeneration)
-LIMITS = {"SESSIONS_MAX": 4, "SESSION_IDLE_ENTRIES": 12, "ANSWERS_PER_SESSION_MAX": 5, "OPERATOR_ANSWERS_MAX": 2}
+LIMITS = {"SESSIONS_MAX": 4, "SESSION_IDLE_ENTRIES": 12, "RESULTS_PER_SESSION_MAX": 5, "OPERATOR_RESULTS_MAX": 2}
 
 hosts = st.builds(
     SidecarRecord,
@@ -81,18 +81,18 @@ class Replica:
 
     state: ReplicatedState = field(factory=ReplicatedState)
     saved: bytes = field(factory=lambda: snapshot.encode_state(ReplicatedState()))
-    answers: list[Answer] = field(factory=list)
+    replies: list[CommandResult] = field(factory=list)
 
     def catch_up(self, log: list[bytes], until: int) -> None:
         while self.state.applied_index < until:
             index = self.state.applied_index + 1
             request = commands.decode_request(log[index - 1])
-            self.state, answer = membership.apply(self.state, index, request)
-            self.answers.append(answer)
+            self.state, result = membership.apply(self.state, index, request)
+            self.replies.append(result)
 
     def crash(self) -> None:
         self.state = snapshot.decode_state(self.saved)
-        del self.answers[self.state.applied_index :]
+        del self.replies[self.state.applied_index :]
 
 
 class MembershipMachine(SideBySide):
@@ -105,8 +105,8 @@ class MembershipMachine(SideBySide):
             setattr(membership, name, limit)
         self.log: list[bytes] = []
         self.first, self.lagging = Replica(), Replica()
-        sessions, idle, answers, operators = LIMITS.values()
-        self.model = Log(sessions, idle, answers, operators)
+        sessions, idle, replies, operators = LIMITS.values()
+        self.model = Log(sessions, idle, replies, operators)
         self.history: dict[str, list[tuple[Version, frozenset[Host]]]] = {}
         self.next_sequence: dict[int, int] = {}
         self.protected: list[Request] = []
@@ -117,7 +117,7 @@ class MembershipMachine(SideBySide):
         """One more entry of the log: both take it, and answer alike."""
         self.log.append(commands.encode_request(request))
         self.first.catch_up(self.log, len(self.log))
-        answer = self.first.answers[-1]
+        result = self.first.replies[-1]
         identity = request.request_id
         if identity.session == commands.NO_SESSION:
             expected = self.model.entry(lambda: self.carry_out_asked(request))
@@ -125,7 +125,7 @@ class MembershipMachine(SideBySide):
             expected = self.model.once(
                 identity.session, identity.sequence, identity.acknowledged_below, lambda: self.carry_out_asked(request)
             )
-        agree(self.subject(request, {answer.code.value, expected[0]}), (answer.code.value, answer.number), expected)
+        agree(self.subject(request, {result.code.value, expected[0]}), (result.code.value, result.number), expected)
 
     def subject(self, request: Request, codes: set[str]) -> str:
         """The property that answers which differ are about. A wrong version is that of the right members."""
@@ -143,10 +143,10 @@ class MembershipMachine(SideBySide):
         """The model's command, for an operator or not."""
         asked = request.operator
         if asked is None:
-            return self.carry_out(request.command)
-        return self.model.asked(asked.request_id, asked.digest, lambda: self.carry_out(request.command))
+            return self.apply_effect(request.command)
+        return self.model.asked(asked.request_id, asked.digest, lambda: self.apply_effect(request.command))
 
-    def carry_out(self, command: Command) -> tuple[str, int]:
+    def apply_effect(self, command: Command) -> tuple[str, int]:
         """The model's command."""
         match command:
             case OpenSession():
@@ -198,7 +198,7 @@ class MembershipMachine(SideBySide):
     @rule()
     def open_session(self) -> None:
         self.submit(Request(OpenSession()))
-        self.next_sequence[self.first.answers[-1].number] = 1
+        self.next_sequence[self.first.replies[-1].number] = 1
 
     @rule(replica=st.sampled_from(("r1", "r2")), nonce=st.sampled_from(("n1", "n2", "n3")))
     def start_epoch(self, replica: str, nonce: str) -> None:
@@ -331,7 +331,7 @@ class MembershipMachine(SideBySide):
     @rule()
     def install_snapshot(self) -> None:
         self.lagging.saved = snapshot.encode_state(self.first.state)
-        self.lagging.answers = list(self.first.answers)
+        self.lagging.replies = list(self.first.replies)
         self.lagging.crash()
 
     # -- invariants --------------------------------------------------------------------------------------
@@ -357,10 +357,10 @@ class MembershipMachine(SideBySide):
         state = self.first.state
         agree("ApplyOnce", set(state.sessions), set(self.model.sessions))
         for number, expected in self.model.sessions.items():
-            answers = {key: (kept.code.value, kept.number) for key, kept in state.sessions[number].answers.items()}
-            agree("ApplyOnce", answers, expected.answers)
+            replies = {key: (kept.code.value, kept.number) for key, kept in state.sessions[number].answers.items()}
+            agree("ApplyOnce", replies, expected.answers)
         operators = [(kept.request_id, (kept.answer.code.value, kept.answer.number)) for kept in state.operator_answers]
-        agree("ApplyOnce", operators, [(request_id, answer) for request_id, _, answer in self.model.operators])
+        agree("ApplyOnce", operators, [(request_id, reply) for request_id, _, reply in self.model.operators])
         self.aim("answers kept", sum(len(session.answers) for session in state.sessions.values()))
 
     @invariant()
@@ -380,7 +380,7 @@ class MembershipMachine(SideBySide):
         lag = self.first.state.applied_index - self.lagging.state.applied_index
         if lag == 0:
             agree("ReplicaAgreement", snapshot.digest(self.lagging.state), snapshot.digest(self.first.state))
-        agree("ReplicaAgreement", self.lagging.answers, self.first.answers[: len(self.lagging.answers)])
+        agree("ReplicaAgreement", self.lagging.replies, self.first.replies[: len(self.lagging.replies)])
         self.aim("entries that the lagging replica lacks", lag)
 
     def finish(self) -> None:

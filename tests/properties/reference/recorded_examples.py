@@ -16,9 +16,9 @@ import hypothesis
 from hypothesis.errors import HypothesisException
 from hypothesis.stateful import run_state_machine_as_test
 
-from harness.seeded_bugs import BUGS, Bug, put_in
+from harness.seeded_bugs import BUGS, Bug, inject_bug
 from tests.properties.reference.support import bounded, name_of, search, steps_of
-from tests.seeded_bugs.finders import HAVE_TO_FIND, Limits, machine_of
+from tests.seeded_bugs.detectors import REQUIRED_DETECTORS, Limits, machine_of
 
 FILE = Path(__file__).with_name("recorded_examples.json")
 LONG_S = 0.5
@@ -33,7 +33,7 @@ def shows(bug: Bug) -> bool:
     machine = machine_of(bug)
     replayed = hypothesis.reproduce_failure(hypothesis.__version__, example.encode())(type("Replayed", (machine,), {}))
     try:
-        with put_in(bug):
+        with inject_bug(bug):
             run_state_machine_as_test(replayed, settings=bounded(1, steps_of(machine)))
     except AssertionError as failure:
         return name_of(failure) in bug.properties
@@ -45,10 +45,10 @@ def shows(bug: Bug) -> bool:
 def main() -> None:
     """Search for all bugs that machines have to find, and record the examples of long searches."""
     found = {}
-    for name in HAVE_TO_FIND["machines"]:
+    for name in REQUIRED_DETECTORS["machines"]:
         bug, began_s = BUGS[name], time.process_time()
         machine = machine_of(bug)
-        with put_in(bug):
+        with inject_bug(bug):
             effort, _ = search(machine, examples=Limits().examples, steps=steps_of(machine), properties=bug.properties)
         if time.process_time() - began_s > LONG_S:
             found[name] = effort.example

@@ -27,8 +27,8 @@ from callboard.core.state.commands import (
     TakeStore,
 )
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import FORMER_LIFE, NativeHostRecord, NativeNamespace
-from callboard.core.state.store_owners import FAILOVER, floor_of
+from callboard.core.state.slot_records import FORMER_LIFE, HostNamespace, HostRecord
+from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
 from callboard.host.common.errors import StaleFenceError, StoreTakenError
 from callboard.host.stores.base import ActorKey, MemoryStore
@@ -59,11 +59,11 @@ class Log:
     hosts: int = 0
 
     def apply(self, command: Command) -> bool:
-        self.state, answer = membership.apply(self.state, self.state.applied_index + 1, Request(command))
-        return answer.succeeded
+        self.state, result = membership.apply(self.state, self.state.applied_index + 1, Request(command))
+        return result.succeeded
 
     @property
-    def namespace(self) -> NativeNamespace:
+    def namespace(self) -> HostNamespace:
         return self.state.native["shop"]
 
 
@@ -71,7 +71,7 @@ class FailingOver(MemoryStore):
     """Refuses all fences after a failover, as `PostgresStore` does."""
 
     def _check(self, key: ActorKey, fence: int) -> None:
-        if fence and FAILOVER in now(self.floor(key.namespace)).owner:
+        if fence and FAILOVER in now(self.get_ownership(key.namespace)).owner:
             raise StoreTakenError("the database has failed over")
         super()._check(key, fence)
 
@@ -93,7 +93,7 @@ class StoreMachine(SideBySide):
         self.logs: list[Log] = []
         self.granted: list[tuple[Place, Cluster, int, int]] = []
         """Each fence that hosts got: for which store, by which cluster, and in which of its lives."""
-        self.strangers = self.failovers = 0
+        self.unknown = self.failovers = 0
 
     @precondition(lambda self: len(self.logs) < CLUSTERS_MAX)
     @rule(generation=st.sampled_from((0, 0, 1, 3, 1_700_000_000)))
@@ -117,23 +117,23 @@ class StoreMachine(SideBySide):
         log = self.one(data)
         log.hosts += 1
         at, name, store_id = self.places[place], f"h{log.hosts}", f"db{place}"
-        found = now(at.store.floor("shop"))
-        host = NativeHostRecord(name, f"{name}:1", ("Cart",), name, store_id=store_id, store_floor=found)
+        found = now(at.store.get_ownership("shop"))
+        host = HostRecord(name, f"{name}:1", ("Cart",), name, store_id=store_id, store_floor=found)
         members = log.namespace.members.values()
         leave = tuple(Removal(each.name, each.incarnation) for each in members if each.host.store_id != store_id)
         life, tombstones = log.cluster.life, log.namespace.tombstones.keys()
         may = log.cluster.join(at.model)
         agree("StoreHasOneCluster", log.apply(CommitNativeBatch(1, "shop", (host,), leave)), may)
-        wanted = floor_of(log.namespace, host)
+        wanted = find_ownership(log.namespace, host)
         if not may or wanted is None:
             return
-        agree("StoreHasOneCluster", now(at.store.set_floor("shop", wanted, replaces=found.owner)), True)
+        agree("StoreHasOneCluster", now(at.store.set_ownership("shop", wanted, replaces=found.owner)), True)
         came = log.namespace.tombstones.keys() - tombstones
         former = tuple(key for key in came if log.namespace.tombstones[key].name == FORMER_LIFE)
         agree("StoreHasOneCluster", bool(former), log.cluster.life > life)
         if former:
             self.all_wait(log, former)
-        fence = max(log.namespace.rights["Cart"].fences)
+        fence = max(log.namespace.grants["Cart"].fences)
         self.granted.append((at, log.cluster, log.cluster.life, fence))
         self.access(*self.granted[-1], "known")
         self.all_try("known")
@@ -141,7 +141,7 @@ class StoreMachine(SideBySide):
 
     def all_wait(self, log: Log, former: tuple[int, ...]) -> None:
         """Until the leases of the other cluster's hosts are over nobody may serve."""
-        pending = log.namespace.rights["Cart"].pending
+        pending = log.namespace.grants["Cart"].pending
         waiting = all(set(former) & set(pending.get(slot, ())) for slot in range(log.namespace.slots))
         agree("SingleActivation", waiting, True)
         log.apply(RemoveTombstones("shop", former))
@@ -183,12 +183,12 @@ class StoreMachine(SideBySide):
     def somebody_writes_a_number_into_the_store(self, data: Any, generation: int, rest: int) -> None:
         """By hand, or with the certificate of a host. Its next owner can use it all the same."""
         at = data.draw(st.sampled_from([each for each in self.places if each.model.owner]), label="store")
-        floor = at.store._floors["shop"]
+        ownership = at.store._ownerships["shop"]
         # Else a former cluster may have this generation or one of the next, and would get the store back. The present
         # floor does not show that: after the last generation of all, others follow that are lower.
         assume(generation > max(fence >> 32 for place, _, _, fence in self.granted if place is at))
-        self.strangers += 1
-        at.store._floors["shop"] = evolve(floor, owner=f"nobody {self.strangers}", fence=generation << 32 | rest)
+        self.unknown += 1
+        at.store._ownerships["shop"] = evolve(ownership, owner=f"nobody {self.unknown}", fence=generation << 32 | rest)
         at.model.owner = Cluster()
         self.all_try("known")
 
@@ -196,16 +196,16 @@ class StoreMachine(SideBySide):
     @rule(data=st.data())
     def the_database_fails_over(self, data: Any) -> None:
         at = data.draw(st.sampled_from([each for each in self.places if each.model.owner]), label="store")
-        floor = at.store._floors["shop"]
+        ownership = at.store._ownerships["shop"]
         self.failovers += 1
-        at.store._floors["shop"] = evolve(
-            floor, owner=f"{floor.owner.partition(FAILOVER)[0]}{FAILOVER}{self.failovers}"
+        at.store._ownerships["shop"] = evolve(
+            ownership, owner=f"{ownership.owner.partition(FAILOVER)[0]}{FAILOVER}{self.failovers}"
         )
         at.model.failed_over = True
 
     @invariant()
     def aimed(self) -> None:
-        self.aim("lives", self.strangers + sum(log.cluster.life for log in self.logs))
+        self.aim("lives", self.unknown + sum(log.cluster.life for log in self.logs))
 
 
 TestStores = StoreMachine.TestCase

@@ -12,7 +12,7 @@ from attrs import define
 from hypothesis import HealthCheck, Phase, seed, settings, target
 from hypothesis.stateful import RuleBasedStateMachine, invariant, run_state_machine_as_test
 
-from callboard.core.state.slot_records import HandoffSettings, NativeNamespace
+from callboard.core.state.slot_records import HandoffSettings, HostNamespace
 from harness.checkers.violation import PropertyViolation
 from spec.model.exclusive import Server
 from spec.model.leases import Times
@@ -56,17 +56,17 @@ def times_of(settings: HandoffSettings) -> Times:
     )
 
 
-def agree_on_rights(namespace: NativeNamespace, server: Server) -> None:
+def agree_on_grants(namespace: HostNamespace, server: Server) -> None:
     """Fail unless a namespace of policy `exclusive` has the members, tombstones and rights that its model has."""
     members = {name: member.incarnation for name, member in namespace.members.items()}
     agree("LinearizableMembership", members, {name: each.incarnation for name, each in server.members.items()})
     agree("LinearizableMembership", set(namespace.tombstones), server.tombstones)
     found = {}
     for kind, table in namespace.tables.items():
-        rights = namespace.rights[kind]
+        grants = namespace.grants[kind]
         for slot, owner in enumerate(table.owners):
-            pending = set(rights.pending.get(slot, ()))
-            found[kind, slot] = (owner, table.since[slot], pending, rights.fences[slot])
+            pending = set(grants.pending.get(slot, ()))
+            found[kind, slot] = (owner, table.since[slot], pending, grants.fences[slot])
     expected = {name: (slot.owner, slot.since, slot.pending, slot.fence) for name, slot in server.slots.items()}
     if found != expected:
         wrong = {name: (found.get(name), each) for name, each in expected.items() if found.get(name) != each}

@@ -30,15 +30,15 @@ from callboard.core.state.commands import (
     SlotSpan,
     StartEpoch,
 )
-from callboard.core.state.records import AnswerCode, ReplicatedState
-from callboard.core.state.slot_records import HandoffSettings, HostMark, NativeHostRecord, NativeNamespace, SlotTable
-from callboard.core.state.table_view import TableError, TableView, empty_view, view_of
+from callboard.core.state.records import ReplicatedState, ResultCode
+from callboard.core.state.slot_records import HandoffSettings, HostMark, HostNamespace, HostRecord, SlotTable
+from callboard.core.state.table_view import TableError, TableView, build_view, empty_view
 from callboard.core.state.versions import Policy
 from spec.model.deltas import PatchOfDiff, Table, TableMonotonic
 from spec.model.exclusive import Member, OneStore, Server
 from spec.model.slots import Balance, Hosts, MinimalMovement
 from spec.model.slots import Host as Candidate
-from tests.properties.reference.support import Disagreement, SideBySide, agree, agree_on_rights
+from tests.properties.reference.support import Disagreement, SideBySide, agree, agree_on_grants
 
 NAMESPACE = "shop"
 SLOT_BITS = 4
@@ -48,7 +48,7 @@ STEPS_KEPT = 4
 ADDRESSES = ("x:1", "x:2")
 
 records = st.builds(
-    NativeHostRecord,
+    HostRecord,
     name=st.sampled_from(NAMES),
     address=st.sampled_from(ADDRESSES),
     actor_types=st.sets(st.sampled_from(("cart", "user")), min_size=1).map(lambda kinds: tuple(sorted(kinds))),
@@ -66,7 +66,7 @@ marks = st.builds(
 )
 
 
-def as_member(host: NativeHostRecord) -> Member:
+def as_member(host: HostRecord) -> Member:
     """As the model knows it, without an incarnation."""
     said = (host.address, host.labels)
     return Member(0, host.process, host.actor_types, host.weight, said, host.store_id, host.leaving)
@@ -121,31 +121,31 @@ class TableMachine(SideBySide):
         self.committed: dict[int, Table] = {0: Table()}
         self.holders = [Holder(), Holder()]
 
-    def _apply(self, command: Any, *, refused: bool = False) -> int:
+    def _apply(self, command: Any, *, rejected: bool = False) -> int:
         before = self.state
-        self.state, answer = membership.apply(self.state, self.state.applied_index + 1, Request(command))
-        agree("OneStore", answer.code is AnswerCode.CONFLICT, refused)
-        assert answer.succeeded or refused, answer
-        assert not refused or self.state.native is before.native
-        return answer.number
+        self.state, result = membership.apply(self.state, self.state.applied_index + 1, Request(command))
+        agree("OneStore", result.code is ResultCode.CONFLICT, rejected)
+        assert result.succeeded or rejected, result
+        assert not rejected or self.state.native is before.native
+        return result.number
 
     @property
-    def namespace(self) -> NativeNamespace:
+    def namespace(self) -> HostNamespace:
         return self.state.native[NAMESPACE]
 
     # -- changes
 
     def _batch(
-        self, upserts: list[NativeHostRecord], removals: list[tuple[str, int]], changed: list[HostMark] | None = None
+        self, upserts: list[HostRecord], removals: list[tuple[str, int]], changed: list[HostMark] | None = None
     ) -> None:
         before = {kind: (self.namespace.tables[kind], self.model.hosts_of(kind)) for kind in self.model.kinds}
         command = CommitNativeBatch(
             1, NAMESPACE, tuple(upserts), tuple(Removal(*each) for each in removals), tuple(changed or ())
         )
         coming = [(host.name, as_member(host)) for host in upserts]
-        refused = self.model.refuses(coming, removals)
-        version = self._apply(command, refused=refused)
-        if refused:
+        rejected = self.model.rejects(coming, removals)
+        version = self._apply(command, rejected=rejected)
+        if rejected:
             return
         rose = self.model.batch(coming, removals, {mark.name: as_candidate(mark) for mark in changed or ()})
         agree("OneStore", OneStore(self.model), True)
@@ -180,22 +180,22 @@ class TableMachine(SideBySide):
         policy=st.sampled_from((Policy.EVENTUAL, Policy.EXCLUSIVE)),
         present=st.lists(records, min_size=1, max_size=4, unique_by=lambda host: host.name),
     )
-    def begin(self, policy: Policy, present: list[NativeHostRecord]) -> None:
+    def begin(self, policy: Policy, present: list[HostRecord]) -> None:
         self._apply(CreateNativeNamespace(NAMESPACE, policy, SLOT_BITS, HandoffSettings()))
         self.model = Server(SLOTS, one_store=policy is Policy.EXCLUSIVE)
-        self.feed = TableFeed(STEPS_KEPT, view_of(self.namespace))
+        self.feed = TableFeed(STEPS_KEPT, build_view(self.namespace))
         self._batch(present, [])
 
     @rule(
         upserts=st.lists(records, max_size=3, unique_by=lambda host: host.name),
         gone=st.sets(st.sampled_from(NAMES), max_size=2),
     )
-    def batch(self, upserts: list[NativeHostRecord], gone: set[str]) -> None:
+    def batch(self, upserts: list[HostRecord], gone: set[str]) -> None:
         members = self.model.members
         self._batch(upserts, [(name, members[name].incarnation) for name in sorted(gone) if name in members])
 
     @rule(host=records)
-    def join(self, host: NativeHostRecord) -> None:
+    def join(self, host: HostRecord) -> None:
         self._batch([host], [])
 
     @precondition(lambda self: self.model.members)
@@ -205,7 +205,7 @@ class TableMachine(SideBySide):
         self._batch([], [(name, self.model.members[name].incarnation)])
 
     @rule(host=records)
-    def take_the_place_of_all(self, host: NativeHostRecord) -> None:
+    def take_the_place_of_all(self, host: HostRecord) -> None:
         """A host comes in the batch in which all others leave."""
         self._batch([host], [(name, each.incarnation) for name, each in sorted(self.model.members.items())])
 
@@ -242,7 +242,7 @@ class TableMachine(SideBySide):
     def raise_fences(self, data: st.DataObject, late: bool) -> None:
         """A host asks for higher fences. `late`: it knows an older fence than the present one."""
         kind, first, count = self._span(data)
-        since, fence = self.namespace.tables[kind].since[first], self.namespace.rights[kind].fences[first] - late
+        since, fence = self.namespace.tables[kind].since[first], self.namespace.grants[kind].fences[first] - late
         self._apply(RaiseFences(NAMESPACE, (FenceSpan(kind, first, count, since, fence),)))
         self.model.raise_fences([((kind, slot), since, fence) for slot in range(first, first + count)])
 
@@ -271,7 +271,7 @@ class TableMachine(SideBySide):
     def send(self, which: int) -> None:
         """Send what leads on from the table that the leader believes the host to have."""
         holder = self.holders[which]
-        holder.coming += self.feed.path(holder.told)
+        holder.coming += self.feed.find_deltas(holder.told)
         holder.told = self.feed.view.version
 
     @rule(which=st.integers(0, 1), lost=st.booleans(), damaged=st.booleans(), repeated=st.booleans())
@@ -326,9 +326,9 @@ class TableMachine(SideBySide):
     @invariant()
     def table_agreement(self) -> None:
         """TableAgreement: the leader's table is the model's."""
-        agree("TableAgreement", facts_of_view(view_of(self.namespace)), facts_of_model(self.model))
+        agree("TableAgreement", facts_of_view(build_view(self.namespace)), facts_of_model(self.model))
         if self.model.one_store:
-            agree_on_rights(self.namespace, self.model)
+            agree_on_grants(self.namespace, self.model)
         self.aim("versions that a host lags", self.feed.view.version - min(h.view.version for h in self.holders))
         self.aim("deltas on their way", max(len(holder.coming) for holder in self.holders))
 
@@ -338,7 +338,7 @@ class TableMachine(SideBySide):
         for holder in self.holders:
             if facts_of_view(holder.view) != self.committed.get(holder.view.version):
                 holder.view = empty_view(SLOT_BITS)  # it rotted: its host was restarted
-            for delta in self.feed.path(holder.view.version, holder.view.digest):
+            for delta in self.feed.find_deltas(holder.view.version, holder.view.digest):
                 before, after = self.committed[delta.from_version], self.committed[delta.to_version]
                 agree("PatchOfDiff", PatchOfDiff(before, after), True)
                 try:

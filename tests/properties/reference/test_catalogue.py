@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from spec import catalogue
-from spec.catalogue import drift, main
+from spec.catalogue import find_drift, main
 
 
 def test_the_table_in_the_readme_is_up_to_date() -> None:
@@ -41,4 +41,4 @@ def test_drift_is_noticed(find: str, put: str, words: str) -> None:
     text = catalogue.README.read_text(encoding="utf-8")
     at = text.index(find, text.index("| `ApplyOnce` |"))
     changed = text[:at] + put + text[at + len(find) :]
-    assert any(words in problem for problem in drift(changed)), drift(changed)
+    assert any(words in problem for problem in find_drift(changed)), find_drift(changed)

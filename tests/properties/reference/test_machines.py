@@ -19,7 +19,7 @@ from tests.properties.reference.membership_machine import TestMembership
 from tests.properties.reference.recorded_examples import shows
 from tests.properties.reference.store_machine import TestStores
 from tests.properties.reference.table_machine import TestTables
-from tests.seeded_bugs.finders import HAVE_TO_FIND, Limits, machine_of, machines
+from tests.seeded_bugs.detectors import REQUIRED_DETECTORS, Limits, machine_of, machines
 
 __all__ = ["TestActors", "TestBarrier", "TestConnection", "TestExclusive", "TestMembership", "TestStores", "TestTables"]
 
@@ -28,7 +28,7 @@ def bugs() -> Iterator[object]:
     """Yield the bugs of machines as parameters. A bug is marked slow if the same machine shows each of its properties
     with an earlier bug."""
     broken = set[tuple[type, str]]()
-    for name in HAVE_TO_FIND["machines"]:
+    for name in REQUIRED_DETECTORS["machines"]:
         breaks = {(machine_of(BUGS[name]), each) for each in BUGS[name].properties}
         yield pytest.param(name, marks=[pytest.mark.slow] * (breaks <= broken))
         if len(breaks) == 1:  # of several properties, the machine may name any

@@ -9,11 +9,11 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from callboard.core.dapr.ring import Ring
-from callboard.core.hosts.leases import NO_LEASE, UNLIMITED, Deadlines, deadlines, overdue_after_ms
+from callboard.core.hosts.leases import NO_LEASE, UNLIMITED, Deadlines, compute_deadlines, overdue_after_ms
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from spec.model import leases, ring
-from spec.model.leases import Clock, Times, gone_implies_gate_shut
+from spec.model.leases import Clock, Times, gone_implies_lease_expired
 from tests.properties.reference.support import times_of
 
 HOSTS = st.lists(st.from_regex(r"10\.0\.0\.[1-9]:5000[0-9]{0,2}", fullmatch=True), min_size=1, max_size=4, unique=True)
@@ -51,14 +51,14 @@ def test_the_models_ring_is_that_of_the_protocol() -> None:
 @given(settings_, st.none() | st.integers(0, 10**6), st.booleans())
 def test_deadlines(settings: HandoffSettings, base_ms: int | None, exclusive: bool) -> None:
     policy, times = Policy.EXCLUSIVE if exclusive else Policy.EVENTUAL, times_of(settings)
-    found = deadlines(policy, settings, base_ms)
-    gate = leases.gate_shuts_at(times, base_ms, exclusive=exclusive)
-    if abs(gate) == leases.NEVER:
-        assert found == (UNLIMITED if gate > 0 else NO_LEASE)
+    found = compute_deadlines(policy, settings, base_ms)
+    expiry = leases.lease_expires_at(times, base_ms, exclusive=exclusive)
+    if abs(expiry) == leases.NEVER:
+        assert found == (UNLIMITED if expiry > 0 else NO_LEASE)
         return
     admits = leases.admission_ends_at(times, base_ms, exclusive=exclusive)
     cancels = leases.turns_are_cancelled_at(times, base_ms, exclusive=exclusive)
-    assert found == Deadlines(int(admits), int(cancels), int(gate))
+    assert found == Deadlines(int(admits), int(cancels), int(expiry))
 
 
 @given(settings_)
@@ -66,7 +66,7 @@ def test_waits_are_those_of_the_exact_arithmetic(settings: HandoffSettings) -> N
     times = times_of(settings)
     assert settings.wait_ms() == leases.wait_ms(times)
     assert overdue_after_ms(settings) == leases.overdue_after_ms(times)
-    assert (settings.problem() is None) == leases.works(times)
+    assert (settings.find_problem() is None) == leases.works(times)
 
 
 @st.composite
@@ -88,7 +88,7 @@ def histories(draw: st.DrawFn) -> tuple[Times, Clock, Clock, Fraction, Fraction,
 def test_gone_implies_gate_shut(history: tuple[Times, Clock, Clock, Fraction, Fraction, Fraction]) -> None:
     times, host, leader, sent, answered, believed = history
     assume(believed >= answered)
-    assert gone_implies_gate_shut(times, host, leader, sent=sent, answered=answered, believed=believed)
+    assert gone_implies_lease_expired(times, host, leader, sent=sent, answered=answered, believed=believed)
 
 
 @pytest.mark.parametrize("wrong", ["rates ignored", "no millisecond for cut readings"])
@@ -103,7 +103,7 @@ def test_a_shorter_wait_is_not_enough(wrong: str, monkeypatch: pytest.MonkeyPatc
     violated = [
         sent
         for sent in moments
-        if not gone_implies_gate_shut(
+        if not gone_implies_lease_expired(
             times,
             host,
             leader,

@@ -8,27 +8,27 @@ import pytest
 from attrs import evolve
 from click.testing import CliRunner
 
-from harness.seeded_bugs import BUGS, put_in
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.seeded_bugs.__main__ import main
-from tests.seeded_bugs.finders import FINDERS, Finding, Limits, missed, run_finders
+from tests.seeded_bugs.detectors import DETECTORS, Finding, Limits, missed, run_detectors
 
 
 @pytest.mark.parametrize("name", BUGS)
 def test_what_a_bug_replaces_is_there(name: str) -> None:
-    with put_in(BUGS[name]):
+    with inject_bug(BUGS[name]):
         assert BUGS[name].what
 
 
 @pytest.mark.slow
 def test_the_command_finds_a_bug() -> None:
-    ran = CliRunner().invoke(main, ["any_epoch_may_write", "--finder", "machines", "--finder", "TLC"])
+    ran = CliRunner().invoke(main, ["any_epoch_may_write", "--detector", "machines", "--detector", "TLC"])
     assert (ran.exit_code, ran.output.endswith("examples: LinearizableMembership\n")) == (0, True)
 
 
 def test_a_finder_that_has_become_weaker_and_a_bug_that_nobody_finds_are_errors() -> None:
     assert missed("any_epoch_may_write", {"traces": "3 of 80 traces"}) == []
     assert missed("any_epoch_may_write", {"traces": "no (80 traces)"}) != []
-    in_vain = dict.fromkeys(FINDERS, "-") | {"simulator": "no (20 seeds)", "TLC": "MCModel"}
+    in_vain = dict.fromkeys(DETECTORS, "-") | {"simulator": "no (20 seeds)", "TLC": "MCModel"}
     assert missed("b", in_vain) == ["b: found by nobody"]
     assert missed("b", in_vain | {"scenarios": "1 scenario"}) == []
 
@@ -40,26 +40,28 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("finder", "name"), WRONG)
+@pytest.mark.parametrize(("detector", "name"), WRONG)
 @pytest.mark.slow
-def test_a_failure_about_another_property_does_not_count(finder: str, name: str) -> None:
+def test_a_failure_about_another_property_does_not_count(detector: str, name: str) -> None:
     """The same bugs, said to break what they do not break."""
     limits = Limits(examples=20)
-    assert FINDERS[finder](BUGS[name], limits).found
-    assert FINDERS[finder](evolve(BUGS[name], properties=("Balance",)), limits).found is False
+    assert DETECTORS[detector](BUGS[name], limits).found
+    assert DETECTORS[detector](evolve(BUGS[name], properties=("Balance",)), limits).found is False
 
 
 @pytest.mark.slow
 def test_the_simulator_finds_a_bug() -> None:
-    found = FINDERS["simulator"](BUGS["grant_ignores_pending"], Limits(seeds=3))
+    found = DETECTORS["simulator"](BUGS["grant_ignores_pending"], Limits(seeds=3))
     assert found.found
     assert found.named in {"SingleActivation", "FenceMonotonic"}
 
 
 def test_a_quick_search_reports_the_same_misses(monkeypatch: pytest.MonkeyPatch) -> None:
-    for results in product((False, True), repeat=len(FINDERS)):
-        for finder, found in zip(FINDERS, results, strict=True):
-            monkeypatch.setitem(FINDERS, finder, lambda *_, found=found: Finding(found, "1 run"))
-        for name in ("any_epoch_may_write", "floor_is_lost", "a_task_is_lost"):
-            quick, full = (missed(*run_finders(name, list(FINDERS), Limits(), quick=each)) for each in (True, False))
+    for results in product((False, True), repeat=len(DETECTORS)):
+        for detector, found in zip(DETECTORS, results, strict=True):
+            monkeypatch.setitem(DETECTORS, detector, lambda *_, found=found: Finding(found, "1 run"))
+        for name in ("any_epoch_may_write", "high_water_mark_is_lost", "a_task_is_lost"):
+            quick, full = (
+                missed(*run_detectors(name, list(DETECTORS), Limits(), quick=each)) for each in (True, False)
+            )
             assert quick == full

@@ -10,22 +10,22 @@ import pytest
 
 from callboard.transport import StatusError
 from harness.cluster.processes import DEADLINE_S, Cluster, kill_all, wait_until
-from harness.dapr.checks import WireChecks
+from harness.dapr.checks import OrderChecker
 from harness.dapr.events import Report, SidecarSettings, SidecarSpec
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
 from harness.dapr.shell import Connector, Sidecar, encode
-from harness.dapr.tables import TableHost, tables_of
+from harness.dapr.tables import TableHost, build_tables
 from spec.model import ring
 
-PATIENT = ("--member-grace-period", "60s", "--disseminate-timeout", "60s")
+LONG_TIMEOUTS = ("--member-grace-period", "60s", "--disseminate-timeout", "60s")
 """For a computer that is busy with other tests: neither time-out is what this test is about."""
 QUICK = SidecarSettings(heartbeat_s=0.1, reconnect_pause_s=0.1, open_failed_pause_s=0.1)
 
 
 @pytest.mark.process
 async def test_tables_survive_the_death_of_all_replicas_and_rounds_that_of_the_leader(tmp_path: Path) -> None:
-    sidecars, checks = list[Sidecar](), WireChecks()
+    sidecars, checks = list[Sidecar](), OrderChecker()
 
     def start(number: int, kind: type[ModernSidecar | HeartbeatSidecar]) -> None:
         spec = SidecarSpec(f"10.0.0.{number}:50002", "app", ("Cart",))
@@ -36,7 +36,7 @@ async def test_tables_survive_the_death_of_all_replicas_and_rounds_that_of_the_l
     async def agreed() -> int:
         """Wait until all have the table of all, and return its version."""
         protocols = [sidecar.protocol for sidecar in sidecars]
-        digest = tables_of((TableHost(each.spec.name, "app"), ("Cart",)) for each in protocols).digest
+        digest = build_tables((TableHost(each.spec.name, "app"), ("Cart",)) for each in protocols).digest
         await wait_until(
             lambda: (
                 all(each.settled and each.digest == digest for each in protocols)
@@ -46,7 +46,7 @@ async def test_tables_survive_the_death_of_all_replicas_and_rounds_that_of_the_l
         )
         return protocols[0].table_version
 
-    async with Cluster(directory=tmp_path, flags=PATIENT) as cluster:
+    async with Cluster(directory=tmp_path, flags=LONG_TIMEOUTS) as cluster:
         try:
             for number in range(6):
                 start(number, HeartbeatSidecar if number % 2 else ModernSidecar)

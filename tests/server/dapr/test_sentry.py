@@ -20,11 +20,11 @@ from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, S
 from callboard.server.dapr.sentry import SentryError, SentryIdentity, SentrySettings
 from callboard.server.health import inspect_certificates
 from callboard.transport import Code, ServerCall, Service, StatusError
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity
-from callboard.transport.over_grpc import GrpcWire
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.transport.tunnels import Tunnels
-from harness.cluster.certificates import DAY, Authority
+from harness.cluster.certificates import DAY, CertificateAuthority
 from tests.cli.test_doctor import says
 from tests.server import support
 from tests.server.support import memory_settings, until
@@ -46,9 +46,9 @@ FOR_REPLICAS = Service("S", {"Who": who}, callers=(ReplicaIdentity,))
 class Sentry:
     """Certifies whoever has the token."""
 
-    authority: Authority
+    ca: CertificateAuthority
     asked: list[SignCertificateRequest] = field(factory=list)
-    spoil: Callable[[SignCertificateResponse], None] = lambda _answer: None
+    spoil: Callable[[SignCertificateResponse], None] = lambda _reply: None
     """What else happens to an answer."""
 
     async def sign(self, message: bytes, _call: ServerCall) -> bytes:
@@ -58,19 +58,19 @@ class Sentry:
             raise StatusError(Code.PERMISSION_DENIED, "the token is not valid")
         key = x509.load_pem_x509_csr(request.certificate_signing_request).public_key()
         name = f"spiffe://{request.trust_domain}/ns/{request.namespace}/{request.id}"
-        answer = SignCertificateResponse(workload_certificate=self.authority.certify(key, name))
-        answer.valid_until.FromDatetime(dt.datetime.now(dt.UTC) + DAY)
-        self.spoil(answer)
-        return answer.SerializeToString()
+        reply = SignCertificateResponse(workload_certificate=self.ca.certify(key, name))
+        reply.valid_until.FromDatetime(dt.datetime.now(dt.UTC) + DAY)
+        self.spoil(reply)
+        return reply.SerializeToString()
 
 
 @asynccontextmanager
-async def serving(folder: Path, service: Sentry, name: str = SENTRY) -> AsyncIterator[SentrySettings]:
-    files = service.authority.write(folder, name, kind="Ed25519")
+async def serving(directory: Path, service: Sentry, name: str = SENTRY) -> AsyncIterator[SentrySettings]:
+    files = service.ca.write(directory, name, kind="Ed25519")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.certificate, files.key)
     context.set_alpn_protocols(["h2"])
-    token = folder / "token"
+    token = directory / "token"
     token.write_text(TOKEN)
     async with served(Service("dapr.proto.sentry.v1.CA", {"SignCertificate": service.sign})) as server:
         relay = Relay(server.port, served=context)
@@ -80,11 +80,11 @@ async def serving(folder: Path, service: Sentry, name: str = SENTRY) -> AsyncIte
 
 
 async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -> None:
-    service = Sentry(Authority())
+    service = Sentry(CertificateAuthority())
     async with serving(tmp_path, service) as settings:
-        identity = SentryIdentity(settings, GrpcWire())
+        identity = SentryIdentity(settings, GrpcTransport())
         files = await identity.open()
-        assert RenewedCertificates(files).current().certificate.count(b"PRIVATE KEY") == 2
+        assert CertificateReloader(files).current().certificate.count(b"PRIVATE KEY") == 2
         assert files.certificate.stat().st_mode & 0o077 == 0, "others can read the key"
         await identity.close()
         assert not files.certificate.exists()
@@ -96,66 +96,66 @@ async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -
 async def test_a_certificate_is_renewed_before_it_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sentry, "RETRY_S", 0.01)
     monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.0)
-    service = Sentry(Authority())
+    service = Sentry(CertificateAuthority())
     async with serving(tmp_path, service) as settings:
-        identity = SentryIdentity(settings, GrpcWire())
+        identity = SentryIdentity(settings, GrpcTransport())
         files = await identity.open()
         certificates = [files.certificate.read_bytes()]
         await until(lambda: files.certificate.read_bytes() not in certificates, "it is replaced")
 
-        service.spoil = lambda answer: setattr(answer, "workload_certificate", b"nonsense")
+        service.spoil = lambda reply: setattr(reply, "workload_certificate", b"nonsense")
         certificates.append(files.certificate.read_bytes())
         asked = len(service.asked)
         await until(lambda: len(service.asked) > asked + 2, "Sentry is asked again after nonsense")
         certificates.append(files.certificate.read_bytes())
-        assert RenewedCertificates(files).current().certificate == certificates[-1], "the last good one stays"
+        assert CertificateReloader(files).current().certificate == certificates[-1], "the last good one stays"
         # The next renewal is the last: if `close` cancelled one as it connects, a socket could stay open.
         monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.5)
-        service.spoil = lambda _answer: None
+        service.spoil = lambda _reply: None
         await until(lambda: files.certificate.read_bytes() not in certificates, "it is replaced again")
         await identity.close()
 
 
-async def refusal(settings: SentrySettings) -> str:
+async def rejection(settings: SentrySettings) -> str:
     """Return what an operator reads when there is no certificate."""
-    identity = SentryIdentity(settings, GrpcWire())
-    with pytest.raises(SentryError) as refused:
+    identity = SentryIdentity(settings, GrpcTransport())
+    with pytest.raises(SentryError) as rejected:
         await identity.open()
     await identity.close()
     assert not identity.files.certificate.parent.exists()
-    return str(refused.value)
+    return str(rejected.value)
 
 
 async def test_who_gives_no_certificate_is_named_with_the_cause(tmp_path: Path) -> None:
-    service = Sentry(Authority())
+    service = Sentry(CertificateAuthority())
     async with serving(tmp_path, service) as settings:
-        service.spoil = lambda answer: setattr(answer, "workload_certificate", b"nonsense")
-        assert "no matching PEM pair" in await refusal(settings)
-        service.spoil = lambda answer: answer.Clear()
-        assert await refusal(settings) == (
+        service.spoil = lambda reply: setattr(reply, "workload_certificate", b"nonsense")
+        assert "no matching PEM pair" in await rejection(settings)
+        service.spoil = lambda reply: reply.Clear()
+        assert await rejection(settings) == (
             f"Sentry at {settings.address} gives no certificate: its certificate has expired already"
         )
         (tmp_path / "token").write_text("another")
-        assert f"Sentry at {settings.address} gives no certificate: PERMISSION_DENIED: the" in await refusal(settings)
+        assert f"Sentry at {settings.address} gives no certificate: PERMISSION_DENIED: the" in await rejection(settings)
         (tmp_path / "token").write_bytes(b"\xff")
-        assert "can't decode" in await refusal(settings)
+        assert "can't decode" in await rejection(settings)
         (tmp_path / "token").unlink()
-        assert "No such file or directory: " in await refusal(settings)
+        assert "No such file or directory: " in await rejection(settings)
         (tmp_path / "token").write_text(TOKEN)
-        anchors = Authority().write(tmp_path / "stranger", "x").ca
-        assert "issuer certificate (it names " in await refusal(evolve(settings, anchors=anchors))
+        anchors = CertificateAuthority().write(tmp_path / "stranger", "x").ca
+        assert "issuer certificate (it names " in await rejection(evolve(settings, anchors=anchors))
         anchors.unlink()
-        assert f"cannot read the certificate authority file {anchors}" in await refusal(
+        assert f"cannot read the certificate authority file {anchors}" in await rejection(
             evolve(settings, anchors=anchors)
         )
 
 
 async def test_a_sentry_that_says_nothing_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sentry, "ANSWER_MS", 100)
+    monkeypatch.setattr(sentry, "REPLY_MS", 100)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        anchors = Authority().write(tmp_path, "x").ca
+        anchors = CertificateAuthority().write(tmp_path, "x").ca
         settings = SentrySettings("127.0.0.1", silent.getsockname()[1], anchors)
-        assert (await refusal(settings)).endswith("gives no certificate: it does not answer")
+        assert (await rejection(settings)).endswith("gives no certificate: it does not answer")
 
 
 async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_path: Path) -> None:
@@ -165,26 +165,26 @@ async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_pa
         await reader.read(1)
         writer.transport.abort()
 
-    files = Authority().write(tmp_path, SENTRY)
+    files = CertificateAuthority().write(tmp_path, SENTRY)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.certificate, files.key)
     async with await asyncio.start_server(hang_up, "127.0.0.1", 0, ssl=context) as server:
         port = server.sockets[0].getsockname()[1]
         settings = SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system")
-        assert "gives no certificate: UNAVAILABLE" in await refusal(settings)
+        assert "gives no certificate: UNAVAILABLE" in await rejection(settings)
 
 
 async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
-    service = Sentry(Authority())
+    service = Sentry(CertificateAuthority())
     async with serving(tmp_path, service, name="spiffe://cluster.local/ns/default/shop") as settings:
         reason = r"its certificate speaks for spiffe://cluster\.local/ns/default/shop, not for"
         with pytest.raises(SentryError, match=reason):
-            await SentryIdentity(settings, GrpcWire()).open()
+            await SentryIdentity(settings, GrpcTransport()).open()
     assert service.asked == []
 
 
 @pytest.mark.parametrize(
-    ("server", "client", "refusal"),
+    ("server", "client", "rejection"),
     [
         (PLACEMENT, PLACEMENT, ""),
         (PLACEMENT.replace("dapr-system", "shop"), PLACEMENT, "UNAVAILABLE: its certificate speaks for"),
@@ -192,13 +192,13 @@ async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
     ],
 )
 async def test_replicas_with_certificates_from_sentry_call_only_each_other(
-    server: str, client: str, refusal: str, tmp_path: Path
+    server: str, client: str, rejection: str, tmp_path: Path
 ) -> None:
-    authority, tasks = Authority(), asyncio.all_tasks()
-    async with served(FOR_REPLICAS, certificates=RenewedCertificates(authority.write(tmp_path / "a", server))) as port:
-        own = RenewedCertificates(authority.write(tmp_path / "b", client))
-        channel = GrpcWire().dial(f"127.0.0.1:{port.port}", message_bytes=1000, certificates=own)
-        with pytest.raises(StatusError, match=refusal) if refusal else nullcontext():
+    ca, tasks = CertificateAuthority(), asyncio.all_tasks()
+    async with served(FOR_REPLICAS, certificates=CertificateReloader(ca.write(tmp_path / "a", server))) as port:
+        own = CertificateReloader(ca.write(tmp_path / "b", client))
+        channel = GrpcTransport().dial(f"127.0.0.1:{port.port}", message_bytes=1000, certificates=own)
+        with pytest.raises(StatusError, match=rejection) if rejection else nullcontext():
             assert await channel.unary("/S/Who", b"", timeout_ms=60_000) == b"a replica"
         await channel.close()
     await until(lambda: asyncio.all_tasks() <= tasks, "no task is left")
@@ -206,12 +206,12 @@ async def test_replicas_with_certificates_from_sentry_call_only_each_other(
 
 @pytest.mark.parametrize(("part", "other"), [("dapr-system", "shop"), ("dapr-placement", "shop"), ("local", "far")])
 async def test_no_sidecar_passes_for_a_replica(part: str, other: str, tmp_path: Path) -> None:
-    authority, tunnels = Authority(), Tunnels()
-    own = RenewedCertificates(authority.write(tmp_path / "a", PLACEMENT))
-    sidecar = RenewedCertificates(authority.write(tmp_path / "b", PLACEMENT.replace(part, other))).current()
+    ca, tunnels = CertificateAuthority(), Tunnels()
+    own = CertificateReloader(ca.write(tmp_path / "a", PLACEMENT))
+    sidecar = CertificateReloader(ca.write(tmp_path / "b", PLACEMENT.replace(part, other))).current()
     async with served(FOR_REPLICAS, certificates=own) as server:
         address = tunnels.open(*await asyncio.open_connection("127.0.0.1", server.port, ssl=sidecar.client))
-        channel = GrpcWire().dial(address, message_bytes=1000)
+        channel = GrpcTransport().dial(address, message_bytes=1000)
         with pytest.raises(StatusError, match=r"PERMISSION_DENIED.*this is for: replica"):
             await channel.unary("/S/Who", b"", timeout_ms=60_000)
         await channel.close()
@@ -221,15 +221,15 @@ async def test_no_sidecar_passes_for_a_replica(part: str, other: str, tmp_path: 
 
 async def test_a_certificate_from_sentry_is_no_problem_and_makes_no_operator(tmp_path: Path) -> None:
     """Also with an engine that has no links between replicas."""
-    files = Authority().write(tmp_path, PLACEMENT)
+    files = CertificateAuthority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
     async with support.serving(settings.with_certificates(files)) as replica:
         assert [list(each.problems) for each in inspect_certificates(replica.settings, replica.system.clock)] == [[]]
         await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
     async with support.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
         await replica.wait_for_leader_epoch()
-        own = RenewedCertificates(files)
-        channel = GrpcWire().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1000, certificates=own)
+        own = CertificateReloader(files)
+        channel = GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1000, certificates=own)
         question = Question(method="RemoveHost", request=b"{}", operator="mallory").SerializeToString()
         with pytest.raises(StatusError, match="RemoveHost is for operators"):
             await channel.unary("/callboard.console.v1.Console/Ask", question, timeout_ms=60_000)

@@ -11,7 +11,7 @@ from aiohttp import ClientSession
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.consensus.interface import Applied, ReadFailed
+from callboard.consensus.interface import ApplyResult, ReadFailed
 from callboard.core.state.commands import CommitBatch, CreateNamespace, DeleteNamespace
 from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.server.dapr.generated import placement_pb2
@@ -84,7 +84,7 @@ async def test_a_bad_first_message_is_refused_and_harms_nobody(
                 assert await hand.ending() == (code, text)
         named = [line["reason"] for line in logs if line["event"] == "refused a sidecar"]
         assert named == ([] if isinstance(message, bytes) else [text])
-        assert [each.reason for each in replica.refused.list_recent()] == named
+        assert [each.reason for each in replica.rejected.list_recent()] == named
         assert members(replica) == ["10.0.0.7:50002"]
         assert replica.state.namespaces["default"].version.wire == before.version
 
@@ -136,11 +136,11 @@ async def test_a_leader_that_no_quorum_confirms_pushes_no_table(monkeypatch: pyt
     """TableMonotonic: a deposed leader's table may be old. A batch that commits confirms the leader as well."""
     member, caller = report_of("10.0.0.1:50002", "Cart"), report_of("10.0.0.9:50002")
 
-    async def confirm_read(*, timeout_ms: int) -> int:
+    async def read_barrier(*, timeout_ms: int) -> int:
         raise ReadFailed("no quorum")
 
     async with serving() as replica:
-        monkeypatch.setattr(replica.engine, "confirm_read", confirm_read)
+        monkeypatch.setattr(replica.engine, "read_barrier", read_barrier)
         async with sidecar(replica.grpc_port, member) as hand:
             await hand.complete_round(member)
             async with sidecar(replica.grpc_port, caller) as reader:
@@ -157,12 +157,12 @@ async def test_placement_state_is_upstreams_json() -> None:
     report = report_of("10.0.0.1:50002", "Lamp", "Cart", pod="p-0")
     async with serving() as replica, ClientSession() as http:
         url = f"http://127.0.0.1:{replica.healthz_port}/placement/state"
-        async with http.get(url) as answer:
-            assert await answer.json() == {}
+        async with http.get(url) as reply:
+            assert await reply.json() == {}
         async with sidecar(replica.grpc_port, report) as hand:
             update = await hand.complete_round(report)
-            async with http.get(url) as answer:
-                assert await answer.json() == {
+            async with http.get(url) as reply:
+                assert await reply.json() == {
                     "tables": {
                         "default": {
                             "hosts": [
@@ -181,9 +181,9 @@ async def test_placement_state_is_upstreams_json() -> None:
                     }
                 }
         replica.epochs.current = None
-        async with http.get(url) as answer:
-            assert answer.status == 503
-            assert "is not a leader" in json.loads(await answer.text())["error"]
+        async with http.get(url) as reply:
+            assert reply.status == 503
+            assert "is not a leader" in json.loads(await reply.text())["error"]
 
 
 async def test_fuzzed_bytes_on_both_ports_harm_nobody() -> None:
@@ -205,15 +205,15 @@ async def test_fuzzed_bytes_on_both_ports_harm_nobody() -> None:
             mangled = bytearray(report_of("10.0.0.2:50002", "Cart").SerializeToString())
             for _ in range(noise.randrange(1, 6)):
                 mangled[noise.randrange(len(mangled))] = noise.randrange(256)
-            async with sidecar(replica.grpc_port) as stranger:
-                await stranger.send(bytes(mangled))
-                await stranger.call.end_writing()
-                await stranger.ending()
+            async with sidecar(replica.grpc_port) as untrusted:
+                await untrusted.send(bytes(mangled))
+                await untrusted.call.end_writing()
+                await untrusted.ending()
         assert replica.failure() is None
         assert "10.0.0.1:50002" in members(replica)
         assert replica.state.namespaces["default"].version.wire >= before.version
-        async with ClientSession() as http, http.get(f"http://127.0.0.1:{replica.healthz_port}/healthz") as answer:
-            assert answer.status == 200
+        async with ClientSession() as http, http.get(f"http://127.0.0.1:{replica.healthz_port}/healthz") as reply:
+            assert reply.status == 200
 
 
 async def _throw(port: int, payload: bytes) -> None:
@@ -268,7 +268,7 @@ async def test_an_unexpected_error_in_the_log_does_not_leave_a_namespace_standin
     async with serving() as replica, sidecar(replica.grpc_port) as hand:
         original, failures = replica.engine.propose, [ZeroDivisionError("a bug")]
 
-        async def propose(command: bytes, *, timeout_ms: int) -> Applied:
+        async def propose(command: bytes, *, timeout_ms: int) -> ApplyResult:
             if b"CommitBatch" in command and failures:
                 raise failures.pop()
             return await original(command, timeout_ms=timeout_ms)

@@ -19,27 +19,27 @@ from google.protobuf.message import DecodeError
 
 from callboard.cli.doctor.host_rules import RENEW
 from callboard.cli.doctor.replica_rules import diagnose, is_serving, list_recent_events, list_skipped_checks, summarize
-from callboard.cli.doctor.reports import Examination, Finding, HostReport, ReplicaReport, Unanswered
+from callboard.cli.doctor.reports import DiagnosticReport, Finding, HostReport, ReplicaReport, Unanswered
 from callboard.cli.query import Call, UnknownError, make_unary_call, open_channel, query_options, retry_connect
 from callboard.protos.generated import actors_pb2, admin_pb2
-from callboard.transport import NO_ANSWER, Channel, Code, ConnectFailure, StatusError
+from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, StatusError
 from callboard.transport.identity import (
     ANY_REPLICA,
     CertificateError,
     HostIdentity,
     ReplicaIdentity,
     ServingIdentity,
-    problems_of,
+    find_certificate_problems,
     read_der,
 )
-from callboard.util.addresses import joined, parse_host_port
+from callboard.util.addresses import join_host_port, parse_host_port
 from callboard.util.futures import TimeLimit
 
 CONNECTING_S = 2.0
 """Time-out for connecting to a host or replica."""
 HOSTS_MAX = 1000
 """`callboard doctor` calls at most so many hosts."""
-HOSTS_AT_ONCE = 100
+HOST_CONCURRENCY = 100
 HEALTH = "/callboard.actors.v1.Actors/Health"
 WIDTH = 80
 CERTIFICATE_FAILURES = {
@@ -48,7 +48,7 @@ CERTIFICATE_FAILURES = {
     ConnectFailure.CLIENT_CERTIFICATE,
 }
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 Reply = TypeVar("Reply", admin_pb2.HandoffReply, admin_pb2.ListMembersReply)
 
 
@@ -68,7 +68,7 @@ def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **o
     for each in retired:
         if not all(each.partition("/")):
             raise click.BadParameter(f"{each!r} is not NAMESPACE/TYPE, such as default/Cart", param_hint="'--retired'")
-    found = evolve(asyncio.run(examine(options)), retired=retired)
+    found = evolve(asyncio.run(collect_report(options)), retired=retired)
     findings = diagnose(found)
     serves = is_serving(found)
     if output == "json":
@@ -92,7 +92,7 @@ def _print_paragraph(text: str, first: str = "", further: str = "") -> None:
     click.echo(wrapper.fill(text).replace("\N{NO-BREAK SPACE}", " "))
 
 
-def _print(found: Examination, findings: Sequence[Finding]) -> None:
+def _print(found: DiagnosticReport, findings: Sequence[Finding]) -> None:
     _print_paragraph(summarize(found))
     for number, finding in enumerate(findings, 1):
         indent = " " * len(f"{number}. ")
@@ -113,7 +113,7 @@ def _print(found: Examination, findings: Sequence[Finding]) -> None:
             _print_paragraph(line, "- ", "  ")
 
 
-async def examine(options: dict[str, Any]) -> Examination:
+async def collect_report(options: dict[str, Any]) -> DiagnosticReport:
     """Ask all replicas at once, then the leader for slots, then the hosts. Raises click.UsageError."""
     reports = list(await asyncio.gather(*(_fetch_status(address, options) for address in options["addresses"])))
     asked = {report.address for report in reports}
@@ -121,7 +121,7 @@ async def examine(options: dict[str, Any]) -> Examination:
     known = {report.reply.replica_id for report in reports if report.reply is not None}
     more = await asyncio.gather(*(_fetch_status(address, options) for address in others))
     reports += [each for each in more if each.reply is not None and each.reply.replica_id not in known]
-    found = Examination(reports)
+    found = DiagnosticReport(reports)
     if not found.replies:
         return found
     leaders_first = sorted(reports, key=lambda each: each.reply is None or not each.reply.leading)
@@ -161,19 +161,19 @@ def _guess_other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
         if report.reply is not None:
             port = parse_host_port(report.address)[1]
             for peer in report.reply.health.peers:
-                found[joined(parse_host_port(peer.address)[0], port)] = None
+                found[join_host_port(parse_host_port(peer.address)[0], port)] = None
     return list(found)
 
 
 async def _call(
-    address: str, call: Call[Answer], options: dict[str, Any], expects: ServingIdentity = ANY_REPLICA
-) -> tuple[Answer, int]:
+    address: str, call: Call[Result], options: dict[str, Any], expects: ServingIdentity = ANY_REPLICA
+) -> tuple[Result, int]:
     """Make one call. Returns the answer, and this computer's time in milliseconds before the attempt that got it.
 
     Raises StatusError.
     """
 
-    async def call_timed(channel: Channel) -> tuple[Answer, int]:
+    async def call_timed(channel: Channel) -> tuple[Result, int]:
         before_ms = time.time_ns() // 1_000_000
         return await call(channel), before_ms
 
@@ -204,7 +204,7 @@ async def _diagnose_unreachable(address: str, error: StatusError, options: dict[
     text = " ".join(error.text.split())
     if error.code is Code.UNIMPLEMENTED:
         return ReplicaReport(address, problem="is another service than a replica", remedy="Correct the address.")
-    if error.code not in NO_ANSWER:
+    if error.code not in NO_REPLY:
         return ReplicaReport(address, problem=f"refuses to answer: {text}", remedy="Use a certificate that may read.")
     failure = await _probe_connection(address)
     if isinstance(failure, ConnectionRefusedError):
@@ -249,7 +249,11 @@ async def _diagnose_unresponsive(
         remedy = "Give --tls-ca-file, and --tls-cert-file and --tls-key-file of a certificate that may read."
         return ReplicaReport(address, problem="serves with TLS only", remedy=remedy)
     try:
-        problems = [] if certificate is None else problems_of(read_der(certificate), time.time(), ReplicaIdentity())
+        problems = (
+            []
+            if certificate is None
+            else find_certificate_problems(read_der(certificate), time.time(), ReplicaIdentity())
+        )
     except CertificateError as error:
         problems = [str(error)]
     if problems:
@@ -325,7 +329,7 @@ async def _fetch_host_reports(
             departed = hosts[key].departed if key in hosts else None
             hosts[key] = HostReport(*key, each.host.address, True, each.host.process_id, departed, silent.get(key))
     leaving = {(each.namespace, each.name) for each in listed.members if each.host.leaving}
-    free = asyncio.Semaphore(HOSTS_AT_ONCE)
+    free = asyncio.Semaphore(HOST_CONCURRENCY)
 
     async def probe(number: int, host: HostReport) -> HostReport:
         if number >= HOSTS_MAX:
@@ -348,8 +352,8 @@ async def _fetch_health(host: HostReport, options: dict[str, Any]) -> HostReport
         return await channel.unary(HEALTH, b"", timeout_ms=options["timeout_ms"])
 
     try:
-        answer, before_ms = await _call(host.address, call, options, HostIdentity(host.namespace, host.name))
-        health = actors_pb2.HostHealth.FromString(answer)
+        reply, before_ms = await _call(host.address, call, options, HostIdentity(host.namespace, host.name))
+        health = actors_pb2.HostHealth.FromString(reply)
     except StatusError as error:
         return evolve(host, unanswered=await _classify_failure(host.address, error), text=error.text)
     except (ValueError, DecodeError) as error:  # no certificate can have its name, or its answer is no report

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 
 from attrs import evolve
 
-from callboard.cli.doctor.reports import Examination, Finding, HostReport, Unanswered, format_remove_command
+from callboard.cli.doctor.reports import DiagnosticReport, Finding, HostReport, Unanswered, format_remove_command
 from callboard.cli.printing import escape_unprintable, format_age, format_duration, format_names, format_times
 from callboard.core.state.host_history import FLAPS
 from callboard.core.state.slot_records import Cause
@@ -27,8 +27,8 @@ FAILED_SHARE = 0.05
 RAISED_SHARE = 0.5
 """As in the alert CallboardCallsFail: actors may raise exceptions on purpose, and so their share may be larger."""
 FAILED_MIN = 3
-REFUSED_WITHIN_S = 60
-REFUSED_MIN = 3
+REJECTED_WITHIN_S = 60
+REJECTED_MIN = 3
 """Fewer refusals are a slip of somebody who has seen the error."""
 RENEW = (
     "Write a new certificate and its key to the same files, or repair a file that cannot be read. No restart is needed."
@@ -44,7 +44,7 @@ FAILURES = {
 """For each reason by which hosts count failed calls: what it means, and the remedy."""
 
 
-def check_hosts(found: Examination) -> Iterator[Finding]:
+def check_hosts(found: DiagnosticReport) -> Iterator[Finding]:
     """The findings about hosts."""
     hosts, members = found.hosts, [each for each in found.hosts if each.is_member]
     no_connection = all(each.unanswered in {Unanswered.CLOSED, Unanswered.NO_ROUTE} for each in members)
@@ -66,7 +66,7 @@ def check_hosts(found: Examination) -> Iterator[Finding]:
     yield from _check_reachability(found)
 
 
-def _check_host(host: HostReport, found: Examination) -> Iterator[Finding]:
+def _check_host(host: HostReport, found: DiagnosticReport) -> Iterator[Finding]:
     symptom, cause = _describe_symptom(host, found), _find_cause(host, found)
     if symptom or cause:
         what, remedy = cause or ("", _suggest_remedy(host))
@@ -85,7 +85,7 @@ def _check_host(host: HostReport, found: Examination) -> Iterator[Finding]:
     for problem in host.health.certificate_problems:
         yield Finding(f"T{escape_unprintable(problem)[1:]}.", RENEW)
     explained = {"cancelled"} if symptom or cause or found.unconfirmed else set()
-    if host.health.store_trouble:
+    if host.health.store_error:
         explained = {"store", "activation", "cancelled", "busy"}
     yield from _check_failed_calls(host, host.health, explained)
 
@@ -105,7 +105,7 @@ def _suggest_remedy(host: HostReport) -> str:
     return "Its log, or that of its service manager, may say why."
 
 
-def _describe_symptom(host: HostReport, found: Examination) -> str:
+def _describe_symptom(host: HostReport, found: DiagnosticReport) -> str:
     """What the cluster has seen of the host, as the rest of a sentence; empty if nothing unusual."""
     losses = [] if host.departed is None else list_recent_losses(host.departed)
     if len(losses) >= FLAPS:
@@ -123,7 +123,7 @@ def _describe_symptom(host: HostReport, found: Examination) -> str:
     return ""
 
 
-def _find_cause(host: HostReport, found: Examination) -> tuple[str, str] | None:
+def _find_cause(host: HostReport, found: DiagnosticReport) -> tuple[str, str] | None:
     """What the call to the host has shown, as a sentence without its subject, and the remedy."""
     if host.health is None:
         return _explain_no_response(host, renews=not _describe_symptom(host, found) and found.handoff is not None)
@@ -177,7 +177,7 @@ def _explain_stalls(stalls: Sequence[actors_pb2.Stall]) -> tuple[str, str]:
         times[each.cause, each.method] += each.ms
     (cause, method), total_ms = times.most_common(1)[0]
     same = [each for each in stalls if (each.cause, each.method) == (cause, method)]
-    used = f"used {format_duration(sum(each.processor_ms for each in same))} of processor time meanwhile"
+    used = f"used {format_duration(sum(each.cpu_ms for each in same))} of processor time meanwhile"
     what = f"stood still {format_times(len(same))} in ten minutes, for {format_duration(total_ms)} in all"
     what += f", last {format_age(same[-1].ago_ms // 1000)}"
     if cause == "turn":
@@ -198,7 +198,7 @@ def _check_failed_calls(host: HostReport, health: actors_pb2.HostHealth, explain
         if failed.count >= max(FAILED_MIN, share * health.turns) and failed.reason not in explained:
             unknown = f"of '{escape_unprintable(failed.reason)}'", "Look at its log."  # of a newer host
             meaning, remedy = FAILURES.get(failed.reason, unknown)
-            if failed.store_taken and not health.store_trouble:
+            if failed.store_taken and not health.store_error:
                 remedy = "If you have just run `callboard namespace take-store`, ask again in a minute."
             yield Finding(
                 f"{_format_title(host)} ran {health.turns:,} turns in the last minute, and {failed.count:,} calls "
@@ -209,11 +209,11 @@ def _check_failed_calls(host: HostReport, health: actors_pb2.HostHealth, explain
 
 def _check_stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
     """One finding for each namespace, since its hosts share one state store."""
-    troubled: dict[str, dict[str, actors_pb2.HostHealth]] = defaultdict(dict)
+    failing: dict[str, dict[str, actors_pb2.HostHealth]] = defaultdict(dict)
     for host in hosts:
-        if host.health is not None and host.health.store_trouble:
-            troubled[host.namespace][host.name] = host.health
-    for namespace, reasons in troubled.items():
+        if host.health is not None and host.health.store_error:
+            failing[host.namespace][host.name] = host.health
+    for namespace, reasons in failing.items():
         store, first = f"The state store of namespace {namespace}", next(iter(reasons.values()))
         if first.store_taken:
             yield Finding(
@@ -224,12 +224,12 @@ def _check_stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
         else:
             yield Finding(
                 f"{store} has failed within the last minute, at {format_names(list(reasons))}: "
-                f"{escape_unprintable(first.store_trouble)}.",
+                f"{escape_unprintable(first.store_error)}.",
                 "Look at the database, and at the network to it. Calls that load or save state fail meanwhile.",
             )
 
 
-def _check_reachability(found: Examination) -> Iterator[Finding]:
+def _check_reachability(found: DiagnosticReport) -> Iterator[Finding]:
     """Report hosts that answer this computer, but not other hosts."""
     callers: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)
     for host in found.hosts:
@@ -245,13 +245,13 @@ def _check_reachability(found: Examination) -> Iterator[Finding]:
             )
 
 
-def describe_refusals(found: Examination) -> Iterator[tuple[str, bool]]:
+def describe_rejections(found: DiagnosticReport) -> Iterator[tuple[str, bool]]:
     """Yield a sentence for each caller that replicas refused in the last day, the newest first, and whether this is a
     finding: it goes on, the caller has a name, and no other finding is about the caller. An operator's refusals are
     no finding: one command is refused many times, and then ends with an error of its own."""
     seen: dict[tuple[str, str, Claim], list[tuple[int, int, str]]] = defaultdict(list)
     for name, reply in sorted(found.replies.items()):
-        for each in reply.health.refusals:
+        for each in reply.health.rejections:
             ago_s = max(0, reply.health.wall_ms // 1000 - each.last_at_s)
             claim = Claim(each.role, each.certificate_rejected, each.host)
             seen[each.caller, each.reason, claim].append((ago_s, each.count, name))
@@ -259,8 +259,8 @@ def describe_refusals(found: Examination) -> Iterator[tuple[str, bool]]:
     for (caller, reason, claim), cases in sorted(seen.items(), key=lambda each: min(each[1])):
         ago_s, times = min(cases)[0], sum(count for _, count, _ in cases)
         explained = claim.certificate_rejected and (claim.role == ReplicaIdentity.role or claim.host in examined)
-        repeats = max(count for _, count, _ in cases) >= REFUSED_MIN  # one attempt may ask each replica once
-        lasts = ago_s <= REFUSED_WITHIN_S and repeats and claim.role != OperatorIdentity.role
+        repeats = max(count for _, count, _ in cases) >= REJECTED_MIN  # one attempt may ask each replica once
+        lasts = ago_s <= REJECTED_WITHIN_S and repeats and claim.role != OperatorIdentity.role
         replicas = ", ".join(name for _, _, name in cases)
         text = f"{replicas} refused {caller} {format_times(times)}, last {format_age(ago_s)}: {reason}"
         yield escape_unprintable(text), claim != ANONYMOUS and lasts and not explained

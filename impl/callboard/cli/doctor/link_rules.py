@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from callboard.cli.doctor.reports import (
-    Examination,
+    DiagnosticReport,
     Finding,
     count_replicas,
     explain_isolation,
@@ -19,7 +19,7 @@ from callboard.protos.generated import admin_pb2
 DIRECTORY_CODES = frozenset({LinkCode.DIRECTORY_CHANGED, LinkCode.STALE_TICKET})
 
 
-def check_links(found: Examination) -> Iterator[Finding]:
+def check_links(found: DiagnosticReport) -> Iterator[Finding]:
     """Report each missing link between running replicas once, under its most specific cause."""
     if any(reply.engine_needs for reply in found.replies.values()):  # replicas on etcd have no links of their own
         yield from _check_etcd_contact(found)
@@ -30,14 +30,14 @@ def check_links(found: Examination) -> Iterator[Finding]:
             yield from rule(found)
 
 
-def _check_etcd_contact(found: Examination) -> Iterator[Finding]:
+def _check_etcd_contact(found: DiagnosticReport) -> Iterator[Finding]:
     """Report replicas that cannot reach etcd while others can."""
     apart = sorted(name for name, reply in found.replies.items() if reply.engine_unreachable)
     for name in apart if len(apart) < len(found.replies) else ():
         yield Finding(f"Replica {name} runs, but does not reach etcd, or is refused there.", "Its log says why.")
 
 
-def _check_bootstrap(found: Examination) -> Iterator[Finding]:
+def _check_bootstrap(found: DiagnosticReport) -> Iterator[Finding]:
     """Report a group that cannot form because a data directory changed during its first start."""
     replies = found.replies.values()
     codes = {peer.code for reply in replies for peer in reply.health.peers if not peer.connected}
@@ -50,14 +50,14 @@ def _check_bootstrap(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _check_directories(found: Examination) -> Iterator[Finding]:
+def _check_directories(found: DiagnosticReport) -> Iterator[Finding]:
     """Report replicas that came back with a different data directory."""
     lost = _find_lost(found)
     for name in sorted(lost):
         yield _report_lost_directory(found, name, lost=len(lost), replaced=_lacks_ticket(found.replies[name]))
 
 
-def _check_isolation(found: Examination) -> Iterator[Finding]:
+def _check_isolation(found: DiagnosticReport) -> Iterator[Finding]:
     """Report replicas that have no link while the others have links to each other."""
     explained = _find_lost(found) | _find_bad_certificates(found)
     for name, reply in sorted(found.replies.items()):
@@ -65,7 +65,7 @@ def _check_isolation(found: Examination) -> Iterator[Finding]:
             yield _report_isolation(reply)
 
 
-def _check_pairs(found: Examination) -> Iterator[Finding]:
+def _check_pairs(found: DiagnosticReport) -> Iterator[Finding]:
     """Report the missing links that no finding about a single replica explains."""
     replies = found.replies
     cut_off = {name for name, reply in replies.items() if _is_cut_off(reply, found)}
@@ -80,8 +80,8 @@ def _check_pairs(found: Examination) -> Iterator[Finding]:
                 continue  # they have met, and begin to use their link when the group is complete
             told.add(pair)
             other = next((each for each in replies[peer.replica_id].health.peers if each.replica_id == name), peer)
-            witness = peer if peer.trouble else other
-            reason = witness.trouble or "neither of them knows why"
+            witness = peer if peer.last_error else other
+            reason = witness.last_error or "neither of them knows why"
             advice = (
                 f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
                 "both have the same --initial-cluster. If one of them has just started, ask again."
@@ -93,7 +93,7 @@ def _check_pairs(found: Examination) -> Iterator[Finding]:
             )
 
 
-def _find_lost(found: Examination) -> set[str]:
+def _find_lost(found: DiagnosticReport) -> set[str]:
     """Return the replicas whose data directory is not the one that the group remembers."""
     replies = found.replies
     changed = {
@@ -105,7 +105,7 @@ def _find_lost(found: Examination) -> set[str]:
     return changed | {name for name, reply in replies.items() if _lacks_ticket(reply)}
 
 
-def _find_bad_certificates(found: Examination) -> set[str]:
+def _find_bad_certificates(found: DiagnosticReport) -> set[str]:
     return {name for name, reply in found.replies.items() if any(each.problems for each in reply.health.certificates)}
 
 
@@ -120,7 +120,7 @@ def _has_other_peer_set(reply: admin_pb2.StatusReply) -> bool:
 
 def _report_isolation(reply: admin_pb2.StatusReply) -> Finding:
     name, data_dir = reply.replica_id, reply.health.data_dir
-    reasons = "; ".join(sorted({peer.trouble for peer in reply.health.peers if peer.trouble}))
+    reasons = "; ".join(sorted({peer.last_error for peer in reply.health.peers if peer.last_error}))
     if _has_other_peer_set(reply):
         return Finding(
             f"The others refuse replica {name}: its data directory does not fit the last `callboard replica replace`.",
@@ -135,7 +135,7 @@ def _report_isolation(reply: admin_pb2.StatusReply) -> Finding:
     )
 
 
-def _is_cut_off(reply: admin_pb2.StatusReply, found: Examination) -> bool:
+def _is_cut_off(reply: admin_pb2.StatusReply, found: DiagnosticReport) -> bool:
     others = [each for each in found.replies.values() if each is not reply]
     return (
         bool(reply.health.peers)
@@ -144,7 +144,7 @@ def _is_cut_off(reply: admin_pb2.StatusReply, found: Examination) -> bool:
     )
 
 
-def _report_lost_directory(found: Examination, name: str, *, lost: int, replaced: bool) -> Finding:
+def _report_lost_directory(found: DiagnosticReport, name: str, *, lost: int, replaced: bool) -> Finding:
     """Report one of `lost` replicas that run on new directories. `replaced`: the group has accepted a ticket before."""
     what = (
         f"Replica {name} came back with another data directory than the one that the others remember, so they "

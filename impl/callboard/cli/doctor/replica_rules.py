@@ -12,10 +12,10 @@ from itertools import chain
 
 from attrs import frozen
 
-from callboard.cli.doctor.host_rules import RENEW, check_hosts, describe_refusals
+from callboard.cli.doctor.host_rules import RENEW, check_hosts, describe_rejections
 from callboard.cli.doctor.link_rules import check_links
 from callboard.cli.doctor.reports import (
-    Examination,
+    DiagnosticReport,
     Finding,
     ReplicaReport,
     Unanswered,
@@ -34,14 +34,14 @@ from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
 
 SERVES = "The cluster serves:"
-SYNC_IS_SLOW_MS = 100
+SLOW_SYNC_MS = 100
 """As in the alert CallboardDiskSlow."""
-CLOCKS_DIFFER_MS = 1000
+CLOCK_SKEW_MS = 1000
 NOTES_MAX = 5
 """Of one kind."""
-WAIT_IS_LONG_MS = 2000
+LONG_WAIT_MS = 2000
 """Slots that wait for less are not reported."""
-BACKUP_IS_OLD_MS = 26 * 3_600_000
+STALE_BACKUP_MS = 26 * 3_600_000
 """As in the alert CallboardBackupOld: a day, and two hours for a daily job to run."""
 
 
@@ -61,7 +61,7 @@ class NoReceiver:
         return f"All hosts of {types} are cordoned or draining ({format_names(self.hosts)}): {effect}"
 
 
-def diagnose(found: Examination) -> list[Finding]:
+def diagnose(found: DiagnosticReport) -> list[Finding]:
     """All problems, the worst first."""
     if separate := list(_check_separate_clusters(found)):  # the other rules would mix what several clusters say
         return [*separate, *_check_silent_replicas(found)]
@@ -86,7 +86,7 @@ def diagnose(found: Examination) -> list[Finding]:
     return findings + [finding for rule in others for finding in rule(found)]
 
 
-def list_skipped_checks(found: Examination) -> list[str]:
+def list_skipped_checks(found: DiagnosticReport) -> list[str]:
     """Say what the findings leave open, because nobody could be asked."""
     open_ends = []
     if found.replies and not found.unconfirmed and found.handoff is None and not _is_closed(found):
@@ -113,18 +113,18 @@ def list_skipped_checks(found: Examination) -> list[str]:
     ]
 
 
-def _find_newest(found: Examination) -> admin_pb2.StatusReply:
+def _find_newest(found: DiagnosticReport) -> admin_pb2.StatusReply:
     replies = found.replies.values()
     return max(replies, key=lambda reply: (reply.applied_index, reply.leading), default=admin_pb2.StatusReply())
 
 
-def _is_closed(found: Examination) -> bool:
+def _is_closed(found: DiagnosticReport) -> bool:
     """Whether the group admits nobody. A replica that lags or has no data cannot tell."""
     newest = _find_newest(found)
     return bool(newest.epoch) and newest.admission != admin_pb2.ADMISSION_OPEN
 
 
-def list_recent_events(found: Examination) -> list[str]:
+def list_recent_events(found: DiagnosticReport) -> list[str]:
     """Say what has happened in the last day, and is no finding now: hosts that were lost, and refused callers."""
     losses = [
         f"host {each.full_name} was lost {format_times(len(lost))}, last {format_age(lost[-1].ago_s)}: "
@@ -133,10 +133,13 @@ def list_recent_events(found: Examination) -> list[str]:
         if each.departed is not None and not each.departed.has_vanished and not list_recent_losses(each.departed)
         if (lost := [departure for departure in each.departed.departures if departure.is_loss])
     ]
-    return [*losses[:NOTES_MAX], *[text for text, is_finding in describe_refusals(found) if not is_finding][:NOTES_MAX]]
+    return [
+        *losses[:NOTES_MAX],
+        *[text for text, is_finding in describe_rejections(found) if not is_finding][:NOTES_MAX],
+    ]
 
 
-def _report_missing_quorum(found: Examination) -> Finding:
+def _report_missing_quorum(found: DiagnosticReport) -> Finding:
     """Report a missing quorum that no finding about the replicas or etcd explains."""
     needs = next((reply.engine_needs for reply in found.replies.values()), "")
     if needs:
@@ -147,13 +150,13 @@ def _report_missing_quorum(found: Examination) -> Finding:
     )
 
 
-def _writes_fail(found: Examination) -> bool:
+def _writes_fail(found: DiagnosticReport) -> bool:
     """Whether the elected replica has failed for long to write the entries on which all leases depend."""
     not_following = (reply for reply in found.replies.values() if reply.leader in {"", reply.replica_id})
     return any(reply.health.epoch_writes_fail for reply in not_following)
 
 
-def _is_leaderless(found: Examination) -> bool:
+def _is_leaderless(found: DiagnosticReport) -> bool:
     """Whether all replicas on etcd answered, and none of them led, then or when asked for its slots. etcd confirms
     reads also without a leader of the replicas."""
     replies = found.replies.values()
@@ -162,7 +165,7 @@ def _is_leaderless(found: Examination) -> bool:
     return not _is_closed(found) and all(reply.engine_needs and not reply.leading for reply in replies)
 
 
-def _is_leader_unreachable(found: Examination) -> bool:
+def _is_leader_unreachable(found: DiagnosticReport) -> bool:
     """Whether neither the leader nor a member answered `doctor`, although `doctor` asked all replicas."""
     if found.handoff is not None or not len(found.replies) < count_replicas(found) <= _count_queried(found):
         return False
@@ -170,18 +173,18 @@ def _is_leader_unreachable(found: Examination) -> bool:
     return not has_members and not any(reply.leader in found.replies for reply in found.replies.values())
 
 
-def is_serving(found: Examination) -> bool:
+def is_serving(found: DiagnosticReport) -> bool:
     """Whether the answers show that the cluster serves."""
     return _explain_outage(found) is None
 
 
-def _name_leader(found: Examination) -> str:
+def _name_leader(found: DiagnosticReport) -> str:
     replies = found.replies
     leader = next((name for name, reply in replies.items() if reply.leading), "")
     return leader or next((reply.leader for reply in replies.values() if reply.leader), "an unknown replica")
 
 
-def _explain_outage(found: Examination) -> str | None:
+def _explain_outage(found: DiagnosticReport) -> str | None:
     """Say why the cluster does not serve, or why that is unknown; None if it serves."""
     replies, size = found.replies, count_replicas(found)
     if not replies:
@@ -220,7 +223,7 @@ def _explain_outage(found: Examination) -> str | None:
     return None
 
 
-def summarize(found: Examination) -> str:
+def summarize(found: DiagnosticReport) -> str:
     """Say in one sentence whether the cluster serves, and which replica leads."""
     if outage := _explain_outage(found):
         return outage
@@ -236,7 +239,7 @@ def summarize(found: Examination) -> str:
     return f"{SERVES} {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
 
 
-def _others_may_serve(found: Examination) -> bool:
+def _others_may_serve(found: DiagnosticReport) -> bool:
     """Return whether the replicas that this computer has not heard could serve alone, as beyond a partition."""
     size = count_replicas(found)
     unheard = size - len(found.replies) - sum(report.is_down for report in found.reports)
@@ -244,7 +247,7 @@ def _others_may_serve(found: Examination) -> bool:
     return unheard > (0 if one_is_enough else size // 2)
 
 
-def _suggest_salvage(found: Examination) -> str:
+def _suggest_salvage(found: DiagnosticReport) -> str:
     """Name the remedy for a quorum that is lost for good, if a replica with its own data answered; else nothing."""
     left = [
         (reply.applied_index, name, reply.health.data_dir)
@@ -261,12 +264,12 @@ def _suggest_salvage(found: Examination) -> str:
     )
 
 
-def _count_queried(found: Examination) -> int:
+def _count_queried(found: DiagnosticReport) -> int:
     """Count the replicas that were asked. One replica may have answered at several addresses."""
     return len(found.replies) + sum(report.reply is None for report in found.reports)
 
 
-def _check_silent_replicas(found: Examination) -> Iterator[Finding]:
+def _check_silent_replicas(found: DiagnosticReport) -> Iterator[Finding]:
     """Report replicas that did not answer. If all did, report others that no replica has a link to."""
     missing = find_missing_replicas(found)
     silent = [report for report in found.reports if report.reply is None]
@@ -295,7 +298,7 @@ def _guess_id(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: M
     return here[0] if len(here) == 1 else None
 
 
-def _check_etcd(found: Examination) -> Iterator[Finding]:
+def _check_etcd(found: DiagnosticReport) -> Iterator[Finding]:
     """Report the alarms of etcd, which then takes no writes. Without an alarm, report if no replica leads.
 
     Only NOSPACE gets a command: clearing CORRUPT would let a damaged member of etcd serve the log again.
@@ -314,7 +317,7 @@ def _check_etcd(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _check_separate_clusters(found: Examination) -> Iterator[Finding]:
+def _check_separate_clusters(found: DiagnosticReport) -> Iterator[Finding]:
     """Report replicas of different clusters, unless all have the same peers and a link rule applies."""
     replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
     ids = {name: reply.cluster_id for name, reply in sorted(replies.items()) if reply.cluster_id}
@@ -334,7 +337,7 @@ def _check_separate_clusters(found: Examination) -> Iterator[Finding]:
     )
 
 
-def _check_restore(found: Examination) -> Iterator[Finding]:
+def _check_restore(found: DiagnosticReport) -> Iterator[Finding]:
     if not _is_closed(found):
         return
     newest = _find_newest(found)
@@ -362,10 +365,10 @@ def _check_restore(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _check_backups(found: Examination) -> Iterator[Finding]:
+def _check_backups(found: DiagnosticReport) -> Iterator[Finding]:
     """Report backups that have stopped. A cluster that never had one may be a trial; only the alert reports that."""
     newest = _find_newest(found)
-    if 0 < newest.last_backup_ms < newest.health.wall_ms - BACKUP_IS_OLD_MS and not _is_closed(found):
+    if 0 < newest.last_backup_ms < newest.health.wall_ms - STALE_BACKUP_MS and not _is_closed(found):
         yield Finding(
             f"The last backup was made at {format_timestamp(newest.last_backup_ms)}, more than a day ago.",
             "See in the log of your backup job why it fails. Meanwhile:",
@@ -373,7 +376,7 @@ def _check_backups(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _check_certificates(found: Examination) -> Iterator[Finding]:
+def _check_certificates(found: DiagnosticReport) -> Iterator[Finding]:
     for name, reply in sorted(found.replies.items()):
         for certificate in reply.health.certificates:
             for problem in certificate.problems:
@@ -382,7 +385,7 @@ def _check_certificates(found: Examination) -> Iterator[Finding]:
                 )
 
 
-def _check_disks(found: Examination) -> Iterator[Finding]:
+def _check_disks(found: DiagnosticReport) -> Iterator[Finding]:
     for name, reply in sorted(found.replies.items()):
         health = reply.health
         if health.lost_files:
@@ -400,7 +403,7 @@ def _check_disks(found: Examination) -> Iterator[Finding]:
                 "A replica that cannot write ends.",
                 "Delete what does not belong there, or enlarge the file system. Leave the replica's own files alone.",
             )
-        if health.sync_ms > SYNC_IS_SLOW_MS:
+        if health.sync_ms > SLOW_SYNC_MS:
             yield Finding(
                 f"The disk of replica {name} is slow: each of its last writes to {health.data_dir} took "
                 f"{health.sync_ms:,} ms or longer. Leases and changes wait for the disks of a majority.",
@@ -408,7 +411,7 @@ def _check_disks(found: Examination) -> Iterator[Finding]:
             )
 
 
-def _check_open_files(found: Examination) -> Iterator[Finding]:
+def _check_open_files(found: DiagnosticReport) -> Iterator[Finding]:
     for name, reply in sorted(found.replies.items()):
         health = reply.health
         if health.open_files_max and health.open_files > 0.8 * health.open_files_max:
@@ -419,20 +422,20 @@ def _check_open_files(found: Examination) -> Iterator[Finding]:
             )
 
 
-def _check_rejected_callers(found: Examination) -> Iterator[Finding]:
-    for text in [text for text, is_finding in describe_refusals(found) if is_finding][:NOTES_MAX]:
+def _check_rejected_callers(found: DiagnosticReport) -> Iterator[Finding]:
+    for text in [text for text, is_finding in describe_rejections(found) if is_finding][:NOTES_MAX]:
         yield Finding(f"A caller keeps trying in vain: {text}.", "Remove that cause, or stop the caller.")
 
 
-def _check_reported_problems(found: Examination) -> Iterator[Finding]:
+def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
     """Pass on the problems that hosts report."""
-    for trouble in found.handoff.troubles if found.handoff is not None else ():
+    for problem in found.handoff.problems if found.handoff is not None else ():
         yield Finding(
-            f"{trouble[0].upper()}{trouble[1:]}.", "See in the logs of the hosts that have gone what ended them."
+            f"{problem[0].upper()}{problem[1:]}.", "See in the logs of the hosts that have gone what ended them."
         )
 
 
-def _check_missing_hosts(found: Examination) -> Iterator[Finding]:
+def _check_missing_hosts(found: DiagnosticReport) -> Iterator[Finding]:
     """Report namespaces and actor types without hosts, but not those of sidecars: only their members call actors."""
     if found.unconfirmed or _is_closed(found):
         return
@@ -472,7 +475,7 @@ def find_types_without_receiver(members: Iterable[admin_pb2.Member]) -> list[NoR
     return [NoReceiver(namespace, found, names, has_slots) for (namespace, names, has_slots), found in types.items()]
 
 
-def _check_receivers(found: Examination) -> Iterator[Finding]:
+def _check_receivers(found: DiagnosticReport) -> Iterator[Finding]:
     for each in find_types_without_receiver(found.members):
         uncordon = f"callboard uncordon {each.hosts[0]}{format_namespace_flag(each.namespace)}"
         unserved = [space.unserved_types for space in _find_newest(found).namespaces if space.name == each.namespace]
@@ -501,12 +504,12 @@ def waits_for_leader(item: admin_pb2.WaitingSlots) -> bool:
     return any(giver.is_leader for giver in item.givers)
 
 
-def _check_slots(found: Examination) -> Iterator[Finding]:
+def _check_slots(found: DiagnosticReport) -> Iterator[Finding]:
     """Report slots that wait until an earlier owner releases them, by this owner."""
     slots: dict[tuple[str, str, str], int] = defaultdict(int)
     givers: dict[tuple[str, str, str], admin_pb2.SlotGiver] = {}
     for item in found.handoff.waiting if found.handoff is not None else ():
-        if item.waited_ms < WAIT_IS_LONG_MS or waits_for_leader(item):
+        if item.waited_ms < LONG_WAIT_MS or waits_for_leader(item):
             continue
         longest = {  # several leases of former hosts have one name and one cause
             (item.namespace, giver.host or f"incarnation {giver.incarnation}", giver.cause): giver
@@ -535,10 +538,10 @@ def _check_slots(found: Examination) -> Iterator[Finding]:
         yield Finding(f"In namespace {namespace}, {count:,} slots wait for {who}. Calls to {whose} wait too.", *remedy)
 
 
-def _check_failing_work(found: Examination) -> Iterator[Finding]:
+def _check_failing_work(found: DiagnosticReport) -> Iterator[Finding]:
     """Report work that replicas repeat without success, and slots that wait for the leader."""
     waiting = found.handoff.waiting if found.handoff is not None else ()
-    late = describe_fence_waits(item for item in waiting if item.waited_ms >= WAIT_IS_LONG_MS)
+    late = describe_fence_waits(item for item in waiting if item.waited_ms >= LONG_WAIT_MS)
     effect = "".join(f" {each}. Calls to their actors fail." for each in late)
     failing = [(name, work) for name, reply in sorted(found.replies.items()) for work in reply.health.failing_work]
     for name, work in failing:
@@ -550,7 +553,7 @@ def _check_failing_work(found: Examination) -> Iterator[Finding]:
         yield Finding(effect.strip(), "Look whether the disks of the replicas are slow, and at the log of the leader.")
 
 
-def _check_clocks(found: Examination) -> Iterator[Finding]:
+def _check_clocks(found: DiagnosticReport) -> Iterator[Finding]:
     """Report clocks that differ from most others. Placement needs no equal clocks; certificates and reminders do."""
     clocks = {"this computer": (0, 0)}
     clocks |= {f"replica {each.reply.replica_id}": each.clock_ms for each in found.reports if each.reply is not None}
@@ -561,9 +564,9 @@ def _check_clocks(found: Examination) -> Iterator[Finding]:
         return max(0, clock[0] - of[1]) + min(0, clock[1] - of[0])
 
     usual = sorted(clocks.values(), key=sum)[len(clocks) // 2]
-    if 2 * sum(abs(ahead_ms(each, (0, 0))) <= CLOCKS_DIFFER_MS for each in clocks.values()) >= len(clocks):
+    if 2 * sum(abs(ahead_ms(each, (0, 0))) <= CLOCK_SKEW_MS for each in clocks.values()) >= len(clocks):
         usual = (0, 0)
-    wrong = [(name, ms) for name, clock in clocks.items() if abs(ms := ahead_ms(clock, usual)) > CLOCKS_DIFFER_MS]
+    wrong = [(name, ms) for name, clock in clocks.items() if abs(ms := ahead_ms(clock, usual)) > CLOCK_SKEW_MS]
     for name, ms in wrong[:NOTES_MAX]:
         yield Finding(
             f"The clock of {name} is {abs(ms) / 1000:,.0f} s {'ahead of' if ms > 0 else 'behind'} the others. "
@@ -572,7 +575,7 @@ def _check_clocks(found: Examination) -> Iterator[Finding]:
         )
 
 
-def _check_versions(found: Examination) -> Iterator[Finding]:
+def _check_versions(found: DiagnosticReport) -> Iterator[Finding]:
     replies = found.replies
     versions: dict[str, list[str]] = defaultdict(list)
     for name, reply in sorted(replies.items()):

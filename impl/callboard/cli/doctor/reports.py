@@ -85,7 +85,7 @@ class HostReport:
 
 
 @frozen
-class Examination:
+class DiagnosticReport:
     """The reports of a cluster's replicas and hosts."""
 
     reports: Sequence[ReplicaReport]
@@ -116,29 +116,29 @@ def format_namespace_flag(name: str) -> str:
     return "" if name == "default" else f" --namespace {name}"
 
 
-def find_non_voters(found: Examination) -> set[str]:
+def find_non_voters(found: DiagnosticReport) -> set[str]:
     """Return the replacements that have no vote, and cannot get one since no quorum answers."""
     replies = found.replies.items() if found.unconfirmed else ()
     return {name for name, reply in replies if reply.non_voting}
 
 
-def count_replicas(found: Examination) -> int:
+def count_replicas(found: DiagnosticReport) -> int:
     """With etcd, a replica's --initial-cluster need not name the others."""
     named = {peer.replica_id for reply in found.replies.values() for peer in reply.health.peers}
     connected = {name for reply in found.replies.values() for name in reply.peers_connected}
     return len(named | connected | found.replies.keys()) or len(found.reports)
 
 
-def find_missing_replicas(found: Examination) -> dict[str, str]:
+def find_missing_replicas(found: DiagnosticReport) -> dict[str, str]:
     """Return the ids of replicas without a status, with the hosts of their consensus ports."""
     peers = [peer for reply in found.replies.values() for peer in reply.health.peers]
     named = {peer.replica_id: peer.address.rpartition(":")[0] for peer in peers}
     return {name: host for name, host in sorted(named.items()) if name not in found.replies}
 
 
-def explain_isolation(found: Examination, replica_id: str) -> str | None:
+def explain_isolation(found: DiagnosticReport, replica_id: str) -> str | None:
     """Return why other replicas have no link to this one; None if one of them has a link."""
     peers = [peer for reply in found.replies.values() for peer in reply.health.peers if peer.replica_id == replica_id]
     if any(peer.connected for peer in peers):
         return None
-    return "; ".join(sorted({peer.trouble for peer in peers if peer.trouble}))
+    return "; ".join(sorted({peer.last_error for peer in peers if peer.last_error}))

@@ -18,19 +18,19 @@ from google.protobuf.message import Message
 
 from callboard.consensus.etcd_engine.errors import (
     EtcdError,
-    EtcdRefused,
+    EtcdRejected,
     EtcdUnreachable,
     HistoryCompacted,
-    WentBack,
+    RevisionRollback,
     WrongEtcd,
 )
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
-from callboard.transport.tls import Certificates, ClientTlsFiles, RenewedCertificates
+from callboard.transport.tls import CertificateReloader, Certificates, ClientTlsFiles
 from callboard.util.futures import TimeLimit
 
 logger = logging.getLogger(__name__)
 
-REFUSALS = frozenset(
+REJECTIONS = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
         grpc.StatusCode.PERMISSION_DENIED,
@@ -47,8 +47,8 @@ STALE_TOKEN = ("etcdserver: invalid auth token", "etcdserver: revision of auth s
 
 
 MessageT = TypeVar("MessageT", bound=Message)
-AnswerT = TypeVar(
-    "AnswerT",
+ReplyT = TypeVar(
+    "ReplyT",
     rpc.RangeResponse,
     rpc.TxnResponse,
     rpc.CompactionResponse,
@@ -101,14 +101,14 @@ class _Endpoint:
         self._unary: dict[str, grpc.aio.UnaryUnaryMultiCallable[Any, Any]] = {}
         self._streams: dict[str, grpc.aio.StreamStreamMultiCallable[Any, Any]] = {}
 
-    def unary(self, path: str, answer: type[MessageT]) -> grpc.aio.UnaryUnaryMultiCallable[Any, MessageT]:
+    def unary(self, path: str, reply: type[MessageT]) -> grpc.aio.UnaryUnaryMultiCallable[Any, MessageT]:
         if path not in self._unary:
-            self._unary[path] = self.channel.unary_unary(path, _serialize, answer.FromString)
+            self._unary[path] = self.channel.unary_unary(path, _serialize, reply.FromString)
         return self._unary[path]
 
-    def stream(self, path: str, answer: type[MessageT]) -> grpc.aio.StreamStreamMultiCallable[Any, MessageT]:
+    def stream(self, path: str, reply: type[MessageT]) -> grpc.aio.StreamStreamMultiCallable[Any, MessageT]:
         if path not in self._streams:
-            self._streams[path] = self.channel.stream_stream(path, _serialize, answer.FromString)
+            self._streams[path] = self.channel.stream_stream(path, _serialize, reply.FromString)
         return self._streams[path]
 
 
@@ -142,7 +142,7 @@ class EtcdClient:
         self._user = user
         self._password = password
         self._attempt_timeout_s = attempt_timeout_ms / 1000
-        self._certificates: RenewedCertificates | None = None
+        self._certificates: CertificateReloader | None = None
         self._used: Certificates | None = None
         self._endpoints: list[_Endpoint] = []
         self._current = 0
@@ -158,7 +158,7 @@ class EtcdClient:
 
     async def open(self) -> None:
         """Make the channels. They connect when first used. Raises TlsFileError if a TLS file cannot be used."""
-        self._certificates = None if self._tls is None else RenewedCertificates(self._tls)
+        self._certificates = None if self._tls is None else CertificateReloader(self._tls)
         self._make_endpoints()
 
     def _make_endpoints(self) -> None:
@@ -180,7 +180,7 @@ class EtcdClient:
     async def range(self, key: bytes, range_end: bytes = b"", *, limit: int = 0, timeout_ms: int) -> rpc.RangeResponse:
         """Read a key or a range, linearizably."""
         request = rpc.RangeRequest(key=key, range_end=range_end, limit=limit)
-        return await self._unary("/etcdserverpb.KV/Range", request, rpc.RangeResponse, timeout_ms)
+        return await self._call_unary("/etcdserverpb.KV/Range", request, rpc.RangeResponse, timeout_ms)
 
     async def txn(
         self,
@@ -192,29 +192,29 @@ class EtcdClient:
     ) -> rpc.TxnResponse:
         """Run a transaction. The client may send it twice, so its comparisons must fail after it has succeeded."""
         request = rpc.TxnRequest(compare=compare, success=success, failure=failure)
-        return await self._unary("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, timeout_ms)
+        return await self._call_unary("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, timeout_ms)
 
     async def compact(self, revision: int, *, timeout_ms: int) -> None:
         """Forget the history before `revision`. No error if etcd has compacted further already."""
         try:
             request = rpc.CompactionRequest(revision=revision)
-            await self._unary("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, timeout_ms)
-        except EtcdRefused as error:
+            await self._call_unary("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, timeout_ms)
+        except EtcdRejected as error:
             if "has been compacted" not in str(error):
                 raise
 
     async def grant_lease(self, lease_id: int, ttl_s: int, *, timeout_ms: int) -> int:
         """Create the lease under an id chosen by the caller; returns the granted seconds."""
         request = rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s)
-        answer = await self._unary("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, timeout_ms)
-        return answer.TTL
+        reply = await self._call_unary("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, timeout_ms)
+        return reply.TTL
 
     async def revoke_lease(self, lease_id: int, *, timeout_ms: int) -> None:
         """End the lease and delete its keys. No error if it has ended already."""
         try:
             request = rpc.LeaseRevokeRequest(ID=lease_id)
-            await self._unary("/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse, timeout_ms)
-        except EtcdRefused as error:
+            await self._call_unary("/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse, timeout_ms)
+        except EtcdRejected as error:
             if "lease not found" not in str(error):
                 raise
 
@@ -223,24 +223,24 @@ class EtcdClient:
 
         async def attempt(endpoint: _Endpoint, timeout_s: float) -> rpc.LeaseKeepAliveResponse:
             stub = endpoint.stream("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse)
-            call = stub(timeout=timeout_s, metadata=self._metadata())
+            call = stub(timeout=timeout_s, metadata=self._build_metadata())
             try:
                 await call.write(rpc.LeaseKeepAliveRequest(ID=lease_id))
-                answer = await call.read()
-                if isinstance(answer, rpc.LeaseKeepAliveResponse):
-                    return answer
+                reply = await call.read()
+                if isinstance(reply, rpc.LeaseKeepAliveResponse):
+                    return reply
                 raise EtcdUnreachable(f"{endpoint.address} ended the keep-alive stream without an answer")
             except asyncio.InvalidStateError as error:  # from writing to a stream that has ended
                 raise EtcdUnreachable(f"{endpoint.address} ended the keep-alive stream: {error}") from None
             finally:
                 call.cancel()
 
-        answer = await self._repeat("LeaseKeepAlive", attempt, timeout_ms, linearizable=False)
-        return answer.TTL
+        reply = await self._repeat("LeaseKeepAlive", attempt, timeout_ms, linearizable=False)
+        return reply.TTL
 
     async def status(self, *, timeout_ms: int) -> rpc.StatusResponse:
         path = "/etcdserverpb.Maintenance/Status"
-        return await self._unary(path, rpc.StatusRequest(), rpc.StatusResponse, timeout_ms)
+        return await self._call_unary(path, rpc.StatusRequest(), rpc.StatusResponse, timeout_ms)
 
     async def watch(
         self, key: bytes, range_end: bytes, start_revision: int, *, deletions: bool
@@ -251,12 +251,12 @@ class EtcdClient:
 
         Raises:
             HistoryCompacted: etcd has forgotten `start_revision`.
-            EtcdUnreachable, EtcdRefused: the stream could not be opened, or broke.
+            EtcdUnreachable, EtcdRejected: the stream could not be opened, or broke.
             WrongEtcd: the endpoint belongs to another etcd cluster.
         """
-        endpoint = self._endpoint()
+        endpoint = self._get_endpoint()
         # With "hasleader" a member ends its streams when it is cut off from the other members.
-        metadata = (*self._metadata(), ("hasleader", "true"))
+        metadata = (*self._build_metadata(), ("hasleader", "true"))
         call = endpoint.stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse)(metadata=metadata)
         request = rpc.WatchCreateRequest(
             key=key,
@@ -268,35 +268,35 @@ class EtcdClient:
         try:
             async with TimeLimit(self._attempt_timeout_s):
                 await call.write(rpc.WatchRequest(create_request=request))
-                answer = await call.read()
-            while isinstance(answer, rpc.WatchResponse):
-                yield await self._checked_watch_answer(endpoint, answer)
-                answer = await call.read()
+                reply = await call.read()
+            while isinstance(reply, rpc.WatchResponse):
+                yield await self._check_watch_reply(endpoint, reply)
+                reply = await call.read()
             raise EtcdUnreachable(f"{endpoint.address} ended the watch stream")
         except (TimeoutError, asyncio.InvalidStateError) as error:
-            self._turn_from(endpoint)
+            self._rotate_endpoint(endpoint)
             raise EtcdUnreachable(f"{endpoint.address} did not start the watch: {error or 'timeout'}") from None
         except grpc.aio.AioRpcError as error:
-            self._turn_from(endpoint)
-            raise EtcdUnreachable(f"watch on {endpoint.address}: {_words(error)}") from None
+            self._rotate_endpoint(endpoint)
+            raise EtcdUnreachable(f"watch on {endpoint.address}: {_describe_error(error)}") from None
         finally:
             call.cancel()
 
-    async def _checked_watch_answer(self, endpoint: _Endpoint, answer: rpc.WatchResponse) -> rpc.WatchResponse:
-        if answer.header.cluster_id:
-            self._check_cluster(endpoint, answer.header.cluster_id)
-        if answer.compact_revision:
-            raise HistoryCompacted(f"etcd's history before revision {answer.compact_revision} is compacted")
-        if answer.canceled:
-            self._turn_from(endpoint)
+    async def _check_watch_reply(self, endpoint: _Endpoint, reply: rpc.WatchResponse) -> rpc.WatchResponse:
+        if reply.header.cluster_id:
+            self._check_cluster(endpoint, reply.header.cluster_id)
+        if reply.compact_revision:
+            raise HistoryCompacted(f"etcd's history before revision {reply.compact_revision} is compacted")
+        if reply.canceled:
+            self._rotate_endpoint(endpoint)
             if self._user is not None:
                 await self._log_in(self._token, endpoint, self._attempt_timeout_s)
-            raise EtcdRefused(f"{endpoint.address} cancelled the watch: {answer.cancel_reason or 'no reason given'}")
-        return answer
+            raise EtcdRejected(f"{endpoint.address} cancelled the watch: {reply.cancel_reason or 'no reason given'}")
+        return reply
 
-    async def _unary(self, path: str, request: Message, answer: type[AnswerT], timeout_ms: int) -> AnswerT:
-        async def attempt(endpoint: _Endpoint, timeout_s: float) -> AnswerT:
-            return await endpoint.unary(path, answer)(request, timeout=timeout_s, metadata=self._metadata())
+    async def _call_unary(self, path: str, request: Message, reply: type[ReplyT], timeout_ms: int) -> ReplyT:
+        async def attempt(endpoint: _Endpoint, timeout_s: float) -> ReplyT:
+            return await endpoint.unary(path, reply)(request, timeout=timeout_s, metadata=self._build_metadata())
 
         linearizable = path.startswith("/etcdserverpb.KV/")
         return await self._repeat(path.rpartition("/")[2], attempt, timeout_ms, linearizable=linearizable)
@@ -304,57 +304,57 @@ class EtcdClient:
     async def _repeat(
         self,
         name: str,
-        attempt: Callable[[_Endpoint, float], Awaitable[AnswerT]],
+        attempt: Callable[[_Endpoint, float], Awaitable[ReplyT]],
         timeout_ms: int,
         *,
         linearizable: bool,
-    ) -> AnswerT:
+    ) -> ReplyT:
         """Attempt on one endpoint after the other until one answers, one refuses, or the time is over."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_ms / 1000
         may_have_run, failure, logins, pause_s = False, "no attempt was made", 0, 0.02
         while (remaining_s := deadline - clock()) > 0:
-            endpoint, token = self._endpoint(), self._token
-            floor = self._revision_seen if linearizable else 0
+            endpoint, token = self._get_endpoint(), self._token
+            min_revision = self._revision_seen if linearizable else 0
             # Large reads and writes, which have more time as a whole, need more for each attempt too.
             timeout_s = min(remaining_s, max(self._attempt_timeout_s, timeout_ms / 4000))
             try:
                 if self._user is not None and token is None:
                     await self._log_in(None, endpoint, remaining_s)
-                answer = await attempt(endpoint, timeout_s)
-                self._check_header(endpoint, answer.header, floor)
-                return answer
+                reply = await attempt(endpoint, timeout_s)
+                self._check_header(endpoint, reply.header, min_revision)
+                return reply
             except grpc.aio.AioRpcError as error:
-                failure = f"{endpoint.address}: {_words(error)}"
+                failure = f"{endpoint.address}: {_describe_error(error)}"
                 if self._user is not None and _is_stale_token(error) and logins < 3:
                     logins += 1
                     self._forget_token(token)
                     continue
-                if _is_refusal(error):
-                    raise EtcdRefused(f"{name} at {failure}", may_have_run=may_have_run) from None
+                if _is_rejection(error):
+                    raise EtcdRejected(f"{name} at {failure}", may_have_run=may_have_run) from None
             except EtcdUnreachable as error:
                 failure = str(error)
             may_have_run = True
-            self._turn_from(endpoint)
+            self._rotate_endpoint(endpoint)
             await asyncio.sleep(min(pause_s, max(0.0, deadline - clock())))
             pause_s = min(pause_s * 2, 0.5)
         raise EtcdUnreachable(
             f"no answer to {name} from etcd within {timeout_ms} ms; last: {failure}", may_have_run=may_have_run
         )
 
-    def _endpoint(self) -> _Endpoint:
+    def _get_endpoint(self) -> _Endpoint:
         if not self._endpoints:
             raise EtcdError("the etcd client is closed")
         if self._certificates is not None and self._certificates.current() is not self._used:
             self._make_endpoints()  # the former channels end with the calls and watches that use them
         return self._endpoints[self._current]
 
-    def _turn_from(self, endpoint: _Endpoint) -> None:
+    def _rotate_endpoint(self, endpoint: _Endpoint) -> None:
         """Use the next endpoint, unless another call has moved on already."""
         if self._endpoints and self._endpoints[self._current] is endpoint:
             self._current = (self._current + 1) % len(self._endpoints)
 
-    def _metadata(self) -> tuple[tuple[str, str], ...]:
+    def _build_metadata(self) -> tuple[tuple[str, str], ...]:
         return (("token", self._token),) if self._token else ()
 
     def _forget_token(self, token: str | None) -> None:
@@ -368,14 +368,14 @@ class EtcdClient:
             return
         if self._login is None:
             self._login = asyncio.get_running_loop().create_task(self._authenticate(endpoint))
-            self._login.add_done_callback(self._login_ended)
+            self._login.add_done_callback(self._on_login_done)
         login = self._login
         await asyncio.wait([login], timeout=wait_s)
         if not login.done():
             raise EtcdUnreachable(f"{endpoint.address}: the login of user {self._user} was not answered in time")
         login.result()
 
-    def _login_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_login_done(self, task: asyncio.Task[None]) -> None:
         self._login = None
         if not task.cancelled():
             task.exception()  # else asyncio logs it if no call waits for the login any more
@@ -384,20 +384,21 @@ class EtcdClient:
         request = rpc.AuthenticateRequest(name=self._user or "", password=self._password or "")
         stub = endpoint.unary("/etcdserverpb.Auth/Authenticate", rpc.AuthenticateResponse)
         try:
-            answer: rpc.AuthenticateResponse = await stub(request, timeout=5)
+            reply: rpc.AuthenticateResponse = await stub(request, timeout=5)
         except grpc.aio.AioRpcError as error:
             if "authentication is not enabled" not in (error.details() or ""):
                 raise
             logger.warning("etcd does not ask for users; going on without %s's password", self._user)
             self._token = ""  # etcd refuses the empty token once it asks for users, and the client then logs in
             return
-        self._token = answer.token
+        self._token = reply.token
 
-    def _check_header(self, endpoint: _Endpoint, header: rpc.ResponseHeader, floor: int) -> None:
+    def _check_header(self, endpoint: _Endpoint, header: rpc.ResponseHeader, min_revision: int) -> None:
         self._check_cluster(endpoint, header.cluster_id)
-        if header.revision and header.revision < floor:
-            raise WentBack(
-                f"etcd at {endpoint.address} answers with revision {header.revision} after revision {floor} was seen"
+        if header.revision and header.revision < min_revision:
+            raise RevisionRollback(
+                f"etcd at {endpoint.address} answers with revision {header.revision} "
+                f"after revision {min_revision} was seen"
             )
         self._revision_seen = max(self._revision_seen, header.revision)
 
@@ -411,7 +412,7 @@ class EtcdClient:
             )
 
 
-def _words(error: grpc.aio.AioRpcError) -> str:
+def _describe_error(error: grpc.aio.AioRpcError) -> str:
     return f"{error.code().name}: {error.details()}"
 
 
@@ -419,8 +420,8 @@ def _is_stale_token(error: grpc.aio.AioRpcError) -> bool:
     return any(words in (error.details() or "") for words in STALE_TOKEN)
 
 
-def _is_refusal(error: grpc.aio.AioRpcError) -> bool:
+def _is_rejection(error: grpc.aio.AioRpcError) -> bool:
     details = error.details() or ""
     return details == "etcdserver: mvcc: database space exceeded" or (
-        error.code() in REFUSALS and details.startswith("etcdserver: ")
+        error.code() in REJECTIONS and details.startswith("etcdserver: ")
     )

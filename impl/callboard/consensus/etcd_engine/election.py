@@ -17,12 +17,12 @@ from contextlib import aclosing
 from attrs import frozen
 
 from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, put, read
-from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, HistoryCompacted, WrongEtcd
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable, HistoryCompacted, WrongEtcd
 from callboard.consensus.etcd_engine.layout import Candidate, Head, Keys, decode, encode, end_of
 from callboard.consensus.etcd_engine.snapshots import Fence
 from callboard.protos.generated import etcd_kv_pb2, etcd_rpc_pb2
 from callboard.util.futures import TimeLimit
-from callboard.util.log_throttle import LastingTrouble
+from callboard.util.log_throttle import LogThrottle
 
 logger = logging.getLogger(__name__)
 
@@ -33,13 +33,13 @@ class DuplicateReplica(Exception):
     """Another living process uses this replica's id."""
 
 
-def boot_clock() -> float:
+def read_boot_clock() -> float:
     """Seconds that also count while the computer sleeps, where the system has such a clock."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
 
 
 @frozen
-class _Seen:
+class _ObservedCandidate:
     """A candidate and the revision at which its key came to exist."""
 
     candidate: Candidate
@@ -60,7 +60,7 @@ class Election:
         on_change: Callable[[], None],
         on_head: Callable[[int], None],
         applied_index: Callable[[], int],
-        clock: Callable[[], float] = boot_clock,
+        clock: Callable[[], float] = read_boot_clock,
     ) -> None:
         self._client = client
         self._keys = keys
@@ -72,13 +72,13 @@ class Election:
         self._on_head = on_head
         self._applied_index = applied_index
         self._clock = clock
-        self._candidates: dict[bytes, _Seen] = {}
+        self._candidates: dict[bytes, _ObservedCandidate] = {}
         self._view_revision = 0
         self._viewed = asyncio.Event()
         self._wake = asyncio.Event()
         self._valid_until = float("-inf")
         self._fresh_until = float("-inf")
-        self._outage = LastingTrouble(after_s=0)
+        self._outage = LogThrottle(after_s=0)
         self.lease_id = 0
 
     @property
@@ -121,11 +121,13 @@ class Election:
         """Return the comparison that every write made in `term` has to pass."""
         return Fence(key=self._key, term=term)
 
-    def see(self, kvs: list[etcd_kv_pb2.KeyValue], revision: int) -> None:
+    def set_candidates(self, kvs: list[etcd_kv_pb2.KeyValue], revision: int) -> None:
         """Take over the whole list of candidates as it was at `revision`."""
         if revision < self._view_revision:
             return
-        self._candidates = {kv.key: _Seen(decode(Candidate, kv.key, kv.value), kv.create_revision) for kv in kvs}
+        self._candidates = {
+            kv.key: _ObservedCandidate(decode(Candidate, kv.key, kv.value), kv.create_revision) for kv in kvs
+        }
         self._view_revision = revision
         self._viewed.set()
         self._on_change()
@@ -137,10 +139,10 @@ class Election:
             return
         try:
             await self._client.revoke_lease(self.lease_id, timeout_ms=timeout_ms)
-        except (EtcdUnreachable, EtcdRefused, WrongEtcd) as error:
+        except (EtcdUnreachable, EtcdRejected, WrongEtcd) as error:
             logger.info("the lease could not be ended and will run out by itself: %s", error)
 
-    async def stand(self) -> None:
+    async def campaign(self) -> None:
         """Stand for election for ever.
 
         Raises:
@@ -151,8 +153,8 @@ class Election:
             try:
                 await self._grant()
                 await self._hold()
-            except (EtcdUnreachable, EtcdRefused) as error:
-                if self._outage.failed(self._clock(), passing=False):
+            except (EtcdUnreachable, EtcdRejected) as error:
+                if self._outage.record_failure(self._clock(), passing=False):
                     logger.warning("no lease from etcd: %s", error)
             await asyncio.sleep(self._ttl_s / 3 / 2)
 
@@ -163,7 +165,7 @@ class Election:
         self._on_lease(self.lease_id)
         try:
             await self._client.grant_lease(self.lease_id, self._ttl_s, timeout_ms=self._ttl_s * 1000)
-        except EtcdRefused as error:
+        except EtcdRejected as error:
             if not error.may_have_run or "lease already exists" not in str(error):
                 raise
 
@@ -182,17 +184,17 @@ class Election:
                 # We stop before etcd would, for clocks that run at different rates.
                 self._valid_until = max(self._valid_until, sent + ttl_s * 0.9)
                 entered = await self._enter()
-                await self._look()
-                if self._outage.succeeded():
+                await self._poll_candidates()
+                if self._outage.record_success():
                     logger.info("etcd renews the lease again")
                 blocked_since = None if entered else (blocked_since or sent)
             except EtcdUnreachable as error:
-                if self._outage.failed(self._clock()):
+                if self._outage.record_failure(self._clock()):
                     logger.warning("the lease is not renewed, will try again: %s", error)
                 pause_s = RETRY_PAUSE_S  # that took its time already
                 blocked_since = None  # while etcd is away no lease ends
-            except EtcdRefused as error:
-                if self._outage.failed(self._clock(), passing=False):
+            except EtcdRejected as error:
+                if self._outage.record_failure(self._clock(), passing=False):
                     logger.warning("etcd refuses to renew the lease: %s", error)
                 if not self.is_fresh:  # let the lease end: etcd would renew it even for a deleted user
                     return
@@ -213,29 +215,29 @@ class Election:
         if mine is not None and mine.candidate.lease_id == self.lease_id:
             return True
         value = encode(Candidate(replica_id=self._replica_id, lease_id=self.lease_id))
-        answer = await self._client.txn(
+        reply = await self._client.txn(
             [compare_create(self._key, 0)],
             [put(self._key, value, lease_id=self.lease_id)],
             [read(self._key)],
             timeout_ms=self._ttl_s * 500,
         )
-        if answer.succeeded:
+        if reply.succeeded:
             return True
-        kvs = answer.responses[0].response_range.kvs
+        kvs = reply.responses[0].response_range.kvs
         return bool(kvs) and kvs[0].lease == self.lease_id
 
-    async def _look(self) -> None:
+    async def _poll_candidates(self) -> None:
         """Read all candidates and the log's head, in case the watch has missed a change."""
         start, applied_before = self._keys.election, self._applied_index()
         steps = [read(start, end_of(start)), read(self._keys.head)]
-        answer = await self._client.txn([], steps, timeout_ms=self._ttl_s * 500)
-        self.hear(answer, applied_before)
+        reply = await self._client.txn([], steps, timeout_ms=self._ttl_s * 500)
+        self.apply_reply(reply, applied_before)
 
-    def hear(self, answer: etcd_rpc_pb2.TxnResponse, applied_before: int) -> None:
+    def apply_reply(self, reply: etcd_rpc_pb2.TxnResponse, applied_before: int) -> None:
         """Take over the candidates and the head from an answer of etcd. Raises as `Head.check`."""
         self._fresh_until = self._clock() + self._ttl_s
-        candidates, head = (response.response_range.kvs for response in answer.responses)
-        self.see(list(candidates), answer.header.revision)
+        candidates, head = (response.response_range.kvs for response in reply.responses)
+        self.set_candidates(list(candidates), reply.header.revision)
         if head:
             record = decode(Head, head[0].key, head[0].value)
             record.check(applied_before)
@@ -250,27 +252,27 @@ class Election:
             try:
                 async with aclosing(
                     self._client.watch(start, end_of(start), self._view_revision + 1, deletions=True)
-                ) as answers:
-                    async for answer in answers:
-                        for event in answer.events:
-                            self._see_event(event)
+                ) as replies:
+                    async for reply in replies:
+                        for event in reply.events:
+                            self._apply_event(event)
                         self._on_change()
             except HistoryCompacted:
                 self._viewed.clear()  # the next look brings a revision that is not forgotten
             except EtcdUnreachable as error:
                 logger.debug("the watch of the election broke, will resume: %s", error)
-            except EtcdRefused as error:
+            except EtcdRejected as error:
                 logger.warning("etcd refuses the watch of the election, will ask again: %s", error)
                 await asyncio.sleep(self._ttl_s)
             await asyncio.sleep(0.2)
 
-    def _see_event(self, event: etcd_kv_pb2.Event) -> None:
+    def _apply_event(self, event: etcd_kv_pb2.Event) -> None:
         key, revision = event.kv.key, event.kv.mod_revision
         if revision <= self._view_revision:
             return
         self._view_revision = revision
         if event.type == etcd_kv_pb2.Event.PUT:
-            self._candidates[key] = _Seen(decode(Candidate, key, event.kv.value), event.kv.create_revision)
+            self._candidates[key] = _ObservedCandidate(decode(Candidate, key, event.kv.value), event.kv.create_revision)
             return
         self._candidates.pop(key, None)
         if key == self._key:

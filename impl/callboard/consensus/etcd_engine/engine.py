@@ -7,21 +7,21 @@ import logging
 import re
 from collections.abc import Callable, Coroutine
 
+from callboard.consensus.common import LeadershipFeed
+from callboard.consensus.etcd_engine.bootstrap import check_directory, join_cluster
 from callboard.consensus.etcd_engine.client import EtcdClient, read
 from callboard.consensus.etcd_engine.directory import ENGINE, DirectoryIdentity, ReplicaDirectory
-from callboard.consensus.etcd_engine.election import DuplicateReplica, Election, boot_clock
-from callboard.consensus.etcd_engine.errors import EtcdError, EtcdRefused, EtcdUnreachable, WentBack, WrongEtcd
+from callboard.consensus.etcd_engine.election import DuplicateReplica, Election, read_boot_clock
+from callboard.consensus.etcd_engine.errors import EtcdError, EtcdRejected, EtcdUnreachable, RevisionRollback, WrongEtcd
 from callboard.consensus.etcd_engine.follower import LogFollower
-from callboard.consensus.etcd_engine.joining import check_directory, join_cluster
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
-from callboard.consensus.etcd_engine.reads import ConfirmedReads
+from callboard.consensus.etcd_engine.reads import LinearizableReads
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
-from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
     NOT_JOINED,
-    Applied,
+    ApplyResult,
     EngineFailed,
     EngineLimits,
     EngineNotYetError,
@@ -34,14 +34,14 @@ from callboard.consensus.interface import (
     StateMachine,
 )
 from callboard.transport.tls import TlsFileError
-from callboard.util.futures import TimeLimit, shielded
+from callboard.util.futures import TimeLimit, await_shielded
 
 logger = logging.getLogger(__name__)
 
 CALL_TIMEOUT_MS = 5000
 RETRY_PAUSE_S = 0.2
-FAREWELL_MS = 1000
-ASK_ETCD_EVERY_S = 10.0
+RESIGN_TIMEOUT_MS = 1000
+ETCD_POLL_S = 10.0
 
 
 class EtcdEngine:
@@ -57,7 +57,7 @@ class EtcdEngine:
         replica_id: str,
         settings: EtcdSettings,
         limits: EngineLimits | None = None,
-        clock: Callable[[], float] = boot_clock,
+        clock: Callable[[], float] = read_boot_clock,
     ) -> None:
         """Raises EngineStartError for a replica id or limits that etcd cannot hold, or an unreadable password file."""
         if not re.fullmatch(r"[A-Za-z0-9._-]{1,100}", replica_id):
@@ -77,7 +77,7 @@ class EtcdEngine:
             settings.addresses,
             tls=settings.client_tls,
             user=settings.user or None,
-            password=settings.password(),
+            password=settings.read_password(),
             attempt_timeout_ms=min(settings.attempt_timeout_ms, settings.lease_ms // 4),
         )
         self._election = Election(
@@ -100,7 +100,7 @@ class EtcdEngine:
             leader=lambda: self.leadership().leader,
         )
         self._follower = LogFollower(self._client, self._keys, state_machine, self._proposer.on_entry)
-        self._confirmed_reads = ConfirmedReads(self._client, self._keys, self._election, self._follower)
+        self._linearizable_reads = LinearizableReads(self._client, self._keys, self._election, self._follower)
         self._snapshots = SnapshotWriter(
             self._client,
             self._keys,
@@ -171,35 +171,35 @@ class EtcdEngine:
             await self._client.open()
             await self._join(known, timeout_ms=self._settings.start_timeout_ms)
         except (EtcdUnreachable, TlsFileError) as error:
-            await self._shut_down(farewell=False)
+            await self._shut_down(deregistration=False)
             raise EngineNotYetError(str(error)) from None
         except (EtcdError, CorruptRecord, OSError, EngineFailed) as error:
             self._write_end(error)
-            await self._shut_down(farewell=False)
+            await self._shut_down(deregistration=False)
             raise EngineStartError(str(error)) from None
         except BaseException:
-            await self._shut_down(farewell=False)
+            await self._shut_down(deregistration=False)
             raise
 
     async def stop(self) -> None:
-        await self._shut_down(farewell=True)
+        await self._shut_down(deregistration=True)
 
     async def wait_failed(self) -> EngineFailed:
         assert self._failure is not None, "start the engine first"
-        return await shielded(self._failure)
+        return await await_shielded(self._failure)
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         if self._state != "started":
             raise NotApplied(f"the engine is {'not started' if self._state == 'new' else self._state}")
         if self._election.elected_term() is None or not self._proposer.is_open:
             self._refresh()
         return await self._proposer.propose(command, timeout_ms=timeout_ms)
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:
+    async def read_barrier(self, *, timeout_ms: int) -> int:
         """A linearizable read of the log's head, then waiting until it is applied here; no leader is needed."""
         if self._state != "started":
             raise ReadFailed(f"the engine is {'not started' if self._state == 'new' else self._state}")
-        return await self._confirmed_reads.wait(timeout_ms=timeout_ms)
+        return await self._linearizable_reads.wait(timeout_ms=timeout_ms)
 
     async def write_snapshot(self) -> bool:
         """Write a snapshot of the applied state. Returns False if this replica does not lead. Raises EtcdError if etcd
@@ -230,9 +230,9 @@ class EtcdEngine:
         await self._follower.load()
         self._spawn("log follower", self._follower.run())
         self._spawn("proposer", self._proposer.run())
-        self._spawn("candidacy", self._election.stand())
+        self._spawn("candidacy", self._election.campaign())
         self._spawn("election watch", self._election.watch())
-        self._spawn("reads", self._confirmed_reads.run())
+        self._spawn("reads", self._linearizable_reads.run())
         self._spawn("snapshots", self._write_snapshots())
         self._spawn("figures of etcd", self._ask_etcd())
 
@@ -267,9 +267,9 @@ class EtcdEngine:
                 await self._proposer.settled.wait()
                 try:
                     head_key, applied_before = self._keys.head, self._follower.applied_index
-                    answer = await self._client.txn([fence.compare()], [read(head_key)], timeout_ms=CALL_TIMEOUT_MS)
-                    if answer.succeeded:
-                        found = answer.responses[0].response_range.kvs
+                    reply = await self._client.txn([fence.compare()], [read(head_key)], timeout_ms=CALL_TIMEOUT_MS)
+                    if reply.succeeded:
+                        found = reply.responses[0].response_range.kvs
                         if not found:
                             raise WrongEtcd(f"etcd key {head_key.decode()} is gone")
                         head, record = found[0], decode(Head, head_key, found[0].value)
@@ -279,7 +279,7 @@ class EtcdEngine:
                             self._proposer.open(LeaderTerm(fence, record, head.mod_revision))
                             self._led_term = term
                         break
-                except (EtcdUnreachable, EtcdRefused) as error:
+                except (EtcdUnreachable, EtcdRejected) as error:
                     logger.info("starting a term: %s", error)
                 await asyncio.sleep(RETRY_PAUSE_S)
         finally:
@@ -294,17 +294,17 @@ class EtcdEngine:
             try:
                 await self._follower.catch_up(entry.last_index)
                 return
-            except (EtcdUnreachable, EtcdRefused) as error:
+            except (EtcdUnreachable, EtcdRejected) as error:
                 logger.info("reading what precedes our own entry: %s", error)
             await asyncio.sleep(RETRY_PAUSE_S)
 
     def _check_lag(self, index: int) -> None:
         """At every look at the head: if nothing was applied since the last look though something is missing, read
         the log, whatever the watch is doing."""
-        self._follower.hear_of(index)
+        self._follower.note_head(index)
         applied = self._follower.applied_index
         if index > applied and self._lagging_at == applied:
-            self._spawn("catching up", self._follower.catch_up(index), tolerate=(EtcdUnreachable, EtcdRefused))
+            self._spawn("catching up", self._follower.catch_up(index), tolerate=(EtcdUnreachable, EtcdRejected))
         self._lagging_at = applied
 
     async def _write_snapshots(self) -> None:
@@ -314,7 +314,7 @@ class EtcdEngine:
             try:
                 if not await self.write_snapshot():
                     await self._follower.learn_snapshot()
-            except (EtcdUnreachable, EtcdRefused) as error:
+            except (EtcdUnreachable, EtcdRejected) as error:
                 logger.warning("no snapshot written, will try again: %s", error)
             await asyncio.sleep(1)
 
@@ -322,18 +322,18 @@ class EtcdEngine:
         """Keep asking etcd for its status, so that `status` can answer at once; the answer may be some seconds old."""
         while True:
             try:
-                answer = await self._client.status(timeout_ms=CALL_TIMEOUT_MS)
+                reply = await self._client.status(timeout_ms=CALL_TIMEOUT_MS)
                 # etcd lists each alarm as an AlarmMember in protobuf text format.
-                self._alarms = tuple(re.findall(r"alarm:(\w+)", " ".join(answer.errors)))
+                self._alarms = tuple(re.findall(r"alarm:(\w+)", " ".join(reply.errors)))
                 self._about_etcd = (
-                    ("etcd version", answer.version),
-                    ("etcd database bytes", f"{answer.dbSize}, in use {answer.dbSizeInUse}"),
-                    ("etcd alarms", ", ".join(answer.errors) or "none"),
+                    ("etcd version", reply.version),
+                    ("etcd database bytes", f"{reply.dbSize}, in use {reply.dbSizeInUse}"),
+                    ("etcd alarms", ", ".join(reply.errors) or "none"),
                 )
-            except (EtcdUnreachable, EtcdRefused) as error:
+            except (EtcdUnreachable, EtcdRejected) as error:
                 self._alarms = ()
                 self._about_etcd = (("etcd version", f"unknown: {error}"),)
-            await asyncio.sleep(ASK_ETCD_EVERY_S)
+            await asyncio.sleep(ETCD_POLL_S)
 
     # Ending
 
@@ -360,8 +360,10 @@ class EtcdEngine:
     def _write_end(self, error: BaseException | None = None) -> None:
         """Keep a restart from serving older data. The position counts after every error: a restore of etcd may show
         only as another cluster id, as a wrong endpoint does."""
-        if self._follower.applied_index or isinstance(error, WentBack):
-            self._directory.write_end(self._follower.applied_index, str(error) if isinstance(error, WentBack) else "")
+        if self._follower.applied_index or isinstance(error, RevisionRollback):
+            self._directory.write_end(
+                self._follower.applied_index, str(error) if isinstance(error, RevisionRollback) else ""
+            )
 
     def _fail(self, reason: str) -> None:
         """Stop at once: nothing more is confirmed. `stop` is still due."""
@@ -380,18 +382,18 @@ class EtcdEngine:
         for task in self._tasks:
             task.cancel()
         self._proposer.abandon(f"the engine {state}")
-        self._confirmed_reads.close(f"the engine {state}")
+        self._linearizable_reads.close(f"the engine {state}")
         self._feed.publish(Leadership(leader=None, term=self._feed.current.term, is_local=False))
 
-    async def _shut_down(self, *, farewell: bool) -> None:
-        """Stop whatever runs. Without `farewell` the lease stays behind, as after a crash."""
+    async def _shut_down(self, *, deregistration: bool) -> None:
+        """Stop whatever runs. Without `deregistration` the lease stays behind, as after a crash."""
         if self._state == "stopped":
             return
         if self._state == "started":
-            if farewell and self._proposer.is_open:
+            if deregistration and self._proposer.is_open:
                 self._proposer.close()
                 try:
-                    async with TimeLimit(FAREWELL_MS / 1000):
+                    async with TimeLimit(RESIGN_TIMEOUT_MS / 1000):
                         await self._proposer.settled.wait()
                 except TimeoutError:
                     logger.warning("a transaction has no known outcome at shutdown; its callers get OutcomeUnknown")
@@ -399,7 +401,7 @@ class EtcdEngine:
             self._write_end()
         joined, self._state = bool(self._cluster_id), "stopped"
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if farewell and joined:
-            await self._election.resign(timeout_ms=FAREWELL_MS)
+        if deregistration and joined:
+            await self._election.resign(timeout_ms=RESIGN_TIMEOUT_MS)
         await self._client.close()
         self._directory.unlock()

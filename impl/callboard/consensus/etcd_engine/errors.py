@@ -18,7 +18,7 @@ class EtcdUnreachable(EtcdError):
     """No endpoint gave an answer in time."""
 
 
-class EtcdRefused(EtcdError):
+class EtcdRejected(EtcdError):
     """etcd answered that it does not do this (permission, password, size, space, unknown lease)."""
 
 
@@ -30,7 +30,7 @@ class WrongEtcd(EtcdError):
     """An endpoint belongs to another etcd cluster than the others, or its data went back in time."""
 
 
-class WentBack(WrongEtcd):
+class RevisionRollback(WrongEtcd):
     """etcd has lost writes that this replica has seen. Its data would issue versions and fences a second time."""
 
     def __init__(self, evidence: str) -> None:

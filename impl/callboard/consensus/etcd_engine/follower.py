@@ -7,11 +7,11 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
+from callboard.consensus.common import apply_safely
 from callboard.consensus.etcd_engine.client import EtcdClient
-from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, HistoryCompacted
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable, HistoryCompacted
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, LogEntry, decode, end_of
 from callboard.consensus.etcd_engine.snapshots import read_manifest, read_snapshot
-from callboard.consensus.feeding import apply_safely
 from callboard.consensus.interface import StateMachine
 from callboard.util.futures import TimeLimit
 
@@ -44,7 +44,7 @@ class LogFollower:
         """The newest position that this replica has heard of."""
         return max(self._commit_index, self.applied_index)
 
-    def hear_of(self, index: int) -> None:
+    def note_head(self, index: int) -> None:
         """The log reaches at least to `index`."""
         self._commit_index = max(self._commit_index, index)
 
@@ -81,7 +81,7 @@ class LogFollower:
     async def catch_up(self, index: int) -> None:
         """Wait until position `index` is applied here; read the log if the watch is slow to bring it. Raises EtcdError
         or CorruptRecord, as `load` does."""
-        self.hear_of(index)
+        self.note_head(index)
         while self.applied_index < index:
             progress = self._progress
             try:
@@ -107,7 +107,7 @@ class LogFollower:
                 await self._reload()
             except EtcdUnreachable as error:
                 logger.debug("the watch of the log broke, will resume after revision %d: %s", self._revision, error)
-            except EtcdRefused as error:
+            except EtcdRejected as error:
                 logger.warning("etcd refuses the watch of the log, will ask again: %s", error)
                 await asyncio.sleep(2)
             await asyncio.sleep(0.2)
@@ -121,11 +121,11 @@ class LogFollower:
     async def _watch(self) -> None:
         """One watch, from the first revision that was not seen yet, until it breaks."""
         start, end = self._keys.log, end_of(self._keys.log)
-        async with aclosing(self._client.watch(start, end, self._revision + 1, deletions=False)) as answers:
-            async for answer in answers:
-                for event in answer.events:
+        async with aclosing(self._client.watch(start, end, self._revision + 1, deletions=False)) as replies:
+            async for reply in replies:
+                for event in reply.events:
                     entry = decode(LogEntry, event.kv.key, event.kv.value)
-                    self.hear_of(entry.last_index)
+                    self.note_head(entry.last_index)
                     if not self.offer(entry):
                         await self.load()
                     self._revision = max(self._revision, event.kv.mod_revision)
@@ -133,7 +133,7 @@ class LogFollower:
     async def _reload(self) -> None:
         try:
             await self.load()
-        except (EtcdUnreachable, EtcdRefused) as error:
+        except (EtcdUnreachable, EtcdRejected) as error:
             logger.warning("the log cannot be read, will try again: %s", error)
 
     async def _load_snapshot(self) -> None:

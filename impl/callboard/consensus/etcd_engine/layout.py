@@ -19,7 +19,7 @@ from typing import TypeVar
 import msgspec
 from attrs import frozen
 
-from callboard.consensus.etcd_engine.errors import WentBack
+from callboard.consensus.etcd_engine.errors import RevisionRollback
 
 RecordT = TypeVar("RecordT")
 
@@ -52,10 +52,10 @@ class Head:
     token: bytes
 
     def check(self, applied_before: int) -> None:
-        """Raise WentBack if the log ends before what this replica had applied when it asked for this head. etcd's
-        revision need not show that: other programs raise it, and so does a restore with --bump-revision."""
+        """Raise RevisionRollback if the log ends before what this replica had applied when it asked for this head.
+        etcd's revision need not show that: other programs raise it, and so does a restore with --bump-revision."""
         if self.index < applied_before:
-            raise WentBack(f"etcd's log ends at position {self.index}, but {applied_before} was applied here")
+            raise RevisionRollback(f"etcd's log ends at position {self.index}, but {applied_before} was applied here")
 
 
 @frozen
@@ -103,7 +103,7 @@ def decode(kind: type[RecordT], key: bytes, value: bytes) -> RecordT:
         raise CorruptRecord(f"etcd key {key.decode(errors='replace')} holds no {kind.__name__}: {error}") from None
 
 
-def checksum(snapshot: bytes) -> bytes:
+def compute_checksum(snapshot: bytes) -> bytes:
     """Return the value of `Manifest.sha256` for a snapshot."""
     return hashlib.sha256(snapshot).digest()
 

@@ -17,10 +17,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from attrs import define, frozen
 
 from callboard.consensus.etcd_engine.client import EtcdClient, compare_modified, put, read
-from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
 from callboard.consensus.etcd_engine.layout import Head, Keys, LogEntry, decode, encode
 from callboard.consensus.etcd_engine.snapshots import Fence
-from callboard.consensus.interface import Applied, EngineLimits, NotApplied, NotLeader, OutcomeUnknown, QueueFull
+from callboard.consensus.interface import ApplyResult, EngineLimits, NotApplied, NotLeader, OutcomeUnknown, QueueFull
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
 from callboard.util.futures import fail
 
@@ -41,7 +41,7 @@ class LeaderTerm:
 @define(eq=False)
 class _Proposal:
     command: bytes
-    done: asyncio.Future[Applied]
+    done: asyncio.Future[ApplyResult]
 
 
 @define(eq=False)
@@ -52,14 +52,14 @@ class _Batch:
     proposals: list[_Proposal]
     leader_term: LeaderTerm
 
-    def refuse(self, error: NotApplied | OutcomeUnknown) -> None:
+    def reject(self, error: NotApplied | OutcomeUnknown) -> None:
         for proposal in self.proposals:
             fail(proposal.done, error)
 
     def accept(self, results: Sequence[object]) -> None:
         for index, (proposal, result) in enumerate(zip(self.proposals, results, strict=True), self.entry.first_index):
             if not proposal.done.done():
-                proposal.done.set_result(Applied(index=index, result=result))
+                proposal.done.set_result(ApplyResult(index=index, result=result))
 
 
 @define
@@ -68,7 +68,7 @@ class _Verdict:
 
     committed: bool
     head_revision: int = 0
-    refusal: OutcomeUnknown | None = None
+    rejection: OutcomeUnknown | None = None
     """Why the outcome cannot be known; None with `committed` False means that the entry surely never commits."""
 
 
@@ -86,7 +86,7 @@ class EtcdProposer:
         leader: Callable[[], str | None],
     ) -> None:
         self._client = client
-        self._refused = ""
+        self._rejected = ""
         """Why the transaction in doubt cannot be settled, if etcd has said so."""
         self._keys = keys
         self._limits = limits
@@ -122,9 +122,9 @@ class EtcdProposer:
         """Fail all proposals at the engine's end. The outcome of those under way stays unknown."""
         self.close()
         if self._batch is not None:
-            self._batch.refuse(OutcomeUnknown(f"{why} while the command was under way"))
+            self._batch.reject(OutcomeUnknown(f"{why} while the command was under way"))
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         if self._leader_term is None:
             raise NotLeader(self._leader())
         if len(command) > self._limits.command_bytes:
@@ -145,7 +145,7 @@ class EtcdProposer:
             proposal.done.cancel()
         if was_sent:
             raise OutcomeUnknown(f"no outcome within {timeout_ms} ms; the command was sent to etcd")
-        raise NotApplied(f"not sent within {timeout_ms} ms: {self._refused or 'etcd is slow or out of reach'}")
+        raise NotApplied(f"not sent within {timeout_ms} ms: {self._rejected or 'etcd is slow or out of reach'}")
 
     def on_entry(self, entry: LogEntry, results: Sequence[object]) -> None:
         """Report the results of an applied entry to its proposals, if this replica has proposed it."""
@@ -188,31 +188,31 @@ class EtcdProposer:
         doubt = False
         while True:
             try:
-                verdict = self._judge(batch, await self._send(batch))
-                self._refused = ""
+                verdict = self._determine_outcome(batch, await self._send(batch))
+                self._rejected = ""
                 break
-            except EtcdRefused as error:
+            except EtcdRejected as error:
                 if not (doubt or error.may_have_run):
-                    batch.refuse(NotApplied(f"etcd refused: {error}"))
+                    batch.reject(NotApplied(f"etcd refused: {error}"))
                     return
                 doubt = True
-                if not self._refused:
+                if not self._rejected:
                     logger.warning("a transaction in doubt cannot be settled yet: %s", error)
-                self._refused = f"etcd refuses to settle an earlier transaction: {error}"
+                self._rejected = f"etcd refuses to settle an earlier transaction: {error}"
             except EtcdUnreachable as error:
                 doubt = True
                 logger.info("a transaction is in doubt, will send it again: %s", error)
             await asyncio.sleep(SEND_PAUSE_S)
         if not verdict.committed:
             # Whatever made it fail, this term's idea of the head is out of date: start a new term, if elected.
-            batch.refuse(verdict.refusal or NotLeader(self._leader()))
+            batch.reject(verdict.rejection or NotLeader(self._leader()))
             self.close()
             return
         if self._leader_term is batch.leader_term:
             head = Head(index=batch.entry.last_index, token=batch.entry.token)
             self._leader_term = LeaderTerm(batch.leader_term.fence, head, verdict.head_revision)
         await self._deliver(batch.entry)
-        batch.refuse(OutcomeUnknown("committed, but a snapshot took the place of its result"))
+        batch.reject(OutcomeUnknown("committed, but a snapshot took the place of its result"))
 
     async def _send(self, batch: _Batch) -> rpc.TxnResponse:
         entry, leader_term = batch.entry, batch.leader_term
@@ -225,19 +225,19 @@ class EtcdProposer:
                 reads,
                 timeout_ms=2000,
             )
-        except EtcdRefused as error:
+        except EtcdRejected as error:
             if "database space exceeded" in str(error):  # etcd also says so after it has applied the transaction
                 never = compare_modified(self._keys.head, -1)
-                answer = await self._client.txn([never], [], reads, timeout_ms=2000)
-                if self._judge(batch, answer).committed:
-                    return answer
+                reply = await self._client.txn([never], [], reads, timeout_ms=2000)
+                if self._determine_outcome(batch, reply).committed:
+                    return reply
             raise
 
-    def _judge(self, batch: _Batch, answer: rpc.TxnResponse) -> _Verdict:
+    def _determine_outcome(self, batch: _Batch, reply: rpc.TxnResponse) -> _Verdict:
         """Find the outcome of a batch in etcd's answer to its last attempt."""
-        if answer.succeeded:
-            return _Verdict(committed=True, head_revision=answer.header.revision)
-        at_position, at_head = (response.response_range.kvs for response in answer.responses)
+        if reply.succeeded:
+            return _Verdict(committed=True, head_revision=reply.header.revision)
+        at_position, at_head = (response.response_range.kvs for response in reply.responses)
         if at_position:
             found = decode(LogEntry, at_position[0].key, at_position[0].value)
             if found.token == batch.entry.token:
@@ -245,6 +245,6 @@ class EtcdProposer:
             return _Verdict(committed=False)
         head = decode(Head, at_head[0].key, at_head[0].value) if at_head else None
         if head is not None and head.index >= batch.entry.first_index:
-            refusal = OutcomeUnknown("the log position was replaced by a snapshot before the outcome could be read")
-            return _Verdict(committed=False, refusal=refusal)
+            rejection = OutcomeUnknown("the log position was replaced by a snapshot before the outcome could be read")
+            return _Verdict(committed=False, rejection=rejection)
         return _Verdict(committed=False)

@@ -9,16 +9,16 @@ import asyncio
 
 from callboard.consensus.etcd_engine.client import EtcdClient, read
 from callboard.consensus.etcd_engine.election import Election
-from callboard.consensus.etcd_engine.errors import EtcdRefused, EtcdUnreachable, WrongEtcd
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable, WrongEtcd
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import Head, Keys, decode, end_of
 from callboard.consensus.interface import ReadFailed
-from callboard.util.futures import TimeLimit, fail, shielded
+from callboard.util.futures import TimeLimit, await_shielded, fail
 
 RETRY_PAUSE_S = 0.05
 
 
-class ConfirmedReads:
+class LinearizableReads:
     """The confirmed reads of one replica."""
 
     def __init__(self, client: EtcdClient, keys: Keys, election: Election, follower: LogFollower) -> None:
@@ -31,7 +31,7 @@ class ConfirmedReads:
         self._closed: str | None = None
 
     async def wait(self, *, timeout_ms: int) -> int:
-        """See `Engine.confirm_read`."""
+        """See `Engine.read_barrier`."""
         failure = "no read of the log's head was answered"
         try:
             async with TimeLimit(timeout_ms / 1000):
@@ -39,8 +39,8 @@ class ConfirmedReads:
                     if self._closed is not None:
                         raise ReadFailed(self._closed)
                     try:
-                        await self._follower.catch_up(await shielded(self._join_next()))
-                    except (EtcdUnreachable, EtcdRefused) as error:
+                        await self._follower.catch_up(await await_shielded(self._join_next()))
+                    except (EtcdUnreachable, EtcdRejected) as error:
                         failure = str(error)
                         await asyncio.sleep(RETRY_PAUSE_S)
                         continue
@@ -66,7 +66,7 @@ class ConfirmedReads:
                 continue
             try:
                 waiting.set_result(await self._read_head())
-            except (EtcdUnreachable, EtcdRefused) as error:
+            except (EtcdUnreachable, EtcdRejected) as error:
                 fail(waiting, error)
             finally:
                 fail(waiting, EtcdUnreachable("the engine stops"))
@@ -80,9 +80,9 @@ class ConfirmedReads:
     async def _read_head(self) -> int:
         start, applied_before = self._keys.election, self._follower.applied_index
         steps = [read(start, end_of(start)), read(self._keys.head)]
-        answer = await self._client.txn([], steps, timeout_ms=2000)
-        self._election.hear(answer, applied_before)
-        kvs = answer.responses[1].response_range.kvs
+        reply = await self._client.txn([], steps, timeout_ms=2000)
+        self._election.apply_reply(reply, applied_before)
+        kvs = reply.responses[1].response_range.kvs
         if not kvs:
             raise WrongEtcd(
                 f"etcd has no head under prefix {self._keys.prefix} any more: its data went back or is gone"

@@ -10,7 +10,7 @@ from attrs.validators import ge, le
 
 from callboard.consensus.interface import Engine, EngineNotYetError, EngineSettings, StateMachine, flag
 from callboard.transport.tls import ClientTlsFiles
-from callboard.util.addresses import first_exposed, parse_host_port, parse_host_ports
+from callboard.util.addresses import find_exposed_host, parse_host_port, parse_host_ports
 
 
 @frozen
@@ -66,7 +66,7 @@ class EtcdSettings(EngineSettings):
         if not self.prefix.startswith("/") or self.prefix.endswith("/") or len(self.prefix) > 200:
             text = "must start with '/', not end with it, and have at most 200 characters"
             raise ValueError(f"--etcd-prefix {self.prefix!r} {text}")
-        exposed = first_exposed(parse_host_port(address)[0] for address in self.addresses)
+        exposed = find_exposed_host(parse_host_port(address)[0] for address in self.addresses)
         if exposed is not None and self.client_tls is None and not self.allow_plaintext:
             text = "give --etcd-ca-file, or --raft-allow-plaintext"
             raise ValueError(f"etcd host {exposed} is not this computer alone: {text}")
@@ -81,7 +81,7 @@ class EtcdSettings(EngineSettings):
         """PEM files for TLS with etcd. Raises ValueError for a certificate without key."""
         return ClientTlsFiles(self.ca_file, self.cert_file, self.key_file) if self.ca_file else None
 
-    def password(self) -> str | None:
+    def read_password(self) -> str | None:
         """Read the password. Raises EngineNotYetError."""
         if self.password_file is None:
             return None

@@ -7,8 +7,8 @@ import logging
 from attrs import frozen
 
 from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, compare_modified, delete, put
-from callboard.consensus.etcd_engine.errors import EtcdRefused
-from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, Manifest, checksum, decode, encode
+from callboard.consensus.etcd_engine.errors import EtcdRejected
+from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, Manifest, compute_checksum, decode, encode
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
 
 logger = logging.getLogger(__name__)
@@ -33,10 +33,10 @@ async def read_manifest(client: EtcdClient, keys: Keys, *, timeout_ms: int) -> t
         EtcdError: etcd cannot be read.
         CorruptRecord: it is no manifest.
     """
-    answer = await client.range(keys.manifest, timeout_ms=timeout_ms)
-    if not answer.kvs:
+    reply = await client.range(keys.manifest, timeout_ms=timeout_ms)
+    if not reply.kvs:
         return None
-    return decode(Manifest, keys.manifest, answer.kvs[0].value), answer.kvs[0].mod_revision
+    return decode(Manifest, keys.manifest, reply.kvs[0].value), reply.kvs[0].mod_revision
 
 
 async def read_snapshot(client: EtcdClient, keys: Keys, *, newer_than: int, timeout_ms: int) -> EtcdSnapshot | None:
@@ -53,10 +53,10 @@ async def read_snapshot(client: EtcdClient, keys: Keys, *, newer_than: int, time
         manifest, revision = found
         parts = []
         for number in range(manifest.chunks):
-            answer = await client.range(keys.chunk(manifest.name, number), timeout_ms=timeout_ms)
-            parts += [kv.value for kv in answer.kvs]
+            reply = await client.range(keys.chunk(manifest.name, number), timeout_ms=timeout_ms)
+            parts += [kv.value for kv in reply.kvs]
         content = b"".join(parts)
-        if len(content) == manifest.size and checksum(content) == manifest.sha256:
+        if len(content) == manifest.size and compute_checksum(content) == manifest.sha256:
             return EtcdSnapshot(manifest, content, revision)
         # A newer snapshot replaced it while we read: look again. If not, it is damaged.
     raise CorruptRecord(f"the snapshot {manifest.name} under {keys.prefix} is incomplete or damaged")
@@ -94,11 +94,13 @@ class SnapshotWriter:
         size = self._chunk_bytes
         parts = [content[offset : offset + size] for offset in range(0, len(content), size)]
         for number, part in enumerate(parts):
-            if not await self._fenced(fence, put(self._keys.chunk(name, number), part)):
+            if not await self._write_fenced(fence, put(self._keys.chunk(name, number), part)):
                 return False
-        manifest = Manifest(index=index, name=name, chunks=len(parts), size=len(content), sha256=checksum(content))
+        manifest = Manifest(
+            index=index, name=name, chunks=len(parts), size=len(content), sha256=compute_checksum(content)
+        )
         unchanged = compare_modified(self._keys.manifest, previous[1] if previous else 0)
-        if not await self._fenced(fence, put(self._keys.manifest, encode(manifest)), unchanged):
+        if not await self._write_fenced(fence, put(self._keys.manifest, encode(manifest)), unchanged):
             # Either not ours to write, or our own first attempt succeeded and its answer was lost.
             present = await read_manifest(self._client, self._keys, timeout_ms=self._timeout_ms)
             if present is None or present[0] != manifest:
@@ -114,18 +116,18 @@ class SnapshotWriter:
         first = previous[0].index if previous else 0
         for start in range(first, manifest.index, DELETE_POSITIONS):
             stop = min(start + DELETE_POSITIONS, manifest.index)
-            if not await self._fenced(fence, delete(self._keys.entry(0), self._keys.entry(stop + 1))):
+            if not await self._write_fenced(fence, delete(self._keys.entry(0), self._keys.entry(stop + 1))):
                 return False
         # Only what sorts before this snapshot: an attempt that was given up may reach etcd after the next snapshot.
-        if not await self._fenced(fence, delete(self._keys.chunks, self._keys.snapshot_chunks(manifest.name))):
+        if not await self._write_fenced(fence, delete(self._keys.chunks, self._keys.snapshot_chunks(manifest.name))):
             return False
         if self._compact and previous is not None:
             try:
                 await self._client.compact(previous[1], timeout_ms=self._timeout_ms)
-            except EtcdRefused as error:
+            except EtcdRejected as error:
                 logger.warning("etcd refuses to compact its history; let it compact by itself: %s", error)
         return True
 
-    async def _fenced(self, fence: Fence, operation: rpc.RequestOp, *conditions: rpc.Compare) -> bool:
-        answer = await self._client.txn([fence.compare(), *conditions], [operation], timeout_ms=self._timeout_ms)
-        return answer.succeeded
+    async def _write_fenced(self, fence: Fence, operation: rpc.RequestOp, *conditions: rpc.Compare) -> bool:
+        reply = await self._client.txn([fence.compare(), *conditions], [operation], timeout_ms=self._timeout_ms)
+        return reply.succeeded

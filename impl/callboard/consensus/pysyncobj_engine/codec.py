@@ -95,13 +95,13 @@ class Acknowledge(_Record, frozen=True, tag="ack"):
     success: bool
 
 
-class ConfirmRead(_Record, frozen=True, tag="barrier?"):
+class ReadIndex(_Record, frozen=True, tag="barrier?"):
     """A follower asks the leader to confirm its leadership after now."""
 
     number: Count
 
 
-class ReadConfirmed(_Record, frozen=True, tag="barrier!"):
+class ReadIndexReply(_Record, frozen=True, tag="barrier!"):
     """Leadership was confirmed by the entry at `index`, which was proposed after the request arrived."""
 
     number: Count
@@ -109,7 +109,7 @@ class ReadConfirmed(_Record, frozen=True, tag="barrier!"):
 
 
 Message: TypeAlias = (
-    RequestVote | Vote | RequestPreVote | PreVote | Append | SnapshotChunk | Acknowledge | ConfirmRead | ReadConfirmed
+    RequestVote | Vote | RequestPreVote | PreVote | Append | SnapshotChunk | Acknowledge | ReadIndex | ReadIndexReply
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -15,10 +15,10 @@ from typing import TypeAlias
 
 from attrs import define, frozen
 
-from callboard.consensus.disk import NO_DESCRIPTOR, Disk, NoDescriptorError, remove_leftovers
-from callboard.consensus.feeding import apply_safely
+from callboard.consensus.common import apply_safely
+from callboard.consensus.disk import NO_DESCRIPTOR, Disk, NoDescriptorError, remove_stale_files
 from callboard.consensus.interface import (
-    Applied,
+    ApplyResult,
     EngineFailed,
     EngineLimits,
     EngineStartError,
@@ -36,13 +36,13 @@ from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.journal import Base, Journal, LogEntry
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.consensus.pysyncobj_engine.outbox import Outbox
-from callboard.consensus.pysyncobj_engine.reads import ConfirmedReads, ReadTicket
-from callboard.consensus.pysyncobj_engine.tracing import TraceSink, entry_name, traced_done, traced_send
+from callboard.consensus.pysyncobj_engine.reads import LinearizableReads, ReadTicket
+from callboard.consensus.pysyncobj_engine.tracing import TraceSink, entry_name, trace_commits, trace_sends
 
 logger = logging.getLogger(__name__)
 
 
-ProposalDone: TypeAlias = Callable[[Applied | ProposalError], None]
+ProposalDone: TypeAlias = Callable[[ApplyResult | ProposalError], None]
 
 
 @define(eq=False)
@@ -69,7 +69,7 @@ class CoreView:
 
 
 @frozen
-class Joining:
+class JoinState:
     """A replica with a new directory has no vote until it holds all entries that its former directory acknowledged."""
 
     floor_index: int
@@ -95,7 +95,7 @@ class Core:
         limits: EngineLimits | None = None,
         congested: Callable[[str], bool] | None = None,
         leadership_changed: Callable[[Leadership], None] | None = None,
-        joining: Joining | None = None,
+        joining: JoinState | None = None,
         trace: TraceSink | None = None,
     ) -> None:
         """Open the directory, restore the state, and be a follower.
@@ -114,7 +114,7 @@ class Core:
         self._limits = limits or EngineLimits()
         self._state_machine = state_machine
         self._trace = trace
-        self._send = send if trace is None else traced_send(trace, send)
+        self._send = send if trace is None else trace_sends(trace, send)
         self._clock = clock
         self._leadership_changed = leadership_changed
         self._leadership = Leadership(leader=None, term=0, is_local=False)
@@ -127,11 +127,11 @@ class Core:
         self._queue: deque[Proposal] = deque()
         self._pending: dict[int, Proposal] = {}
         self._led_term: int | None = None
-        self._confirmed_reads = ConfirmedReads(retry_s=self._settings.fallback_ms / 1000)
+        self._linearizable_reads = LinearizableReads(retry_s=self._settings.fallback_ms / 1000)
         self._receiver = snapshots.SnapshotReceiver(self._settings.snapshot_limit_bytes)
         is_congested = congested or (lambda _peer_id: False)
         try:
-            remove_leftovers(disk)
+            remove_stale_files(disk)
             self._journal = Journal.open(disk, directory_id)
             self._journal.clock = clock
             self._store = snapshots.SnapshotStore(disk)
@@ -187,28 +187,28 @@ class Core:
             codec.BadMessage: not a message; the link should be dropped.
             EngineFailed: going on could break a promise.
         """
-        with self._entry():
+        with self._enter():
             message = codec.decode(payload)
-            if isinstance(message, codec.ConfirmRead):
-                self._confirmed_reads.add_remote(peer_id, message.number, self._transmit_confirmation)
-            elif isinstance(message, codec.ReadConfirmed):
-                self._confirmed_reads.confirmed(message.number, message.index)
+            if isinstance(message, codec.ReadIndex):
+                self._linearizable_reads.add_remote(peer_id, message.number, self._transmit_confirmation)
+            elif isinstance(message, codec.ReadIndexReply):
+                self._linearizable_reads.on_confirmed(message.number, message.index)
             else:
                 self._raft.receive(peer_id, message)
             self._settle()
 
-    def connected(self, peer_id: str) -> None:
-        with self._entry():
-            self._raft.link_up(peer_id)
+    def on_connected(self, peer_id: str) -> None:
+        with self._enter():
+            self._raft.on_link_up(peer_id)
 
-    def disconnected(self, peer_id: str) -> None:
-        with self._entry():
-            self._raft.link_down(peer_id)
+    def on_disconnected(self, peer_id: str) -> None:
+        with self._enter():
+            self._raft.on_link_down(peer_id)
             self._settle()
 
     def forget_peers(self) -> None:
         """Forget the acknowledgements and votes of all peers, because one of them has a new directory."""
-        with self._entry():
+        with self._enter():
             self._outbox.take()
             self._raft.forget_peers()
             self._settle()
@@ -216,7 +216,7 @@ class Core:
     def tick(self) -> None:
         """Let time pass. What this replica wrote becomes durable before it counts towards a commit. Raises EngineFailed
         if going on could break a promise."""
-        with self._entry():
+        with self._enter():
             self._journal.sync()
             self._raft.tick()
             self._settle()
@@ -225,7 +225,7 @@ class Core:
 
     def flush(self) -> None:
         """Sync the journal, and send the messages that waited for that."""
-        with self._entry():
+        with self._enter():
             self._flush()
 
     @property
@@ -248,12 +248,12 @@ class Core:
 
     def propose(self, command: bytes, done: ProposalDone) -> Proposal:
         """Queue a command for the next tick. `done` is called once, perhaps at once."""
-        proposal = Proposal(command, done if self._trace is None else traced_done(self._trace, done))
-        refusal = self._refusal(command)
-        if refusal is None:
+        proposal = Proposal(command, done if self._trace is None else trace_commits(self._trace, done))
+        rejection = self._check_proposal(command)
+        if rejection is None:
             self._queue.append(proposal)
         else:
-            done(refusal)
+            done(rejection)
         return proposal
 
     def withdraw(self, proposal: Proposal) -> bool:
@@ -263,19 +263,19 @@ class Core:
             return True
         return False
 
-    def confirm_read(self, done: Callable[[int | ReadFailed], None]) -> ReadTicket:
+    def read_barrier(self, done: Callable[[int | ReadFailed], None]) -> ReadTicket:
         """Confirm leadership, here or at the leader, by an entry that is proposed from now on."""
         ticket = ReadTicket(done)
         if self.failed is not None or self._closed:
             ticket.finish(ReadFailed("the engine is not running"))
         # Waiting confirmed reads share entries.
-        elif self._confirmed_reads.waiting_count >= 16 * self._limits.pending_proposals:
-            ticket.finish(ReadFailed(f"{self._confirmed_reads.waiting_count} confirmed reads wait already"))
+        elif self._linearizable_reads.waiting_count >= 16 * self._limits.pending_proposals:
+            ticket.finish(ReadFailed(f"{self._linearizable_reads.waiting_count} confirmed reads wait already"))
         else:
-            self._confirmed_reads.add(ticket)
+            self._linearizable_reads.add(ticket)
         return ticket
 
-    def _refusal(self, command: bytes) -> NotApplied | None:
+    def _check_proposal(self, command: bytes) -> NotApplied | None:
         if self.failed is not None or self._closed:
             return NotApplied("the engine is not running")
         if len(command) > self._limits.command_bytes:
@@ -333,9 +333,11 @@ class Core:
         # An entry that commits in another term than it was proposed in proves nothing about leadership.
         leads = self._raft.role() == raft_library.LEADER and self._raft.term() == self._led_term
         if proposal is not None:
-            _tell(proposal, Applied(index, result) if leads else OutcomeUnknown("leadership was lost meanwhile"))
+            _report_outcome(
+                proposal, ApplyResult(index, result) if leads else OutcomeUnknown("leadership was lost meanwhile")
+            )
         if leads:
-            self._confirmed_reads.committed(index)
+            self._linearizable_reads.on_committed(index)
 
     def take_entries(self) -> list[bytes]:
         """Take all queued proposals as new entries at the end of the log. Called only while this replica leads."""
@@ -348,7 +350,7 @@ class Core:
             proposal.index = index
             self._pending[index] = proposal
             entries.append(codec.KIND_COMMAND + proposal.command)
-        if self._confirmed_reads.attach(index if entries else None, index + 1):
+        if self._linearizable_reads.attach(index if entries else None, index + 1):
             entries.append(codec.KIND_NOTHING)
         return entries
 
@@ -377,7 +379,7 @@ class Core:
             self._compact_again_at = self._clock() + 1
             return
         self._compact_wanted = False
-        self._stand_on(snapshot.base)
+        self._adopt_snapshot(snapshot.base)
 
     def collect_chunk(self, peer_id: str, message: codec.SnapshotChunk) -> bytes | None:
         """Keep a chunk of the leader's snapshot. Returns the whole snapshot after its last chunk."""
@@ -403,10 +405,10 @@ class Core:
         except ValueError as error:
             raise EngineFailed(f"the leader's snapshot of entry {base.index} cannot be restored: {error}") from error
         self._journal.install(base, [snapshot.previous, snapshot.last])
-        self._stand_on(base)
+        self._adopt_snapshot(base)
         logger.info("installed the leader's snapshot of entry %d", base.index)
 
-    def _stand_on(self, base: Base) -> None:
+    def _adopt_snapshot(self, base: Base) -> None:
         """Send followers the snapshot that the journal names now, and remove older ones."""
         self._lacks_descriptors = False
         self._sender.use(base)
@@ -452,18 +454,18 @@ class Core:
         leadership = Leadership(self._raft.leader_id(), term, is_local)
         if leadership != self._leadership:
             self._leadership = leadership
-            self._confirmed_reads.leader_changed()
+            self._linearizable_reads.on_leader_changed()
             if self._leadership_changed is not None:
                 self._leadership_changed(leadership)
         if not is_local:
             while self._queue:
-                _tell(self._queue.popleft(), NotLeader(leadership.leader))
+                _report_outcome(self._queue.popleft(), NotLeader(leadership.leader))
             leader = leadership.leader
             if leader in self._raft.connected_ids():
-                request = self._confirmed_reads.ask_leader(self._clock())
+                request = self._linearizable_reads.ask_leader(self._clock())
                 if request is not None:
                     self.transmit(leader, request, durable_first=False)
-        self._confirmed_reads.applied(self._raft.applied_index())
+        self._linearizable_reads.on_applied(self._raft.applied_index())
 
     def _finish_joining(self) -> None:
         """A replacement votes once it holds a committed entry of a leader that was elected without its vote."""
@@ -481,16 +483,16 @@ class Core:
     def _end_pending(self, error: OutcomeUnknown) -> None:
         pending, self._pending = self._pending, {}
         for proposal in pending.values():
-            _tell(proposal, error)
+            _report_outcome(proposal, error)
 
     def _abandon(self, reason: str) -> None:
         self._end_pending(OutcomeUnknown(reason))
         while self._queue:
-            _tell(self._queue.popleft(), NotApplied(reason))
-        self._confirmed_reads.fail(ReadFailed(reason))
+            _report_outcome(self._queue.popleft(), NotApplied(reason))
+        self._linearizable_reads.fail(ReadFailed(reason))
 
     @contextmanager
-    def _entry(self) -> Iterator[None]:
+    def _enter(self) -> Iterator[None]:
         if self.failed is not None:
             raise self.failed
         if self._closed:
@@ -516,7 +518,7 @@ class Core:
         return failure
 
 
-def _tell(proposal: Proposal, outcome: Applied | ProposalError) -> None:
+def _report_outcome(proposal: Proposal, outcome: ApplyResult | ProposalError) -> None:
     """Report the outcome to the proposer. V6: an exception there must not reach the library."""
     try:
         proposal.done(outcome)

@@ -7,11 +7,11 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from callboard.consensus.common import LeadershipFeed
 from callboard.consensus.disk import Disk
-from callboard.consensus.feeding import LeadershipFeed
 from callboard.consensus.interface import (
     NOT_JOINED,
-    Applied,
+    ApplyResult,
     EngineFailed,
     EngineStartError,
     EngineStatus,
@@ -25,14 +25,14 @@ from callboard.consensus.interface import (
     StateMachine,
 )
 from callboard.consensus.pysyncobj_engine import replace
-from callboard.consensus.pysyncobj_engine.core import Core, CoreView, Joining
+from callboard.consensus.pysyncobj_engine.core import Core, CoreView, JoinState
+from callboard.consensus.pysyncobj_engine.environment import Environment
 from callboard.consensus.pysyncobj_engine.identity import Directory
 from callboard.consensus.pysyncobj_engine.journal import JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
-from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
-from callboard.util.futures import TimeLimit, shielded
+from callboard.util.futures import TimeLimit, await_shielded
 
 logger = logging.getLogger(__name__)
 
@@ -46,13 +46,13 @@ class PysyncobjEngine:
     """
 
     def __init__(
-        self, options: PysyncobjOptions, state_machine: StateMachine, surroundings: Surroundings | None = None
+        self, options: PysyncobjOptions, state_machine: StateMachine, environment: Environment | None = None
     ) -> None:
         self.replica_id = options.replica_id
         self.limits = options.limits
         self._options = options
         self._state_machine = state_machine
-        self._surroundings = surroundings or Surroundings()
+        self._environment = environment or Environment()
         self._feed = LeadershipFeed()
         self._wake = asyncio.Event()
         self._unlock: Callable[[], None] | None = None
@@ -88,17 +88,17 @@ class PysyncobjEngine:
             commit_index=core.commit_index if core is not None else 0,
             durable=True,
             peers_connected=core.connected_ids if core is not None and not self._stopped else (),
-            details=tuple(self._details()),
-            troubles=tuple(sorted(self._links.troubles.items())) if self._links is not None else (),
-            never_met=self._never_met(),
+            details=tuple(self._collect_details()),
+            problems=tuple(sorted(self._links.problems.items())) if self._links is not None else (),
+            never_met=self._list_unseen_peers(),
             cluster_id=self._directory.identity.cluster_id if self._directory is not None else "",
             non_voting=self._directory is not None and self._directory.identity.joining,
-            syncs=core.journal.figures.syncs if core is not None else 0,
-            sync_s=core.journal.figures.sync_s if core is not None else 0.0,
-            last_syncs_s=min(core.journal.figures.last_s) if core is not None else 0.0,
+            syncs=core.journal.stats.syncs if core is not None else 0,
+            sync_s=core.journal.stats.sync_s if core is not None else 0.0,
+            last_syncs_s=min(core.journal.stats.last_s) if core is not None else 0.0,
         )
 
-    def _never_met(self) -> tuple[str, ...]:
+    def _list_unseen_peers(self) -> tuple[str, ...]:
         identity = self._directory.identity if self._directory is not None else None
         if identity is None or identity.formed:
             return ()
@@ -114,10 +114,10 @@ class PysyncobjEngine:
         if self._failed is None:  # else `wait_failed` has made it
             self._failed = asyncio.get_running_loop().create_future()
         peer_ids = tuple(peer.replica_id for peer in options.peers)
-        self._directory, self._disk, self._unlock = self._surroundings.open_directory(
+        self._directory, self._disk, self._unlock = self._environment.open_directory(
             options.data_dir, options.replica_id, peer_ids
         )
-        self._links = RaftLinks(options, self._directory, self, self._surroundings)
+        self._links = RaftLinks(options, self._directory, self, self._environment)
         try:
             self._build_core_if_formed()
             await self._links.start()
@@ -148,13 +148,13 @@ class PysyncobjEngine:
     async def wait_failed(self) -> EngineFailed:
         if self._failed is None:
             self._failed = asyncio.get_running_loop().create_future()
-        return await shielded(self._failed)
+        return await await_shielded(self._failed)
 
-    async def propose(self, command: bytes, *, timeout_ms: int) -> Applied:
+    async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         core = self._core
         if core is None or self._stopped:
             raise NotApplied("the engine is not running, or its group has not met yet")
-        future: asyncio.Future[Applied | ProposalError] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[ApplyResult | ProposalError] = asyncio.get_running_loop().create_future()
         proposal = core.propose(command, lambda outcome: _resolve(future, outcome))
         self._wake.set()
         try:
@@ -171,12 +171,12 @@ class PysyncobjEngine:
             raise outcome
         return outcome
 
-    async def confirm_read(self, *, timeout_ms: int) -> int:
+    async def read_barrier(self, *, timeout_ms: int) -> int:
         core = self._core
         if core is None or self._stopped:
             raise ReadFailed("the engine is not running, or its group has not met yet")
         future: asyncio.Future[int | ReadFailed] = asyncio.get_running_loop().create_future()
-        ticket = core.confirm_read(lambda outcome: _resolve(future, outcome))
+        ticket = core.read_barrier(lambda outcome: _resolve(future, outcome))
         self._wake.set()
         try:
             async with TimeLimit(timeout_ms / 1000):
@@ -196,19 +196,19 @@ class PysyncobjEngine:
         if directory is None or core is None or self._stopped:
             raise EngineStartError("the engine is not running, or its group has not met yet")
         own = directory.identity
-        ticket = replace.proposed(own, replica_id, core.commit_index)
-        present = replace.accepted_before(own, replica_id, core.commit_index)
+        ticket = replace.propose_ticket(own, replica_id, core.commit_index)
+        present = replace.find_accepted_ticket(own, replica_id, core.commit_index)
         return Replacement(
             own.peer_set, core.commit_index, replace.encode_ticket(ticket), replace.encode_ticket(present)
         )
 
     def accept_replacement(self, ticket: str) -> bool:
-        """See `ReplacesReplicas`. As after a restart, the core forgets its peers and the links are made anew."""
+        """See `SupportsReplacement`. As after a restart, the core forgets its peers and the links are made anew."""
         directory, core, links = self._directory, self._core, self._links
         if directory is None or core is None or links is None or self._stopped:
             raise EngineStartError("the engine is not running, or its group has not met yet")
         decided = replace.decode_ticket(ticket)
-        changed = replace.with_ticket(directory.identity, decided)
+        changed = replace.apply_ticket(directory.identity, decided)
         if changed is None:
             return False
         try:
@@ -218,21 +218,21 @@ class PysyncobjEngine:
             self._fail(failure)
             raise EngineStartError(str(failure)) from error
         links.drop_links()
-        self._guarded(lambda running: running.forget_peers())
+        self._run_guarded(lambda running: running.forget_peers())
         logger.warning("replica %s has a new directory from now on; its former one is refused", decided.replica_id)
         return True
 
     # ------------------------------------------------------------------ events of the links
 
-    def link_up(self, peer_id: str) -> None:
-        self._form()
-        self._guarded(lambda core: core.connected(peer_id))
+    def on_link_up(self, peer_id: str) -> None:
+        self._form_group()
+        self._run_guarded(lambda core: core.on_connected(peer_id))
 
-    def link_down(self, peer_id: str) -> None:
-        self._guarded(lambda core: core.disconnected(peer_id))
+    def on_link_down(self, peer_id: str) -> None:
+        self._run_guarded(lambda core: core.on_disconnected(peer_id))
 
-    def received(self, peer_id: str, payload: bytes) -> None:
-        self._guarded(lambda core: core.receive(peer_id, payload))
+    def on_message(self, peer_id: str, payload: bytes) -> None:
+        self._run_guarded(lambda core: core.receive(peer_id, payload))
         self._wake.set()
 
     # ------------------------------------------------------------------ inside
@@ -247,7 +247,7 @@ class PysyncobjEngine:
             self._core.compact_now()
             self._wake.set()
 
-    def _form(self) -> None:
+    def _form_group(self) -> None:
         try:
             self._build_core_if_formed()
         except EngineStartError as error:
@@ -272,14 +272,14 @@ class PysyncobjEngine:
                 state_machine=self._state_machine,
                 send=self._links.send,
                 clock=asyncio.get_running_loop().time,
-                generator=self._surroundings.random,
+                generator=self._environment.random,
                 directory_id=identity.directory_id,
                 settings=options.settings,
                 limits=options.limits,
-                congested=self._links.congested,
+                congested=self._links.is_congested,
                 leadership_changed=self._feed.publish,
-                joining=Joining(identity.floor_index, directory.end_joining) if identity.joining else None,
-                trace=self._surroundings.trace,
+                joining=JoinState(identity.floor_index, directory.end_joining) if identity.joining else None,
+                trace=self._environment.trace,
             )
         except EngineStartError as error:
             remedy = "; `callboard replica --help` names the remedy" if isinstance(error, JournalCorrupt) else ""
@@ -298,8 +298,8 @@ class PysyncobjEngine:
         tick_s = self._options.settings.heartbeat_ms / 3 / 1000
         while not self._stopped:
             self._wake.clear()
-            self._form()
-            self._guarded(_tick)
+            self._form_group()
+            self._run_guarded(_tick)
             if self._core is not None and self._core.busy:
                 self._wake.set()
             timer = loop.call_later(tick_s, self._wake.set)
@@ -310,7 +310,7 @@ class PysyncobjEngine:
             # First let all ready tasks deliver their messages and proposals, so that these share one sync.
             await asyncio.sleep(0)
 
-    def _guarded(self, action: Callable[[Core], None]) -> None:
+    def _run_guarded(self, action: Callable[[Core], None]) -> None:
         core = self._core
         if core is None or self._stopped:
             return
@@ -331,7 +331,7 @@ class PysyncobjEngine:
         if self._ticker is not None:
             await asyncio.gather(self._ticker, return_exceptions=True)
 
-    def _details(self) -> list[tuple[str, str]]:
+    def _collect_details(self) -> list[tuple[str, str]]:
         details: list[tuple[str, str]] = []
         if self._directory is not None:
             identity = self._directory.identity

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-SIGN_OF_LIFE = 2
+HEARTBEAT = 2
 """Next index in an acknowledgement that says nothing about the log."""
 
 
@@ -95,13 +95,13 @@ class GuardedRaft(LibraryRaft):
             clock=clock,
         )
         # Pre-votes make it harmless to ask early: after a start there is usually no leader, or one that is heard soon.
-        self._stand_soon()
+        self._campaign_soon()
 
     # ------------------------------------------------------------------ driving it
 
     def tick(self) -> None:
         """Let time pass: elections, commits, applying, sending."""
-        self._forgive_stall()
+        self._compensate_for_stall()
         self._guard_campaign()
         was_leader = self.role() == LEADER
         self.doTick(0)
@@ -110,7 +110,7 @@ class GuardedRaft(LibraryRaft):
             self._postpone_election()
         self._ticked_at = self._clock()
 
-    def _forgive_stall(self) -> None:
+    def _compensate_for_stall(self) -> None:
         """A replica that was held up itself (a slow sync, a busy computer) first listens for two heartbeats, once.
 
         Answers and heartbeats may wait in its sockets; without this, one slow disk costs an election.
@@ -121,7 +121,7 @@ class GuardedRaft(LibraryRaft):
             return
         self._stall_forgiven = True
         if self.role() == LEADER:
-            self.heard_at_least(now - self._settings.fallback_ms / 1000 + 2 * heartbeat_s)
+            self.advance_last_contact(now - self._settings.fallback_ms / 1000 + 2 * heartbeat_s)
         elif self.leader_id() is not None:
             self.set_election_deadline(max(self.election_deadline(), now + 2 * heartbeat_s))
 
@@ -135,22 +135,22 @@ class GuardedRaft(LibraryRaft):
         self._pre_vote = None
         self._voters.clear()
         self._followers.clear()
-        self._stand_soon()
+        self._campaign_soon()
 
     def end_joining(self) -> None:
         """Become a full member: vote from the next term on, and not in this one, where a predecessor may have voted."""
         self.joining = False
         self.set_term(self.term(), self.selfNode.id)
 
-    def link_up(self, peer_id: str) -> None:
-        self.node_connected(self.nodes[peer_id])
+    def on_link_up(self, peer_id: str) -> None:
+        self.on_node_connected(self.nodes[peer_id])
 
-    def link_down(self, peer_id: str) -> None:
+    def on_link_down(self, peer_id: str) -> None:
         """Handle a broken link; messages on it may be lost. If it led to the leader, stand for election soon."""
-        self.node_disconnected(self.nodes[peer_id])
+        self.on_node_disconnected(self.nodes[peer_id])
         if self.leader_id() == peer_id and self.role() == FOLLOWER:
             self._leader_heard = float("-inf")
-            self._stand_soon()
+            self._campaign_soon()
 
     def receive(self, peer_id: str, message: codec.Message) -> None:
         node = self.nodes[peer_id]
@@ -174,13 +174,13 @@ class GuardedRaft(LibraryRaft):
 
     # ------------------------------------------------------------------ messages of the library
 
-    def say(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
+    def send_message(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         """Convert a message of the library, and send it. Called through `_Outlet`."""
         kind = message["type"]
         if kind == "append_entries":
-            return self._say_append(node, message)
+            return self._send_append(node, message)
         if kind == "next_node_idx":
-            return self._say_acknowledge(node, message)
+            return self._send_acknowledge(node, message)
         if kind == "request_vote":
             ask = codec.RequestVote(message["term"], message["last_log_index"], message["last_log_term"])
             return self._core.transmit(node.id, ask, durable_first=True)
@@ -188,7 +188,7 @@ class GuardedRaft(LibraryRaft):
             return self._core.transmit(node.id, codec.Vote(message["term"]), durable_first=True)
         raise AssertionError(f"the library wants to send {kind}, which this engine never asks for")
 
-    def _say_append(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
+    def _send_append(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         self._sequence += 1
         term = message["term"]
         if "serialized" in message:
@@ -197,23 +197,25 @@ class GuardedRaft(LibraryRaft):
                 self.pause(node, resume_at=chunk.base.index + 1)
             elif not chunk.data:
                 self.pause(node)
-            wire: codec.Message = codec.SnapshotChunk(
+            outgoing: codec.Message = codec.SnapshotChunk(
                 self._sequence, term, chunk.base.index, chunk.base.term, chunk.offset, chunk.is_last, chunk.data
             )
-            return self._core.transmit(node.id, wire, durable_first=False)
+            return self._core.transmit(node.id, outgoing, durable_first=False)
         previous = message["prevLogIdx"]
         if message.get("transmission", "start") != "start":
             return True
         # The library cuts an entry that is larger than a batch into pickled pieces. It goes out whole, with the first.
         entries = [self._journal.entry_at(previous + 1)] if "transmission" in message else message["entries"]
-        wire = codec.Append(self._sequence, term, message["commit_index"], previous, message["prevLogTerm"], entries)
-        sent = self._core.transmit(node.id, wire, durable_first=False)
+        outgoing = codec.Append(
+            self._sequence, term, message["commit_index"], previous, message["prevLogTerm"], entries
+        )
+        sent = self._core.transmit(node.id, outgoing, durable_first=False)
         if not sent and entries:
             # The library believes that these entries are on their way: correct it, and pause this follower.
             self.pause(node, resume_at=previous + 1)
         return sent
 
-    def _say_acknowledge(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
+    def _send_acknowledge(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         next_index = message["next_node_idx"]
         if message["success"] and self._verified is not None:
             # V1: the guard trimmed the message, so the library counts from another place.
@@ -221,8 +223,8 @@ class GuardedRaft(LibraryRaft):
         elif message["reset"] and not message["success"]:
             next_index = self._back_off(next_index)
         # V3: an acknowledgement belongs to a term. It leaves only when the entries are durable.
-        answer = codec.Acknowledge(self._answering, self.term(), next_index, message["reset"], message["success"])
-        return self._core.transmit(node.id, answer, durable_first=True)
+        reply = codec.Acknowledge(self._answering, self.term(), next_index, message["reset"], message["success"])
+        return self._core.transmit(node.id, reply, durable_first=True)
 
     def _back_off(self, conflict: int) -> int:
         """V8: skip a whole conflicting term at once instead of one entry per message, never below what is committed."""
@@ -235,9 +237,9 @@ class GuardedRaft(LibraryRaft):
 
     def _on_append(self, node: ReplicaNode, message: codec.Append) -> None:
         if message.term < self.term():
-            self._answer_stale_leader(node, message.sequence)
+            self._reply_to_stale_leader(node, message.sequence)
             return
-        self._heard_leader(node, message.term)
+        self._on_leader_contact(node, message.term)
         self._answering = message.sequence
         self._verified = None
         entries = message.entries
@@ -252,8 +254,8 @@ class GuardedRaft(LibraryRaft):
                 held += 1
             entries = entries[held:]
             previous = entries[0][1] - 1 if entries else self._journal.last_index
-        self._refuse_divergence(previous, message, entries)
-        self.hand_over(
+        self._reject_divergence(previous, message, entries)
+        self.deliver(
             node,
             type="append_entries",
             term=message.term,
@@ -264,7 +266,7 @@ class GuardedRaft(LibraryRaft):
         )
         self._verified = None
 
-    def _refuse_divergence(self, previous: int, message: codec.Append, entries: list[codec.Entry]) -> None:
+    def _reject_divergence(self, previous: int, message: codec.Append, entries: list[codec.Entry]) -> None:
         """Stop the engine if the leader contradicts committed entries: some replica has lost its log."""
         committed = self.commit_index()
         if self._verified is None:
@@ -280,46 +282,46 @@ class GuardedRaft(LibraryRaft):
 
     def _on_chunk(self, node: ReplicaNode, message: codec.SnapshotChunk) -> None:
         if message.term < self.term():
-            self._answer_stale_leader(node, message.sequence)
+            self._reply_to_stale_leader(node, message.sequence)
             return
-        self._heard_leader(node, message.term)
+        self._on_leader_contact(node, message.term)
         self._answering = message.sequence
         # V2: the library would move the commit index for every chunk. It sees only a heartbeat without one.
-        self.hand_over(node, type="append_entries", term=message.term, commit_index=0, serialized=None)
+        self.deliver(node, type="append_entries", term=message.term, commit_index=0, serialized=None)
         base = Base(message.index, message.index_term)
         if base.index <= self.commit_index():
             # V4: all of it is committed here. What is committed here is what any leader has.
-            self._answer(node, self.commit_index() + 1, reset=True, success=True)
+            self._reply(node, self.commit_index() + 1, reset=True, success=True)
         elif self._journal.term_at(base.index) == base.term:
             # V4: the log reaches beyond the snapshot and agrees with it: it has verified everything up to there.
             self.set_commit_index(base.index)
-            self._answer(node, base.index + 1, reset=True, success=True)
+            self._reply(node, base.index + 1, reset=True, success=True)
         else:
             data = self._core.collect_chunk(node.id, message)
             if data is None:
                 # V9: an answer to every chunk shows the leader that this follower is there.
-                self._answer(node, SIGN_OF_LIFE, reset=False, success=False)
+                self._reply(node, HEARTBEAT, reset=False, success=False)
                 return
             try:
                 self._core.install(data, base)
             except NoDescriptorError:
                 # The leader finds out that the snapshot is missing, and sends it again.
-                self._answer(node, SIGN_OF_LIFE, reset=False, success=False)
+                self._reply(node, HEARTBEAT, reset=False, success=False)
                 return
             self.set_applied_index(base.index)
             self.set_commit_index(base.index)
-            self._answer(node, base.index + 1, reset=False, success=True)
+            self._reply(node, base.index + 1, reset=False, success=True)
 
-    def _answer(self, node: ReplicaNode, next_index: int, *, reset: bool, success: bool) -> None:
-        answer = codec.Acknowledge(self._answering, self.term(), next_index, reset, success)
-        self._core.transmit(node.id, answer, durable_first=True)
+    def _reply(self, node: ReplicaNode, next_index: int, *, reset: bool, success: bool) -> None:
+        reply = codec.Acknowledge(self._answering, self.term(), next_index, reset, success)
+        self._core.transmit(node.id, reply, durable_first=True)
 
-    def _answer_stale_leader(self, node: ReplicaNode, sequence: int) -> None:
+    def _reply_to_stale_leader(self, node: ReplicaNode, sequence: int) -> None:
         """V10: report the newer term to a leader of an old one. The library ignores it, and pre-votes raise no term."""
-        answer = codec.Acknowledge(sequence, self.term(), SIGN_OF_LIFE, reset=False, success=False)
-        self._core.transmit(node.id, answer, durable_first=True)
+        reply = codec.Acknowledge(sequence, self.term(), HEARTBEAT, reset=False, success=False)
+        self._core.transmit(node.id, reply, durable_first=True)
 
-    def _heard_leader(self, node: ReplicaNode, term: int) -> None:
+    def _on_leader_contact(self, node: ReplicaNode, term: int) -> None:
         if self.role() == LEADER and term == self.term():
             raise EngineFailed(f"two leaders in term {term}: this replica and {node.id}")
         self._leader_heard = self._clock()
@@ -345,9 +347,7 @@ class GuardedRaft(LibraryRaft):
         sent_up_to = self.next_index(node)
         if reset and not message.success and message.next_index <= self.match_index(node):
             logger.error("%s lost entries that it had acknowledged: it asks for %d", node.id, message.next_index)
-        self.hand_over(
-            node, type="next_node_idx", next_node_idx=message.next_index, reset=reset, success=message.success
-        )
+        self.deliver(node, type="next_node_idx", next_node_idx=message.next_index, reset=reset, success=message.success)
         if reset:
             follower.rewound_at = self._sequence + 1
             self.restart_transmission(node)
@@ -360,7 +360,7 @@ class GuardedRaft(LibraryRaft):
     def _on_request_vote(self, node: ReplicaNode, message: codec.RequestVote) -> None:
         if self.joining:
             return  # a replacement does not know what its predecessor voted (see replace)
-        self.hand_over(
+        self.deliver(
             node,
             type="request_vote",
             term=message.term,
@@ -372,7 +372,7 @@ class GuardedRaft(LibraryRaft):
         if self.role() != CANDIDATE or message.term != self.term() or node.id in self._voters:
             return
         self._voters.add(node.id)
-        self.hand_over(node, type="response_vote", term=message.term)
+        self.deliver(node, type="response_vote", term=message.term)
 
     def _guard_campaign(self) -> None:
         """V10: when the election timeout expires, ask whether an election would succeed before raising the term."""
@@ -387,7 +387,7 @@ class GuardedRaft(LibraryRaft):
             self._voters.clear()
             return  # the library campaigns in this tick
         self.set_election_deadline(float("inf"))
-        self._stand_soon()
+        self._campaign_soon()
         self.forget_leader()
         self._pre_vote = _PreVote(self.term() + 1)
         ask = codec.RequestPreVote(self._pre_vote.term, self._journal.last_index, self._journal.last_term)
@@ -403,9 +403,9 @@ class GuardedRaft(LibraryRaft):
             and quiet_s >= self._settings.election_min_ms / 1000
             and (message.last_term, message.last_index) >= (self._journal.last_term, self._journal.last_index)
         )
-        answer = codec.PreVote(message.term, self.term(), granted)
+        reply = codec.PreVote(message.term, self.term(), granted)
         # Durable first: the answer shows a term.
-        self._core.transmit(node.id, answer, durable_first=True)
+        self._core.transmit(node.id, reply, durable_first=True)
 
     def _on_pre_vote(self, node: ReplicaNode, message: codec.PreVote) -> None:
         if message.term > self.term() and self.role() != LEADER:
@@ -427,11 +427,11 @@ class GuardedRaft(LibraryRaft):
     def _postpone_election(self) -> None:
         self.set_election_deadline(self._clock() + self.election_timeout())
 
-    def _stand_soon(self) -> None:
+    def _campaign_soon(self) -> None:
         """Ask for pre-votes within a few heartbeats, unless it would be sooner anyway."""
         wait_s = self._generator.uniform(0.5, 3) * self._settings.heartbeat_ms / 1000
         self.set_election_deadline(min(self.election_deadline(), self._clock() + wait_s))
 
-    def leadership_begins(self) -> None:
+    def on_elected(self) -> None:
         """Forget what followers acknowledged in earlier terms."""
         self._followers.clear()

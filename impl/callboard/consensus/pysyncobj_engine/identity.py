@@ -43,7 +43,7 @@ TICKET_END = "."
 LOST = "its disk was lost or exchanged (callboard replica --help says how to replace it)"
 
 
-class PeerRefused(Exception):
+class PeerRejected(Exception):
     """This replica refuses a peer. The message gives the reason in one line."""
 
     def __init__(self, text: str, code: LinkCode = LinkCode.OTHER, changed_replica: str = "") -> None:
@@ -76,10 +76,12 @@ class RaftIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether all replicas of the group have met."""
         return bool(self.cluster_id)
 
-    def membership(self) -> str:
+    def membership_digest(self) -> str:
         """A digest that two replicas share only if they agree on the group and on all of its directories."""
-        pairs = [f"{replica}={directory}" for replica, directory in sorted(agreed(self.directories).items())]
-        return _digest(self.cluster_id, str(self.peer_set), *pairs) if self.formed else ""
+        pairs = [
+            f"{replica}={directory}" for replica, directory in sorted(agreed_directory_ids(self.directories).items())
+        ]
+        return _compute_digest(self.cluster_id, str(self.peer_set), *pairs) if self.formed else ""
 
 
 class LinkHello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -95,11 +97,11 @@ class LinkHello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     membership: str
 
 
-def _digest(*parts: str) -> str:
+def _compute_digest(*parts: str) -> str:
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32]
 
 
-def agreed(directories: dict[str, str]) -> dict[str, str]:
+def agreed_directory_ids(directories: dict[str, str]) -> dict[str, str]:
     """The parts of directory ids that all replicas of a peer set know, whether or not they have met the directories."""
     return {replica: directory.partition(TICKET_END)[0] for replica, directory in directories.items()}
 
@@ -145,7 +147,7 @@ class Directory:
         """Open or create; a new directory is created only where there is nothing at all. Raises EngineStartError if it
         is foreign, damaged or incomplete."""
         replicas = sorted((replica_id, *peer_ids))
-        names = disk.names()
+        names = disk.list_files()
         if IDENTITY_FILE not in names:
             require_empty("the data directory", names, IDENTITY_FILE)
             identity = _new_identity(replica_id, replicas)
@@ -155,11 +157,11 @@ class Directory:
         _check_owner(identity, replica_id, replicas)
         directory = cls(disk, identity)
         if not identity.formed:
-            directory._refuse_old_journal(names)
+            directory._reject_old_journal(names)
             directory._form_if_complete()
         return directory
 
-    def hello(self) -> LinkHello:
+    def build_hello(self) -> LinkHello:
         """How this replica introduces itself."""
         own = self.identity
         return LinkHello(
@@ -170,29 +172,30 @@ class Directory:
             own.replicas,
             own.peer_set,
             own.cluster_id,
-            own.membership(),
+            own.membership_digest(),
         )
 
-    def refuse_if_forgotten(self, hello: LinkHello) -> None:
-        """Raise PeerRefused if a peer that dials belongs to a formed group, and this directory has never met it.
+    def reject_if_forgotten(self, hello: LinkHello) -> None:
+        """Raise PeerRejected if a peer that dials belongs to a formed group, and this directory has never met it.
 
-        A peer learns this replica's directory id from the answer to its hello, which `meet` has stored before. So the
-        peer has met another directory. Without this refusal, a majority of empty directories would form a second group.
+        A peer learns this replica's directory id from the answer to its hello, which `register_peer` has stored before.
+        So the peer has met another directory. Without this refusal, a majority of empty directories would form a second
+        group.
         """
         own = self.identity
         self._check_group(hello)
         if hello.cluster_id and hello.replica_id not in own.directories:
-            raise PeerRefused(
+            raise PeerRejected(
                 f"replica {own.replica_id} comes with a new directory into a group that has met: {LOST}",
                 LinkCode.DIRECTORY_CHANGED,
                 own.replica_id,
             )
 
-    def meet(self, hello: LinkHello) -> bool:
+    def register_peer(self, hello: LinkHello) -> bool:
         """Check a peer's hello, and store its directory id if it is new. Returns whether Raft may use the link.
 
         Raises:
-            PeerRefused: it must not take part.
+            PeerRejected: it must not take part.
             OSError: it could not be remembered.
         """
         own = self.identity
@@ -201,7 +204,7 @@ class Directory:
         if known is not None and known.endswith(TICKET_END) and hello.directory_id.startswith(known):
             known = None  # the first directory of this ticket that comes here
         if known is not None and known != hello.directory_id:
-            raise PeerRefused(
+            raise PeerRejected(
                 f"replica {hello.replica_id} comes with directory {hello.directory_id!r}, but {known} is remembered: "
                 f"{LOST}",
                 LinkCode.STALE_TICKET if TICKET_END in hello.directory_id else LinkCode.DIRECTORY_CHANGED,
@@ -209,12 +212,12 @@ class Directory:
             )
         if own.formed and hello.cluster_id:
             if own.cluster_id != hello.cluster_id:
-                raise PeerRefused(
+                raise PeerRejected(
                     f"cluster id {hello.cluster_id!r} of {hello.replica_id} is not {own.cluster_id}",
                     LinkCode.CLUSTER_MISMATCH,
                 )
-            if own.membership() != hello.membership:
-                raise PeerRefused(
+            if own.membership_digest() != hello.membership:
+                raise PeerRejected(
                     f"replica {hello.replica_id} disagrees about the directories of peer set {own.peer_set}"
                 )
         if known is None:
@@ -224,7 +227,7 @@ class Directory:
         self._form_if_complete()  # at each hello, because an earlier attempt may have failed at the disk
         return own.formed and bool(hello.cluster_id)
 
-    def heard_from(self, peer_id: str) -> bool:
+    def note_peer_active(self, peer_id: str) -> bool:
         """Note that a peer uses its link, and so has stored this directory's id. Returns whether Raft may read
         messages: a replacement waits for a majority of the group, which no other directory of its ticket gets then."""
         self._admitted_by.add(peer_id)
@@ -241,18 +244,18 @@ class Directory:
     def _check_group(self, hello: LinkHello) -> None:
         own = self.identity
         if (hello.protocol, hello.version) != (PROTOCOL_NAME, PROTOCOL_VERSION):
-            raise PeerRefused(f"protocol {hello.protocol!r} version {hello.version} is not ours")
+            raise PeerRejected(f"protocol {hello.protocol!r} version {hello.version} is not ours")
         if hello.replica_id == own.replica_id or hello.replica_id not in own.replicas:
-            raise PeerRefused(f"replica id {hello.replica_id!r} is not a peer of {own.replica_id}")
+            raise PeerRejected(f"replica id {hello.replica_id!r} is not a peer of {own.replica_id}")
         if hello.replicas != own.replicas:
-            raise PeerRefused(f"replica {hello.replica_id} knows the group {hello.replicas}, not {own.replicas}")
+            raise PeerRejected(f"replica {hello.replica_id} knows the group {hello.replicas}, not {own.replicas}")
         if hello.peer_set != own.peer_set:
-            raise PeerRefused(
+            raise PeerRejected(
                 f"replica {hello.replica_id} has peer set {hello.peer_set}, not {own.peer_set}",
                 LinkCode.PEER_SET_MISMATCH,
             )
 
-    def _refuse_old_journal(self, names: list[str]) -> None:
+    def _reject_old_journal(self, names: list[str]) -> None:
         if JOURNAL_FILE not in names:
             return
         # A crash while forming leaves an empty journal behind; anything else had a formed identity once.
@@ -267,7 +270,7 @@ class Directory:
             return
         pairs = [f"{replica}={directory}" for replica, directory in sorted(own.directories.items())]
         Journal.create(self._disk, own.directory_id).close()
-        self._save(msgspec.structs.replace(own, cluster_id=_digest("cluster", *pairs)))
+        self._save(msgspec.structs.replace(own, cluster_id=_compute_digest("cluster", *pairs)))
 
     def _save(self, identity: RaftIdentity) -> None:
         write_atomically(self._disk, IDENTITY_FILE, encode(identity))
@@ -298,7 +301,7 @@ def _check_owner(identity: RaftIdentity, replica_id: str, replicas: list[str]) -
 
 
 @contextmanager
-def opened(directory: Path) -> Iterator[tuple[Disk, RaftIdentity]]:
+def open_directory(directory: Path) -> Iterator[tuple[Disk, RaftIdentity]]:
     """Lock the directory of a stopped replica, and read its identity. Raises EngineStartError."""
     if not (directory / IDENTITY_FILE).is_file():
         text = f"{directory} is not the data directory of a replica of the embedded engine"

@@ -59,7 +59,7 @@ class Base:
     term: int
 
 
-class _Opening(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _FileHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     version: int
     directory_id: str
     base_index: int
@@ -69,7 +69,7 @@ class _Opening(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 class _Frame(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Cut the log behind `keep_through`, append `entries`, then take the rest over."""
 
-    opening: _Opening | None
+    opening: _FileHeader | None
     keep_through: int
     entries: list[tuple[bytes, int, int]]
     term: int
@@ -79,7 +79,7 @@ class _Frame(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 @define
 class _Content:
-    opening: _Opening
+    opening: _FileHeader
     entries: list[LogEntry]
     term: int
     voted_for: str | None
@@ -93,13 +93,13 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Frame)
 
 
-def _frame_bytes(sequence: int, frame: _Frame) -> bytes:
+def _encode_frame(sequence: int, frame: _Frame) -> bytes:
     payload = _encoder.encode(frame)
     header = _HEADER.pack(_START, len(payload), sequence)
     return b"".join((header, _CRC.pack(zlib.crc32(header)), payload, _CRC.pack(zlib.crc32(payload)), _END))
 
 
-def _header_at(data: bytes, at: int) -> tuple[int, int] | None:
+def _read_header(data: bytes, at: int) -> tuple[int, int] | None:
     """(payload length, sequence) of an intact frame header at `at`."""
     if at + _HEADER_BYTES > len(data):
         return None
@@ -127,7 +127,7 @@ def _header_is_torn(data: bytes, at: int) -> bool:
         return data.startswith(_START[: len(data) - at], at) or not any(data[at:])
     later = data.find(_START, at + 1)
     while later >= 0:
-        if _header_at(data, later) is not None:
+        if _read_header(data, later) is not None:
             return False
         later = data.find(_START, later + 1)
     return _has_zero_sector(data, at, len(data))
@@ -139,7 +139,7 @@ def _read_frames(data: bytes) -> _Content:
     at = 0
     sequence = 0
     while at < len(data):
-        header = _header_at(data, at)
+        header = _read_header(data, at)
         if header is None:
             if content is not None and _header_is_torn(data, at):
                 break
@@ -213,7 +213,7 @@ def read_log(disk: Disk, directory_id: str) -> tuple[Base, list[LogEntry], bool]
 
 
 @define
-class JournalFigures:
+class JournalStats:
     """The journal's figures for metrics and status pages."""
 
     syncs: int = 0
@@ -244,7 +244,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
         self._meta_dirty = False
         self.entry_bytes = sum(len(entry[0]) for entry in content.entries)
         """Of all commands kept."""
-        self.figures = JournalFigures()
+        self.stats = JournalStats()
         self.trace: TraceSink | None = None
         self.clock: Callable[[], float] = lambda: 0.0
         """Measures how long syncs take."""
@@ -252,7 +252,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
     @classmethod
     def create(cls, disk: Disk, directory_id: str) -> Journal:
         """A new empty journal, durably in place. It replaces any that was there."""
-        content = _Content(_Opening(FORMAT_VERSION, directory_id, 0, 0), [(KIND_NOTHING, 1, 0)], 0, None, 1, 0, 0)
+        content = _Content(_FileHeader(FORMAT_VERSION, directory_id, 0, 0), [(KIND_NOTHING, 1, 0)], 0, None, 1, 0, 0)
         journal = cls(disk, directory_id, content, None)
         journal._rewrite(journal.base, journal._entries)
         return journal
@@ -323,17 +323,17 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
         keep_through = self.last_index if self._dirty_from is None else self._dirty_from - 1
         entries = [] if self._dirty_from is None else self._entries[self._dirty_from - self.first_index :]
         frame = _Frame(None, keep_through, entries, self._term, self._voted_for, self._commit_index)
-        data = _frame_bytes(self._next_sequence, frame)
+        data = _encode_frame(self._next_sequence, frame)
         assert self._handle is not None
         started_s = self.clock()
         self._handle.write(data)
         self._handle.sync()
         self._next_sequence += 1
         self._clean()
-        self.figures.syncs += 1
+        self.stats.syncs += 1
         took_s = self.clock() - started_s
-        self.figures.sync_s += took_s
-        self.figures.last_s = (*self.figures.last_s[1:], took_s)
+        self.stats.sync_s += took_s
+        self.stats.last_s = (*self.stats.last_s[1:], took_s)
         if self.trace is not None:
             self.trace("Sync", {})
 
@@ -420,9 +420,9 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
         self._meta_dirty = False
 
     def _rewrite(self, base: Base, entries: list[LogEntry]) -> None:
-        opening = _Opening(FORMAT_VERSION, self._directory_id, base.index, base.term)
+        opening = _FileHeader(FORMAT_VERSION, self._directory_id, base.index, base.term)
         frame = _Frame(opening, 0, entries, self._term, self._voted_for, self._commit_index)
-        handle = replace_file(self._disk, JOURNAL_FILE, _frame_bytes(0, frame))
+        handle = replace_file(self._disk, JOURNAL_FILE, _encode_frame(0, frame))
         self.close()
         self._handle = handle
         self.base, self._entries = base, entries

@@ -8,7 +8,7 @@ from attrs import field, frozen
 from attrs.validators import ge
 
 from callboard.consensus.interface import EngineLimits, EngineStartError, Peer
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 
 
 @frozen
@@ -64,7 +64,7 @@ class PysyncobjOptions:
     """The other replicas, at the addresses where *this* replica dials them."""
     listen_host: str = "127.0.0.1"
     listen_port: int = field(default=0, validator=ge(0))
-    tls: RenewedCertificates | None = None
+    tls: CertificateReloader | None = None
     """Turns on mutual TLS. The certificate must name the replica, or come from Dapr's Sentry."""
     allow_plaintext: bool = False
     """Without TLS, addresses other than loopback are refused unless this is set."""

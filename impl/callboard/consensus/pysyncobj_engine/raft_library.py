@@ -63,7 +63,7 @@ class _Outlet(LibraryTransport):  # type: ignore[misc]
 
     def send(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         """Send a message. Called by the library."""
-        return self.raft is not None and self.raft.say(node, message)
+        return self.raft is not None and self.raft.send_message(node, message)
 
 
 class LibraryRaft(library.SyncObj):  # type: ignore[misc]
@@ -110,7 +110,7 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
             super().__init__(
                 ReplicaNode(replica_id),
                 list(self.nodes.values()),
-                _configuration(settings),
+                _build_configuration(settings),
                 nodeClass=ReplicaNode,
                 transport=outlet,
             )
@@ -123,10 +123,10 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
 
     # ------------------------------------------------------------------ overridden in guards.py
 
-    def say(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
+    def send_message(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         raise NotImplementedError
 
-    def leadership_begins(self) -> None:
+    def on_elected(self) -> None:
         raise NotImplementedError
 
     # ------------------------------------------------------------------ reading the state
@@ -161,14 +161,14 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
 
     # ------------------------------------------------------------------ correcting it
 
-    def hand_over(self, node: ReplicaNode, **message: Any) -> None:
+    def deliver(self, node: ReplicaNode, **message: Any) -> None:
         """Let the library handle a message that the guards have checked."""
         self._SyncObj__onMessageReceived(node, message)
 
-    def node_connected(self, node: ReplicaNode) -> None:
+    def on_node_connected(self, node: ReplicaNode) -> None:
         self._SyncObj__onNodeConnected(node)
 
-    def node_disconnected(self, node: ReplicaNode) -> None:
+    def on_node_disconnected(self, node: ReplicaNode) -> None:
         self._SyncObj__onNodeDisconnected(node)
         self._SyncObj__serializer.cancelTransmisstion(node)
 
@@ -209,7 +209,7 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
         """A random time, in seconds."""
         return self._generator.uniform(self._settings.election_min_ms, self._settings.election_max_ms) / 1000
 
-    def heard_at_least(self, at: float) -> None:
+    def advance_last_contact(self, at: float) -> None:
         """Count every follower as heard at this time, if it was not heard later."""
         for node, heard in self._SyncObj__lastResponseTime.items():
             self._SyncObj__lastResponseTime[node] = max(heard, at)
@@ -271,12 +271,12 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         """Begin to lead, and sync the journal: a replica without peers commits its first entry in the same tick."""
-        self.leadership_begins()
+        self.on_elected()
         super()._SyncObj__onBecomeLeader()
         self._journal.sync()
 
 
-def _configuration(settings: CoreSettings) -> SyncObjConf:
+def _build_configuration(settings: CoreSettings) -> SyncObjConf:
     return SyncObjConf(
         autoTick=False,
         appendEntriesUseBatch=True,

@@ -44,18 +44,18 @@ class _Remote:
 
     peer_id: str
     number: int
-    answer: Callable[[str, codec.Message], None]
+    reply: Callable[[str, codec.Message], None]
 
 
 @define
-class _Asked:
+class _PendingRead:
     number: int
     at: float
     tickets: list[ReadTicket]
 
 
 @define
-class ConfirmedReads:
+class LinearizableReads:
     """All confirmed reads of one replica."""
 
     retry_s: float
@@ -64,7 +64,7 @@ class ConfirmedReads:
     _remote: list[_Remote] = field(factory=list)
     _at_entry: dict[int, tuple[list[ReadTicket], list[_Remote]]] = field(factory=dict)
     _empty_entry: int | None = None
-    _asked: _Asked | None = None
+    _asked: _PendingRead | None = None
     _confirmed: list[tuple[int, ReadTicket]] = field(factory=list)
     _numbers: int = 0
 
@@ -78,11 +78,11 @@ class ConfirmedReads:
         """A caller on this replica."""
         self._waiting.append(ticket)
 
-    def add_remote(self, peer_id: str, number: int, answer: Callable[[str, codec.Message], None]) -> None:
+    def add_remote(self, peer_id: str, number: int, reply: Callable[[str, codec.Message], None]) -> None:
         """Add a follower's request, or drop it if too many of this follower wait: it repeats them."""
         # A well-behaved follower has one waiting request, and repeats it rarely.
         if sum(1 for remote in self._remote if remote.peer_id == peer_id) < 16:
-            self._remote.append(_Remote(peer_id, number, answer))
+            self._remote.append(_Remote(peer_id, number, reply))
 
     # As leader.
 
@@ -102,7 +102,7 @@ class ConfirmedReads:
             return True
         return False
 
-    def committed(self, index: int) -> None:
+    def on_committed(self, index: int) -> None:
         """The entry at `index` was committed and applied by this leader, in the term in which it was appended."""
         if index == self._empty_entry:
             self._empty_entry = None
@@ -110,11 +110,11 @@ class ConfirmedReads:
         for ticket in tickets:
             ticket.finish(index)
         for remote in remotes:
-            remote.answer(remote.peer_id, codec.ReadConfirmed(remote.number, index))
+            remote.reply(remote.peer_id, codec.ReadIndexReply(remote.number, index))
 
     # As follower.
 
-    def ask_leader(self, now: float) -> codec.ConfirmRead | None:
+    def ask_leader(self, now: float) -> codec.ReadIndex | None:
         """The question to send, if there is one and none is on its way."""
         if self._asked is not None and now - self._asked.at > self.retry_s:
             self._requeue_asked()
@@ -124,11 +124,11 @@ class ConfirmedReads:
         if not self._waiting:
             return None
         self._numbers += 1
-        self._asked = _Asked(self._numbers, now, self._waiting)
+        self._asked = _PendingRead(self._numbers, now, self._waiting)
         self._waiting = []
-        return codec.ConfirmRead(self._numbers)
+        return codec.ReadIndex(self._numbers)
 
-    def confirmed(self, number: int, index: int) -> None:
+    def on_confirmed(self, number: int, index: int) -> None:
         """The leader's answer: everything acknowledged before the question is at or below `index`."""
         if self._asked is not None and self._asked.number == number:
             self._confirmed.extend((index, ticket) for ticket in self._asked.tickets)
@@ -136,7 +136,7 @@ class ConfirmedReads:
 
     # Both.
 
-    def applied(self, applied_index: int) -> None:
+    def on_applied(self, applied_index: int) -> None:
         """This replica has applied everything up to here."""
         if not self._confirmed:
             return
@@ -146,7 +146,7 @@ class ConfirmedReads:
                 ticket.finish(applied_index)
         self._confirmed = waiting
 
-    def leader_changed(self) -> None:
+    def on_leader_changed(self) -> None:
         """Ask again for all waiting reads, because the former leader may never answer. Followers do the same."""
         self._requeue_asked()
         for tickets, _ in self._at_entry.values():
@@ -156,7 +156,7 @@ class ConfirmedReads:
         self._remote.clear()
 
     def fail(self, error: ReadFailed) -> None:
-        self.leader_changed()
+        self.on_leader_changed()
         for ticket in [*self._waiting, *(ticket for _, ticket in self._confirmed)]:
             ticket.finish(error)
         self._waiting = []

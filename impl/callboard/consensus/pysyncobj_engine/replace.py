@@ -45,9 +45,15 @@ import msgspec
 
 from callboard.consensus.disk import WITHOUT_STATE, DirectoryLock, Disk, RealDisk, prepare_directory, write_atomically
 from callboard.consensus.interface import EngineStartError
-from callboard.consensus.pysyncobj_engine import identity as identities
+from callboard.consensus.pysyncobj_engine import identity
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS
-from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, RaftIdentity, agreed, new_directory_id, opened
+from callboard.consensus.pysyncobj_engine.identity import (
+    IDENTITY_FILE,
+    RaftIdentity,
+    agreed_directory_ids,
+    new_directory_id,
+    open_directory,
+)
 from callboard.consensus.pysyncobj_engine.journal import Journal
 
 TICKET_VERSION = 1
@@ -91,11 +97,11 @@ def decode_ticket(line: str) -> Ticket:
 def make_ticket(survivor: Path, replica_id: str) -> Ticket:
     """On a stopped survivor: decide on a new directory id for `replica_id`. Changes nothing. Raises EngineStartError if
     it cannot be replaced from here."""
-    with opened(survivor) as (disk, own):
-        return proposed(own, replica_id, _open_journal(disk, own).getRaftCommitIndex())
+    with open_directory(survivor) as (disk, own):
+        return propose_ticket(own, replica_id, _open_journal(disk, own).getRaftCommitIndex())
 
 
-def proposed(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
+def propose_ticket(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
     """A ticket that gives `replica_id` a new directory id. Raises EngineStartError."""
     if replica_id == own.replica_id:
         raise EngineStartError(f"this is replica {replica_id} itself: ask another replica")
@@ -110,12 +116,12 @@ def proposed(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
         cluster_id=own.cluster_id,
         peer_set=own.peer_set + 1,
         replica_id=replica_id,
-        directories={**own.directories, replica_id: new_directory_id() + identities.TICKET_END},
+        directories={**own.directories, replica_id: new_directory_id() + identity.TICKET_END},
         floor_index=commit_index,
     )
 
 
-def accepted_before(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
+def find_accepted_ticket(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
     """The ticket that led to the present directories, if it was for `replica_id`: for replicas that missed it."""
     return Ticket(TICKET_VERSION, own.cluster_id, own.peer_set, replica_id, own.directories, commit_index)
 
@@ -123,28 +129,31 @@ def accepted_before(own: RaftIdentity, replica_id: str, commit_index: int) -> Ti
 def accept(survivor: Path, ticket: Ticket) -> bool:
     """On a stopped survivor: speak only to the new directory from now on. False if that was so already. Raises
     EngineStartError if the ticket does not fit this directory."""
-    with opened(survivor) as (disk, own):
-        changed = with_ticket(own, ticket)
+    with open_directory(survivor) as (disk, own):
+        changed = apply_ticket(own, ticket)
         if changed is None:
             return False
         _open_journal(disk, own)
-        write_atomically(disk, IDENTITY_FILE, identities.encode(changed))
+        write_atomically(disk, IDENTITY_FILE, identity.encode(changed))
         return True
 
 
-def with_ticket(own: RaftIdentity, ticket: Ticket) -> RaftIdentity | None:
+def apply_ticket(own: RaftIdentity, ticket: Ticket) -> RaftIdentity | None:
     """The identity of a survivor that accepts the ticket; None if it did so before. Raises EngineStartError if the
     ticket does not fit it."""
     if own.replica_id == ticket.replica_id:
         raise EngineStartError(f"this directory belongs to {own.replica_id}, which the ticket replaces: move it away")
     if own.cluster_id != ticket.cluster_id:
         raise EngineStartError(f"the ticket is for cluster {ticket.cluster_id}, not {own.cluster_id or 'a new one'}")
-    if (own.peer_set, agreed(own.directories)) == (ticket.peer_set, agreed(ticket.directories)):
+    if (own.peer_set, agreed_directory_ids(own.directories)) == (
+        ticket.peer_set,
+        agreed_directory_ids(ticket.directories),
+    ):
         return None
     if own.peer_set + 1 != ticket.peer_set:
         raise EngineStartError(f"the ticket leads to peer set {ticket.peer_set}; {own.replica_id} has {own.peer_set}")
     directories = {**own.directories, ticket.replica_id: ticket.directories.get(ticket.replica_id, "")}
-    if agreed(directories) != agreed(ticket.directories):
+    if agreed_directory_ids(directories) != agreed_directory_ids(ticket.directories):
         raise EngineStartError("the ticket names other directories than this replica has met")
     if own.joining:
         raise EngineStartError(f"{own.replica_id} is a replacement that has no vote yet: wait until it has caught up")
@@ -154,7 +163,7 @@ def with_ticket(own: RaftIdentity, ticket: Ticket) -> RaftIdentity | None:
 def create_directory(path: Path, ticket: Ticket) -> None:
     """Create the new directory of the replaced replica, which joins without a vote. Raises EngineStartError if `path`
     holds more than what this replica writes when it is started without a ticket, or if the ticket is used up."""
-    if not ticket.directories[ticket.replica_id].endswith(identities.TICKET_END):  # see `accepted_before`
+    if not ticket.directories[ticket.replica_id].endswith(identity.TICKET_END):  # see `find_accepted_ticket`
         raise EngineStartError(
             f"{ticket.replica_id} has had a directory of this ticket: start it with that one, or make a new ticket"
         )
@@ -163,8 +172,8 @@ def create_directory(path: Path, ticket: Ticket) -> None:
     disk = RealDisk(path)
     try:
         lock.acquire()
-        present = sorted(set(disk.names()) - WITHOUT_STATE)
-        if present == [IDENTITY_FILE] and _never_met(disk, ticket.replica_id):
+        present = sorted(set(disk.list_files()) - WITHOUT_STATE)
+        if present == [IDENTITY_FILE] and _has_never_joined(disk, ticket.replica_id):
             disk.remove(IDENTITY_FILE)
         elif present:
             raise EngineStartError(
@@ -174,7 +183,7 @@ def create_directory(path: Path, ticket: Ticket) -> None:
         directory_id = ticket.directories[ticket.replica_id] + new_directory_id()
         Journal.create(disk, directory_id).close()
         created = RaftIdentity(
-            version=identities.FORMAT_VERSION,
+            version=identity.FORMAT_VERSION,
             replica_id=ticket.replica_id,
             directory_id=directory_id,
             replicas=sorted(ticket.directories),
@@ -184,16 +193,16 @@ def create_directory(path: Path, ticket: Ticket) -> None:
             joining=True,
             floor_index=ticket.floor_index,
         )
-        write_atomically(disk, IDENTITY_FILE, identities.encode(created))
+        write_atomically(disk, IDENTITY_FILE, identity.encode(created))
     except OSError as error:
         raise EngineStartError(f"{path} cannot be written: {error}") from error
     finally:
         lock.release()
 
 
-def _never_met(disk: Disk, replica_id: str) -> bool:
+def _has_never_joined(disk: Disk, replica_id: str) -> bool:
     """Whether the directory is that of `replica_id`, and has never been part of a group, and so has never voted."""
-    own = identities.decode(disk.read(IDENTITY_FILE))
+    own = identity.decode(disk.read(IDENTITY_FILE))
     return own.replica_id == replica_id and not own.formed
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from callboard.consensus.feeding import apply_safely
+from callboard.consensus.common import apply_safely
 from callboard.consensus.interface import StateMachine
 from callboard.consensus.pysyncobj_engine.codec import KIND_COMMAND
-from callboard.consensus.pysyncobj_engine.identity import opened
+from callboard.consensus.pysyncobj_engine.identity import open_directory
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, read_log
 from callboard.consensus.pysyncobj_engine.snapshots import SnapshotStore
 
@@ -23,7 +23,7 @@ def salvage(directory: Path, state_machine: StateMachine) -> tuple[int, bool]:
         EngineStartError: the directory is in use, damaged, or none of this engine.
         ValueError: the state machine cannot read the snapshot.
     """
-    with opened(directory) as (disk, own):
+    with open_directory(directory) as (disk, own):
         if not own.formed:
             return 0, False
         base, entries, is_cut = read_log(disk, own.directory_id)

@@ -12,7 +12,7 @@ from callboard.consensus.interface import Engine, EngineSettings, StateMachine
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.transport.identity import ReplicaIdentity
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 
 
 @frozen
@@ -28,18 +28,18 @@ class PysyncobjSettings(EngineSettings):
         replica_id: str,
         state_machine: StateMachine,
         *,
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
         random: Random,
         trace: Callable[[str, dict[str, Any]], None] | None,
     ) -> Engine:
         from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
+        from callboard.consensus.pysyncobj_engine.environment import Environment
         from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
-        from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 
         if self.tls is None:
             certificates = None
         elif certificates is None or certificates.files != self.tls:
-            certificates = RenewedCertificates(self.tls, ReplicaIdentity(frozenset({replica_id})))
+            certificates = CertificateReloader(self.tls, ReplicaIdentity(frozenset({replica_id})))
         options = PysyncobjOptions(
             data_dir=self.directory(),
             replica_id=replica_id,
@@ -49,4 +49,4 @@ class PysyncobjSettings(EngineSettings):
             tls=certificates,
             allow_plaintext=self.allow_plaintext,
         )
-        return PysyncobjEngine(options, state_machine, Surroundings(random=random, trace=trace))
+        return PysyncobjEngine(options, state_machine, Environment(random=random, trace=trace))

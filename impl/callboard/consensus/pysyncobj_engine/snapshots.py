@@ -126,7 +126,7 @@ class SnapshotStore:
     def remove_others(self, base: Base) -> None:
         """Remove the snapshots that no journal names any more."""
         kept = file_name(base)
-        for name in self._disk.names():
+        for name in self._disk.list_files():
             if name.startswith(_PREFIX) and name != kept:
                 self._disk.remove(name)
 

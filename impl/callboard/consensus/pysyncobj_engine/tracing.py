@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable
 from typing import TypeAlias, TypeVar
 
-from callboard.consensus.interface import Applied
+from callboard.consensus.interface import ApplyResult
 from callboard.consensus.pysyncobj_engine import codec
 
 TraceSink: TypeAlias = Callable[[str, dict[str, object]], None]
@@ -20,7 +20,7 @@ def entry_name(content: bytes) -> str:
     return f"{zlib.crc32(content):08x}"
 
 
-def traced_send(trace: TraceSink, send: Callable[[str, bytes], bool]) -> Callable[[str, bytes], bool]:
+def trace_sends(trace: TraceSink, send: Callable[[str, bytes], bool]) -> Callable[[str, bytes], bool]:
     """`send`, with an event for each acknowledgement that leaves."""
 
     def sends(peer_id: str, payload: bytes) -> bool:
@@ -32,11 +32,11 @@ def traced_send(trace: TraceSink, send: Callable[[str, bytes], bool]) -> Callabl
     return sends
 
 
-def traced_done(trace: TraceSink, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
+def trace_commits(trace: TraceSink, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
     """`done`, with an event if the proposal was committed."""
 
     def ends(outcome: Outcome) -> None:
-        if isinstance(outcome, Applied):
+        if isinstance(outcome, ApplyResult):
             trace("Committed", {"entry_index": outcome.index})
         done(outcome)
 

@@ -24,21 +24,21 @@ from attrs import define
 
 from callboard.consensus.interface import EngineNotYetError, EngineStartError, LinkCode, LinkFailure, Peer
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS, BadMessage
-from callboard.consensus.pysyncobj_engine.identity import Directory, LinkHello, PeerRefused
+from callboard.consensus.pysyncobj_engine.environment import Environment
+from callboard.consensus.pysyncobj_engine.identity import Directory, LinkHello, PeerRejected
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
-from callboard.consensus.pysyncobj_engine.surroundings import Surroundings
 from callboard.transport.identity import CertificateError, ReplicaIdentity, check, peer_identity
-from callboard.transport.listener import AddressError, AddressNotYetError, Listener, computer_of
-from callboard.util.addresses import first_exposed
+from callboard.transport.listener import AddressError, AddressNotYetError, Listener, get_peer_ip
+from callboard.util.addresses import find_exposed_host
 from callboard.util.futures import TimeLimit
-from callboard.util.log_throttle import Refusals
+from callboard.util.log_throttle import RejectionThrottle
 
 logger = logging.getLogger(__name__)
 
 HELLO_LIMIT_BYTES = 16 * 1024
 CALLERS_LIMIT = 32
 """Callers that have not introduced themselves yet; one more ends the oldest."""
-REFUSED_BY_PEER = (
+REJECTED_BY_PEER = (
     "it closed the connection after the TLS handshake: it refuses this replica's certificate, or another program than "
     "callboard listens there"
 )
@@ -48,20 +48,20 @@ ENTRY_OVERHEAD = 24
 """Upper bound of what a one-byte command grows to on the wire, as a factor."""
 
 _FRAME = struct.Struct("<II")
-_LINK_ERRORS = (OSError, ValueError, asyncio.IncompleteReadError, TimeoutError, PeerRefused)
+_LINK_ERRORS = (OSError, ValueError, asyncio.IncompleteReadError, TimeoutError, PeerRejected)
 """The errors that a peer or a caller can cause (BadMessage and impossible host names are ValueErrors)."""
 
 
 class Events(Protocol):
     """Events that the links report to their owner. Called in the event loop."""
 
-    def link_up(self, peer_id: str) -> None:
+    def on_link_up(self, peer_id: str) -> None:
         """Messages can be sent from now on."""
 
-    def link_down(self, peer_id: str) -> None:
+    def on_link_down(self, peer_id: str) -> None:
         """Messages cannot be sent any more, and those under way may be lost."""
 
-    def received(self, peer_id: str, payload: bytes) -> None:
+    def on_message(self, peer_id: str, payload: bytes) -> None:
         """One payload. Raises BadMessage to have the link closed."""
 
 
@@ -73,7 +73,7 @@ class _Link:
     said_at: float
 
 
-class _Refusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="refused"):
+class _Rejection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="refused"):
     reason: str
     code: str = ""
     """A `LinkCode`, or a code that only a newer peer knows."""
@@ -83,12 +83,12 @@ class _Refusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 _encoder = msgspec.msgpack.Encoder()
 
 
-def refuse_open_plaintext(options: PysyncobjOptions) -> None:
+def reject_open_plaintext(options: PysyncobjOptions) -> None:
     """Refuse links to other computers without TLS, unless the operator allows them. Raises EngineStartError, naming the
     address."""
     if options.tls is not None or options.allow_plaintext or not options.peers:
         return
-    exposed = first_exposed((options.listen_host, *(peer.host for peer in options.peers)))
+    exposed = find_exposed_host((options.listen_host, *(peer.host for peer in options.peers)))
     if exposed is not None:
         raise EngineStartError(f"replicas would talk over {exposed} without TLS, and `allow_plaintext` is not set")
 
@@ -97,33 +97,33 @@ class RaftLinks:
     """All links of one replica."""
 
     def __init__(
-        self, options: PysyncobjOptions, directory: Directory, events: Events, surroundings: Surroundings
+        self, options: PysyncobjOptions, directory: Directory, events: Events, environment: Environment
     ) -> None:
         self._options = options
         self._directory = directory
         self._events = events
         self._certificates = certificates = options.tls
-        self._connect = surroundings.connect
-        self._listener: Listener = surroundings.listener(
-            self._protocol,
+        self._connect = environment.connect
+        self._listener: Listener = environment.listener(
+            self._make_protocol,
             callers_max=CALLERS_LIMIT,
             caller_s=options.handshake_ms / 1000,
             tls=None if certificates is None else lambda: certificates.current().requires,
-            refused=lambda address, error: self._report_caller(address, _tls_reason(error)),
+            rejected=lambda address, error: self._report_caller(address, _describe_tls_error(error)),
         )
         self._links: dict[str, _Link] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self._said: dict[str, LinkFailure] = {}
         self._peer_ids = frozenset(peer.replica_id for peer in options.peers)
-        self._refusals = Refusals()
+        self._rejections = RejectionThrottle()
         settings = options.settings
         self._frame_limit = (
             ENTRY_OVERHEAD * (settings.batch_bytes + options.limits.command_bytes) + settings.chunk_bytes + 64 * 1024
         )
 
     @property
-    def troubles(self) -> dict[str, LinkFailure]:
+    def problems(self) -> dict[str, LinkFailure]:
         """Peer id -> why there is no link to it, as far as known."""
         return dict(self._said)
 
@@ -138,7 +138,7 @@ class RaftLinks:
         options = self._options
         if not options.peers:
             return
-        refuse_open_plaintext(options)
+        reject_open_plaintext(options)
         try:
             self._listener.listen("links between replicas", options.listen_host, options.listen_port)
         except AddressNotYetError as error:
@@ -160,7 +160,7 @@ class RaftLinks:
         self._write(link, payload)
         return True
 
-    def congested(self, peer_id: str) -> bool:
+    def is_congested(self, peer_id: str) -> bool:
         """Whether the leader should pause its log and snapshot for this peer."""
         link = self._links.get(peer_id)
         return link is not None and (
@@ -194,7 +194,7 @@ class RaftLinks:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def _protocol(self) -> asyncio.StreamReaderProtocol:
+    def _make_protocol(self) -> asyncio.StreamReaderProtocol:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._accept)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -207,34 +207,38 @@ class RaftLinks:
 
     async def _serve_caller(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            peer_id = await self._answer_caller(reader, writer)
+            peer_id = await self._accept_handshake(reader, writer)
             if peer_id is not None:
                 self._listener.trust(writer.get_extra_info("peername"))
                 await self._serve(peer_id, reader, writer)
         except _LINK_ERRORS as error:
-            self._report_caller(writer.get_extra_info("peername"), _reason(error))
+            self._report_caller(writer.get_extra_info("peername"), _describe_error(error))
 
-    async def _answer_caller(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str | None:
+    async def _accept_handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str | None:
         """The handshake of the side that was called; the peer's id if Raft may run over the link."""
         hello = await self._read_hello(reader)
         try:
             if not hello.replica_id > self._options.replica_id:
-                raise PeerRefused(f"replica {hello.replica_id!r} must wait until {self._options.replica_id} dials it")
+                raise PeerRejected(f"replica {hello.replica_id!r} must wait until {self._options.replica_id} dials it")
             self._check_certificate(writer, hello.replica_id)
-            self._directory.refuse_if_forgotten(hello)
-            answer = self._directory.hello()
-            usable = self._directory.meet(hello)
-            judged_in = answer.peer_set
-        except PeerRefused as refusal:
+            self._directory.reject_if_forgotten(hello)
+            reply = self._directory.build_hello()
+            usable = self._directory.register_peer(hello)
+            checked_in = reply.peer_set
+        except PeerRejected as rejection:
             if hello.replica_id in self._peer_ids:  # not logged here: a stranger can send one such hello after another
-                self._said[hello.replica_id] = _classify(refusal)
-            writer.write(_frame(_encoder.encode(_Refusal(_reason(refusal), refusal.code, refusal.changed_replica))))
+                self._said[hello.replica_id] = _classify(rejection)
+            writer.write(
+                _encode_frame(
+                    _encoder.encode(_Rejection(_describe_error(rejection), rejection.code, rejection.changed_replica))
+                )
+            )
             await writer.drain()
             raise
-        writer.write(_frame(_encoder.encode(answer)))
+        writer.write(_encode_frame(_encoder.encode(reply)))
         await writer.drain()
-        if self._directory.identity.peer_set != judged_in:
-            raise PeerRefused("a directory of the group was replaced meanwhile")
+        if self._directory.identity.peer_set != checked_in:
+            raise PeerRejected("a directory of the group was replaced meanwhile")
         return hello.replica_id if usable else None
 
     async def _dial_for_ever(self, peer: Peer) -> None:
@@ -242,7 +246,7 @@ class RaftLinks:
             try:
                 await self._dial(peer)
             except _LINK_ERRORS as error:
-                self._trouble(peer.replica_id, _classify(error))
+                self._record_error(peer.replica_id, _classify(error))
             await asyncio.sleep(self._options.reconnect_ms / 1000)
 
     async def _dial(self, peer: Peer) -> None:
@@ -256,20 +260,20 @@ class RaftLinks:
                     server_hostname="" if self._certificates else None,
                 )
                 self._check_certificate(writer, peer.replica_id)
-                own = self._directory.hello()
+                own = self._directory.build_hello()
                 try:
-                    writer.write(_frame(_encoder.encode(own)))
+                    writer.write(_encode_frame(_encoder.encode(own)))
                     await writer.drain()
                     hello = await self._read_hello(reader)
                 except (OSError, asyncio.IncompleteReadError):
                     if self._certificates is None:
                         raise
-                    raise PeerRefused(REFUSED_BY_PEER) from None
+                    raise PeerRejected(REJECTED_BY_PEER) from None
                 if hello.replica_id != peer.replica_id:
-                    raise PeerRefused(
+                    raise PeerRejected(
                         f"at {peer.host}:{peer.port} is replica {hello.replica_id!r}, not {peer.replica_id}"
                     )
-                usable = self._directory.meet(hello) and bool(own.cluster_id)
+                usable = self._directory.register_peer(hello) and bool(own.cluster_id)
             if usable:
                 await self._serve(peer.replica_id, reader, writer)
         finally:
@@ -279,11 +283,11 @@ class RaftLinks:
     def _check_certificate(self, writer: asyncio.StreamWriter, replica_id: str) -> None:
         if self._certificates is None:
             return
-        expected = self._certificates.current().expected(ReplicaIdentity(frozenset({replica_id})))
+        expected = self._certificates.current().expected_identity(ReplicaIdentity(frozenset({replica_id})))
         try:
             check(peer_identity(writer.get_extra_info("ssl_object")), expected)
         except CertificateError as error:
-            raise PeerRefused(f"the certificate {error}") from None
+            raise PeerRejected(f"the certificate {error}") from None
 
     # ------------------------------------------------------------------ using them
 
@@ -296,16 +300,16 @@ class RaftLinks:
         self._links[peer_id] = link
         if self._said.pop(peer_id, None) is not None:
             logger.info("there is a link to replica %s now", peer_id)
-        self._events.link_up(peer_id)
+        self._events.on_link_up(peer_id)
         try:
             while self._links.get(peer_id) is link:
                 payload = await self._read_frame(reader, self._frame_limit, link)
                 link.heard_at = asyncio.get_running_loop().time()
-                if self._directory.heard_from(peer_id) and payload and self._links.get(peer_id) is link:
-                    self._events.received(peer_id, payload)
+                if self._directory.note_peer_active(peer_id) and payload and self._links.get(peer_id) is link:
+                    self._events.on_message(peer_id, payload)
         except _LINK_ERRORS as error:
             if self._links.get(peer_id) is link:
-                self._trouble(peer_id, _classify(error))
+                self._record_error(peer_id, _classify(error))
         finally:
             self._drop(link)
 
@@ -313,13 +317,13 @@ class RaftLinks:
         link.writer.transport.abort()
         if self._links.get(link.peer_id) is link:
             del self._links[link.peer_id]
-            self._events.link_down(link.peer_id)
+            self._events.on_link_down(link.peer_id)
 
     async def _read_hello(self, reader: asyncio.StreamReader) -> LinkHello:
         try:
             return _decode_hello(await self._read_frame(reader, HELLO_LIMIT_BYTES))
         except BadMessage:
-            raise PeerRefused("another program than callboard speaks there: its first message is no hello") from None
+            raise PeerRejected("another program than callboard speaks there: its first message is no hello") from None
 
     async def _read_frame(self, reader: asyncio.StreamReader, limit: int, link: _Link | None = None) -> bytes:
         """Each piece is a sign of life of `link`: on a slow network a whole frame may take longer than `silence_ms`."""
@@ -342,7 +346,7 @@ class RaftLinks:
 
     def _write(self, link: _Link, payload: bytes) -> None:
         link.said_at = asyncio.get_running_loop().time()
-        link.writer.write(_frame(payload))
+        link.writer.write(_encode_frame(payload))
 
     async def _watch(self) -> None:
         """Close links on which nothing arrives, and send empty frames on idle links."""
@@ -358,25 +362,27 @@ class RaftLinks:
             late = now - due > silence / 4
             for link in list(self._links.values()):
                 if now - link.heard_at > silence and not late:
-                    self._trouble(link.peer_id, LinkFailure(f"nothing was heard for {self._options.silence_ms} ms"))
+                    self._record_error(
+                        link.peer_id, LinkFailure(f"nothing was heard for {self._options.silence_ms} ms")
+                    )
                     self._drop(link)
                 elif now - link.said_at >= silence / 4:
                     self._write(link, b"")
 
     def _report_caller(self, address: object, reason: str) -> None:
-        """Log why this replica refused a caller, but not each time (see `Refusals`)."""
-        caller = computer_of(address)
-        if not self._closed and self._refusals.is_due(caller, reason, asyncio.get_running_loop().time()):
+        """Log why this replica refused a caller, but not each time (see `RejectionThrottle`)."""
+        caller = get_peer_ip(address)
+        if not self._closed and self._rejections.is_due(caller, reason, asyncio.get_running_loop().time()):
             logger.warning("refused a connection to the consensus port from %s: %s", caller, reason)
 
-    def _trouble(self, peer_id: str, reason: LinkFailure) -> None:
+    def _record_error(self, peer_id: str, reason: LinkFailure) -> None:
         if self._closed or self._said.get(peer_id) == reason:
             return
         self._said[peer_id] = reason
         logger.warning("no link to replica %s: %s", peer_id, reason.text)
 
 
-def _frame(payload: bytes) -> bytes:
+def _encode_frame(payload: bytes) -> bytes:
     return _FRAME.pack(len(payload), zlib.crc32(payload)) + payload
 
 
@@ -385,29 +391,29 @@ def _decode_hello(payload: bytes) -> LinkHello:
         return msgspec.msgpack.decode(payload, type=LinkHello)
     except DECODE_ERRORS as error:
         try:
-            refusal = msgspec.msgpack.decode(payload, type=_Refusal)
+            rejection = msgspec.msgpack.decode(payload, type=_Rejection)
         except DECODE_ERRORS:
             raise BadMessage("not a hello") from error
-    code = next((each for each in LinkCode if each == refusal.code), LinkCode.OTHER)
-    raise PeerRefused(
-        f"refused by the other side: {refusal.reason[:REASON_LENGTH_MAX]!r}", code, refusal.changed_replica
+    code = next((each for each in LinkCode if each == rejection.code), LinkCode.OTHER)
+    raise PeerRejected(
+        f"refused by the other side: {rejection.reason[:REASON_LENGTH_MAX]!r}", code, rejection.changed_replica
     )
 
 
 def _classify(error: BaseException) -> LinkFailure:
-    if isinstance(error, PeerRefused):
-        return LinkFailure(_reason(error), error.code, error.changed_replica)
-    return LinkFailure(_reason(error))
+    if isinstance(error, PeerRejected):
+        return LinkFailure(_describe_error(error), error.code, error.changed_replica)
+    return LinkFailure(_describe_error(error))
 
 
-def _tls_reason(error: BaseException) -> str:
+def _describe_tls_error(error: BaseException) -> str:
     """Why a handshake with a caller failed."""
     if isinstance(error, ConnectionError | asyncio.IncompleteReadError):
         return "it ended the TLS handshake: the network broke it off, or the peer refuses this replica's certificate"
-    return _reason(error)
+    return _describe_error(error)
 
 
-def _reason(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.strerror}"
     if isinstance(error, ssl.SSLError):

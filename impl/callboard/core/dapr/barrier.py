@@ -59,9 +59,9 @@ from callboard.core.dapr.events import (
     TablesChanged,
 )
 from callboard.core.durations import format_duration_ms
-from callboard.core.state.commands import Removal, Room
+from callboard.core.state.commands import EntryBudget, Removal
 from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
-from callboard.core.state.tracing import Step, TraceSink, steps_of
+from callboard.core.state.tracing import Step, TraceSink, iter_steps
 from callboard.core.state.versions import Version
 
 
@@ -131,11 +131,11 @@ class BarrierNamespace:
             raise ValueError(f"{type(event).__name__} before Started")
         match event:
             case MessageReceived(stream_id, report):
-                self._message(stream_id, report, now_ms)
+                self._on_message(stream_id, report, now_ms)
             case OrderWritten(stream_id, phase, version):
                 stream = self._streams.get(stream_id)
                 if stream is not None:
-                    stream.written(phase, version)
+                    stream.on_written(phase, version)
             case BarrierTick():
                 self._expire(now_ms)
             case StreamOpened(stream_id, report):
@@ -143,9 +143,9 @@ class BarrierNamespace:
             case StreamClosed(stream_id):
                 self._forget(stream_id)
             case BatchCommitted(batch_id, version, members):
-                self._batch_committed(batch_id, version, members, now_ms)
+                self._on_batch_committed(batch_id, version, members, now_ms)
             case BatchFailed():
-                self._batch_failed(event, now_ms)
+                self._on_batch_failed(event, now_ms)
             case TablesChanged(version, members):
                 self._adopt(version, members)
             case Started(version, members):
@@ -157,7 +157,7 @@ class BarrierNamespace:
         self._trace_steps(effects)
         return effects
 
-    def _traced(self, action: str, **fields: object) -> None:
+    def _trace_step(self, action: str, **fields: object) -> None:
         """Note a step of the specification that no effect shows."""
         if self.trace is not None:
             self._noted.append((len(self._effects), (action, fields)))
@@ -165,7 +165,7 @@ class BarrierNamespace:
     def _trace_steps(self, effects: Sequence[Effect]) -> None:
         if self.trace is not None:
             noted, self._noted = self._noted, []
-            for step in steps_of(noted, effects, step_of):
+            for step in iter_steps(noted, effects, step_of):
                 self.trace(*step)
 
     def next_deadline_ms(self) -> int | None:
@@ -224,7 +224,7 @@ class BarrierNamespace:
         self._version = version.wire
         self._members = members
         self._batch_items = self.settings.batch_items_max
-        self._traced("NewLeader", version=self._version, members=iter(members))
+        self._trace_step("NewLeader", version=self._version, members=iter(members))
         if members:
             self._unseen = set(members)
             self._grace_until_ms = self._grace_end_ms = now_ms + self.settings.member_grace_ms
@@ -247,12 +247,12 @@ class BarrierNamespace:
             stream_id=stream_id,
             host=SidecarRecord(report.name, report.app_id, report.actor_types, report.port),
             had_actors=bool(report.actor_types),
-            speaks_operations=report.operation is not HostOperation.UNKNOWN,
+            supports_operations=report.operation is not HostOperation.UNKNOWN,
         )
         self._streams[stream_id] = self._stream_of[report.name] = stream
         self._queued[stream_id] = self._unchecked[stream_id] = stream
         self._actor_streams += stream.had_actors
-        self._traced("Attach", stream=stream_id, host=report.name)
+        self._trace_step("Attach", stream=stream_id, host=report.name)
         if report.name in self._unseen:
             self._unseen.remove(report.name)
             # Sidecars that live come back together, and calls to the actors of a dead one fail until it is removed.
@@ -274,22 +274,22 @@ class BarrierNamespace:
         calm_ms = max(self.settings.calm_ms, self._round_ms // 2)
         return min(calm_ms, self.settings.collect_ms_max)
 
-    def _message(self, stream_id: int, report: SidecarReport, now_ms: int) -> None:
+    def _on_message(self, stream_id: int, report: SidecarReport, now_ms: int) -> None:
         stream = self._streams.get(stream_id)
         if stream is None:
             return
         if report.operation is not HostOperation.UNKNOWN:
-            stream.speaks_operations = True
+            stream.supports_operations = True
         phase = ACKNOWLEDGED_PHASE.get(report.operation)
         if phase is not None:
-            self._acknowledgement(stream, phase, -1 if report.version is None else report.version)
+            self._on_acknowledgement(stream, phase, -1 if report.version is None else report.version)
             return
         if report.name and report.name != stream.host.name:
             text = f"host name changed from {stream.host.name} to {report.name} on one stream"
             self._cut(stream_id, "INVALID_ARGUMENT", text)
             return
-        if not stream.speaks_operations:
-            stream.heartbeat()
+        if not stream.supports_operations:
+            stream.on_heartbeat()
             self._settle(stream)
         host = SidecarRecord(stream.host.name, report.app_id, report.actor_types, report.port)
         if host != stream.host:
@@ -299,16 +299,16 @@ class BarrierNamespace:
             if not stream.admitted:
                 self._unchecked[stream_id] = stream
 
-    def _acknowledgement(self, stream: StreamProgress, phase: Phase, version: int) -> None:
-        if stream.never_sent(phase, version):
+    def _on_acknowledgement(self, stream: StreamProgress, phase: Phase, version: int) -> None:
+        if stream.was_never_sent(phase, version):
             newest = f"{stream.newest_phase} of version {stream.newest_version}"
             sent = "no order was sent" if stream.newest_version < 0 else f"the newest order sent is {newest}"
             text = f"acknowledgement of {phase} of version {version}, but {sent}"
             self._cut(stream.stream_id, "INVALID_ARGUMENT", text)
             return
-        answer = {"operation": phase.value, "version": version}
-        self._traced("RecvAck", stream=stream.stream_id, host=stream.host.name, **answer)
-        stream.acknowledged(phase, version)
+        reply = {"operation": phase.value, "version": version}
+        self._trace_step("RecvAck", stream=stream.stream_id, host=stream.host.name, **reply)
+        stream.on_acknowledged(phase, version)
         self._settle(stream)
 
     def _settle(self, stream: StreamProgress) -> None:
@@ -322,7 +322,7 @@ class BarrierNamespace:
         stream = self._streams.pop(stream_id, None)
         if stream is None:
             return
-        self._traced("StreamEnds", stream=stream_id, host=stream.host.name)
+        self._trace_step("StreamEnds", stream=stream_id, host=stream.host.name)
         del self._stream_of[stream.host.name]
         self._queued.pop(stream_id, None)
         self._unchecked.pop(stream_id, None)
@@ -341,7 +341,7 @@ class BarrierNamespace:
     def _expire(self, now_ms: int) -> None:
         running = self._round
         if running is not None and now_ms >= running.deadline_ms(self.settings):
-            self._traced("RoundTimeout", version=running.version, streams=sorted(running.waiting))
+            self._trace_step("RoundTimeout", version=running.version, streams=sorted(running.waiting))
             for stream_id in sorted(running.waiting):
                 running.cut.append(stream_id)
                 self._cut_silent(stream_id, running.version)
@@ -356,7 +356,7 @@ class BarrierNamespace:
             self._repeat(self._streams[stream_id], now_ms)
         if self._grace_until_ms is not None and now_ms >= self._grace_until_ms:
             self._grace_until_ms = None
-            self._traced("GraceEnds", hosts=sorted(self._unseen))
+            self._trace_step("GraceEnds", hosts=sorted(self._unseen))
             self._changed.update(dict.fromkeys(sorted(self._unseen)))
             self._unseen = set()
 
@@ -366,7 +366,7 @@ class BarrierNamespace:
 
     # ---- batches
 
-    def _difference(self, name: str) -> SidecarRecord | Removal | None:
+    def _diff_member(self, name: str) -> SidecarRecord | Removal | None:
         """Return the change that makes the replicated record of `name` equal to its stream's, or None."""
         stream = self._stream_of.get(name)
         member = self._members.get(name)
@@ -380,11 +380,11 @@ class BarrierNamespace:
         """Propose the changes that fit one batch. The next batches, before the round begins, take the others."""
         upserts: list[SidecarRecord] = []
         removals: list[Removal] = []
-        room = Room(self.settings.batch_bytes_max)
+        room = EntryBudget(self.settings.batch_bytes_max)
         while self._before_round and len(upserts) + len(removals) < self._batch_items:
             name = next(iter(self._before_round))
-            change = self._difference(name)
-            if change is not None and not room.takes(change):
+            change = self._diff_member(name)
+            if change is not None and not room.try_take(change):
                 break
             del self._before_round[name]
             self._changed.pop(name, None)
@@ -406,19 +406,19 @@ class BarrierNamespace:
         self._proposal = None
         return proposal
 
-    def _batch_committed(
+    def _on_batch_committed(
         self, batch_id: int, version: Version, members: Mapping[str, SidecarMember], now_ms: int
     ) -> None:
         proposal = self._end_proposal(batch_id)
         self._batch_items = self.settings.batch_items_max
         effective = version.wire > self._version
         self._adopt(version, members)
-        if not effective and any(self._difference(name) is not None for name in proposal.names):
+        if not effective and any(self._diff_member(name) is not None for name in proposal.names):
             self._propose_not_before_ms = now_ms + self.settings.retry_ms
 
-    def _batch_failed(self, event: BatchFailed, now_ms: int) -> None:
+    def _on_batch_failed(self, event: BatchFailed, now_ms: int) -> None:
         proposal = self._end_proposal(event.batch_id)
-        self._traced("BatchFails")
+        self._trace_step("BatchFails")
         self._changed.update(proposal.names)
         self._before_round = {}
         self._unchecked.update(self._queued)
@@ -440,7 +440,7 @@ class BarrierNamespace:
         self._unchecked.update(self._queued)
         # An operator may have changed the namespace too: find all members that differ from their streams.
         for name in {**self._stream_of, **members}:
-            if self._difference(name) is not None:
+            if self._diff_member(name) is not None:
                 self._changed[name] = None
 
     # ---- what follows
@@ -466,38 +466,38 @@ class BarrierNamespace:
 
     def _begin_round(self, now_ms: int) -> None:
         for stream in list(self._queued.values()):
-            if self._difference(stream.host.name) is None:
+            if self._diff_member(stream.host.name) is None:
                 self._admit(stream, now_ms)
         participants = {stream_id: None for stream_id, stream in self._streams.items() if stream.admitted}
         self._round_due = False
         self._pushes = {}
         hosts = [self._streams[stream_id].host.name for stream_id in participants]
-        self._traced("StartRound", version=self._version, members=iter(self._members), hosts=hosts)
+        self._trace_step("StartRound", version=self._version, members=iter(self._members), hosts=hosts)
         self._round = Round(self._version, self._members, participants, len(participants), now_ms, now_ms)
         # A sidecar whose count is out of step forgets its tables 15 s after its last lock, so a repetition comes later.
         for stream_id in participants:
             if self._repeats.pop(stream_id, None) is not None:
                 self._repeats[stream_id] = now_ms + self.settings.repeat_push_ms
-        self._order_all(self._round)
+        self._broadcast_order(self._round)
 
     def _advance_round(self, running: Round, now_ms: int) -> None:
         while not running.waiting:
-            self._traced("Advance", version=running.version, phase=running.phase.value)
+            self._trace_step("Advance", version=running.version, phase=running.phase.value)
             running.durations_ms.append(now_ms - running.phase_from_ms)
             running.phase_from_ms = now_ms
             if running.phase is Phase.UNLOCK:
                 self._finish_round(running, now_ms)
                 return
             running.phase = PHASES[running.phase.rank + 1]
-            self._order_all(running)
+            self._broadcast_order(running)
 
-    def _order_all(self, running: Round) -> None:
+    def _broadcast_order(self, running: Round) -> None:
         for stream_id in running.participants:
-            self._order(self._streams[stream_id], running.phase, running.version)
+            self._send_order(self._streams[stream_id], running.phase, running.version)
         running.waiting = set(running.participants)
 
-    def _order(self, stream: StreamProgress, phase: Phase, version: int) -> None:
-        stream.sent(phase, version)
+    def _send_order(self, stream: StreamProgress, phase: Phase, version: int) -> None:
+        stream.on_sent(phase, version)
         self._effects.append(SendOrder(stream.stream_id, phase, version))
 
     def _finish_round(self, running: Round, now_ms: int) -> None:
@@ -514,7 +514,7 @@ class BarrierNamespace:
 
     def _admit(self, stream: StreamProgress, now_ms: int) -> None:
         stream.admitted = True
-        if self.settings.repeat_push_ms and not stream.speaks_operations:
+        if self.settings.repeat_push_ms and not stream.supports_operations:
             self._repeats[stream.stream_id] = now_ms + self.settings.repeat_push_ms
         del self._queued[stream.stream_id]
         self._unchecked.pop(stream.stream_id, None)
@@ -524,21 +524,21 @@ class BarrierNamespace:
         unchecked, self._unchecked = self._unchecked, {}
         in_flight = self._proposal.names if self._proposal is not None else {}
         for stream in unchecked.values():
-            if stream.host.name not in in_flight and self._difference(stream.host.name) is None:
+            if stream.host.name not in in_flight and self._diff_member(stream.host.name) is None:
                 self._admit(stream, now_ms)
                 self._push(stream, now_ms)
 
     def _push(self, stream: StreamProgress, now_ms: int) -> None:
         self._pushes[stream.stream_id] = now_ms + self.settings.round_timeout_ms
         to = {"stream": stream.stream_id, "host": stream.host.name}
-        self._traced("Push", **to, version=self._version, members=iter(self._members))
+        self._trace_step("Push", **to, version=self._version, members=iter(self._members))
         for phase in PHASES:
-            self._order(stream, phase, self._version)
+            self._send_order(stream, phase, self._version)
 
     def _repeat(self, stream: StreamProgress, now_ms: int) -> None:
         """Push the tables to an old sidecar once more, or a little later if orders to it are under way."""
         del self._repeats[stream.stream_id]
-        if stream.speaks_operations:
+        if stream.supports_operations:
             return
         if self._round is None and not self._round_due and not stream.outstanding:
             self._push(stream, now_ms)

@@ -1,6 +1,6 @@
 """Checks of messages from sidecars: the rules of the Dapr protocol, and our limits.
 
-Texts and codes of `identity_problem` and of the first checks in `message_problem` are Dapr's, since tests and
+Texts and codes of `find_identity_problem` and of the first checks in `message_problem` are Dapr's, since tests and
 operators of sidecars look for them. They apply to every message of a stream, so acknowledgements need application id
 and namespace too.
 """
@@ -11,7 +11,7 @@ from attrs import frozen
 
 from callboard.core.dapr.events import ACKNOWLEDGED_PHASE, HostOperation, SidecarReport
 from callboard.core.state.records import CONTROL_CHARACTER, NAME_LENGTH_MAX
-from callboard.core.state.sidecar_membership import host_problem
+from callboard.core.state.sidecar_membership import find_sidecar_problem
 from callboard.core.state.sidecar_records import SidecarRecord
 
 INTERNAL_PREFIX = "dapr.internal"
@@ -31,109 +31,109 @@ class SidecarMessage:
 
 
 @frozen
-class Refusal:
+class Rejection:
     """Why a stream is ended: the name of a gRPC status, and its text."""
 
     status: str
     text: str
 
 
-def check_message(message: SidecarMessage, certified: tuple[str, str] | None) -> Refusal | None:
+def check_message(message: SidecarMessage, certified: tuple[str, str] | None) -> Rejection | None:
     """All checks, in Dapr's order. `certified`: the namespace and application id for which the client's certificate
     speaks; None without TLS."""
     return (
-        _presence_problem(message)
-        or (identity_problem(message, *certified) if certified is not None else None)
-        or _internal_type_problem(message)
-        or _operation_problem(message)
-        or _limit_problem(message)
+        _find_presence_problem(message)
+        or (find_identity_problem(message, *certified) if certified is not None else None)
+        or _find_internal_type_problem(message)
+        or _find_operation_problem(message)
+        or _find_limit_problem(message)
     )
 
 
-def identity_problem(message: SidecarMessage, namespace: str, app_id: str) -> Refusal | None:
+def find_identity_problem(message: SidecarMessage, namespace: str, app_id: str) -> Rejection | None:
     """Refuse a sidecar whose certificate names another application id or namespace."""
     if message.app_id != app_id:
-        return Refusal(
+        return Rejection(
             "PERMISSION_DENIED",
-            f"provided app ID {_shortened(message.app_id)} doesn't match the one in the SPIFFE ID ({app_id})",
+            f"provided app ID {_truncate(message.app_id)} doesn't match the one in the SPIFFE ID ({app_id})",
         )
     if message.namespace != namespace:
-        return Refusal(
+        return Rejection(
             "PERMISSION_DENIED",
-            f"provided client namespace {_shortened(message.namespace)} doesn't match the one in the SPIFFE ID "
+            f"provided client namespace {_truncate(message.namespace)} doesn't match the one in the SPIFFE ID "
             f"({namespace})",
         )
     return None
 
 
-def _presence_problem(message: SidecarMessage) -> Refusal | None:
+def _find_presence_problem(message: SidecarMessage) -> Rejection | None:
     if message.operation == HostOperation.UNKNOWN and message.version is not None:
-        return Refusal("INVALID_ARGUMENT", "both operation and version must be set or both must be unset")
+        return Rejection("INVALID_ARGUMENT", "both operation and version must be set or both must be unset")
     if message.app_id and not message.namespace and message.operation == HostOperation.UNKNOWN:
         text = "this sidecar reports no namespace, as those before Dapr 1.14 do; supported are 1.16 to 1.18"
-        return Refusal("FAILED_PRECONDITION", text)
+        return Rejection("FAILED_PRECONDITION", text)
     if not message.app_id or not message.namespace:
-        return Refusal("INVALID_ARGUMENT", "host ID and namespace must be provided")
+        return Rejection("INVALID_ARGUMENT", "host ID and namespace must be provided")
     return None
 
 
-def _internal_type_problem(message: SidecarMessage) -> Refusal | None:
+def _find_internal_type_problem(message: SidecarMessage) -> Rejection | None:
     """Actor types under dapr.internal belong to one application each: workflows, for example."""
     own = f"{INTERNAL_PREFIX}.{message.namespace}.{message.app_id}"
     for actor_type in message.actor_types:
         internal = actor_type == INTERNAL_PREFIX or actor_type.startswith(INTERNAL_PREFIX + ".")
         if internal and actor_type != own and not actor_type.startswith(own + "."):
             text = (
-                f"entity {_shortened(actor_type)} is not allowed for app ID {_shortened(message.app_id)} "
-                f"in namespace {_shortened(message.namespace)}"
+                f"entity {_truncate(actor_type)} is not allowed for app ID {_truncate(message.app_id)} "
+                f"in namespace {_truncate(message.namespace)}"
             )
-            return Refusal("PERMISSION_DENIED", text)
+            return Rejection("PERMISSION_DENIED", text)
     return None
 
 
-def _operation_problem(message: SidecarMessage) -> Refusal | None:
+def _find_operation_problem(message: SidecarMessage) -> Rejection | None:
     if message.operation not in set(HostOperation):
-        return Refusal("INVALID_ARGUMENT", f"unknown host operation {message.operation}")
+        return Rejection("INVALID_ARGUMENT", f"unknown host operation {message.operation}")
     if message.operation in ACKNOWLEDGED_PHASE and message.version is None:
         name = HostOperation(message.operation).name
-        return Refusal("INVALID_ARGUMENT", f"operation {name} acknowledges an order and must have its version")
+        return Rejection("INVALID_ARGUMENT", f"operation {name} acknowledges an order and must have its version")
     return None
 
 
-def _limit_problem(message: SidecarMessage) -> Refusal | None:
+def _find_limit_problem(message: SidecarMessage) -> Rejection | None:
     if message.operation in ACKNOWLEDGED_PHASE:
         return None  # nothing of it but its version is kept
     if message.actor_types and not message.name:
-        return Refusal("INVALID_ARGUMENT", "host name must be provided, since others find its actors there")
+        return Rejection("INVALID_ARGUMENT", "host name must be provided, since others find its actors there")
     for what, text in (("host name", message.name), ("host ID", message.app_id), ("namespace", message.namespace)):
         if len(text) > NAME_LENGTH_MAX:
-            return Refusal("INVALID_ARGUMENT", f"{what} has {len(text)} characters; the limit is {NAME_LENGTH_MAX}")
+            return Rejection("INVALID_ARGUMENT", f"{what} has {len(text)} characters; the limit is {NAME_LENGTH_MAX}")
         if CONTROL_CHARACTER.search(text):
-            return Refusal("INVALID_ARGUMENT", f"{what} {text!r} has control characters")
+            return Rejection("INVALID_ARGUMENT", f"{what} {text!r} has control characters")
     if not 0 <= message.port <= 65535:
-        return Refusal("INVALID_ARGUMENT", f"port {message.port} is not between 0 and 65535")
+        return Rejection("INVALID_ARGUMENT", f"port {message.port} is not between 0 and 65535")
     if not message.actor_types:
         return None  # it never becomes a member
     types = tuple(sorted(set(message.actor_types)))
-    problem = host_problem(SidecarRecord(message.name, message.app_id, types, message.port))
+    problem = find_sidecar_problem(SidecarRecord(message.name, message.app_id, types, message.port))
     if problem is not None:
-        return Refusal("INVALID_ARGUMENT", problem)
+        return Rejection("INVALID_ARGUMENT", problem)
     for actor_type in types:
         if CONTROL_CHARACTER.search(actor_type):
-            return Refusal("INVALID_ARGUMENT", f"actor type {actor_type!r} has control characters")
+            return Rejection("INVALID_ARGUMENT", f"actor type {actor_type!r} has control characters")
     return None
 
 
-def _shortened(text: str) -> str:
+def _truncate(text: str) -> str:
     """Shorten a name from a stranger: texts of statuses travel in headers, and are logged."""
     return text if len(text) <= NAME_LENGTH_MAX else text[:NAME_LENGTH_MAX] + "..."
 
 
-def first_message_problem(message: SidecarMessage) -> Refusal | None:
+def find_first_message_problem(message: SidecarMessage) -> Rejection | None:
     """Check what only the first message of a stream must satisfy, after `check_message`."""
     if message.operation in ACKNOWLEDGED_PHASE:
         name = HostOperation(message.operation).name
-        return Refusal("INVALID_ARGUMENT", f"the first message must be a report, not the acknowledgement {name}")
+        return Rejection("INVALID_ARGUMENT", f"the first message must be a report, not the acknowledgement {name}")
     return None
 
 

@@ -260,44 +260,44 @@ class StreamProgress:
     """One open stream of a sidecar.
 
     `host`: the newest report of the stream. `admitted`: a round or one-shot push has reached it, so it takes
-    part in every round. `speaks_operations`: it has set an operation once, so that UNKNOWN acknowledges nothing.
+    part in every round. `supports_operations`: it has set an operation once, so that UNKNOWN acknowledges nothing.
     `newest_phase` and `newest_version` are of the last order sent.
     """
 
     stream_id: int
     host: SidecarRecord
     had_actors: bool
-    speaks_operations: bool
+    supports_operations: bool
     admitted: bool = False
     newest_version: int = -1
     newest_phase: Phase = Phase.UNLOCK
     outstanding: list[OutstandingOrder] = Factory(list)
 
-    def sent(self, phase: Phase, version: int) -> None:
+    def on_sent(self, phase: Phase, version: int) -> None:
         """Note an order to this stream. The stream need not acknowledge orders of older versions any more."""
         if version != self.newest_version:
             self.outstanding = []
         self.newest_version, self.newest_phase = version, phase
         self.outstanding.append(OutstandingOrder(phase, version))
 
-    def written(self, phase: Phase, version: int) -> None:
+    def on_written(self, phase: Phase, version: int) -> None:
         """Note that an order has left the process."""
         for order in self.outstanding:
             if order.phase is phase and order.version == version:
                 order.written = True
 
-    def heartbeat(self) -> None:
+    def on_heartbeat(self) -> None:
         """An old sidecar's heartbeat acknowledges whatever was written to it before."""
         if self.outstanding:
             self.outstanding = [order for order in self.outstanding if not order.written]
 
-    def never_sent(self, phase: Phase, version: int) -> bool:
+    def was_never_sent(self, phase: Phase, version: int) -> bool:
         """Whether a stream acknowledges an order that it has not got."""
         if version != self.newest_version:
             return version > self.newest_version
         return phase.rank > self.newest_phase.rank
 
-    def acknowledged(self, phase: Phase, version: int) -> None:
+    def on_acknowledged(self, phase: Phase, version: int) -> None:
         """An acknowledgement covers the order and those before it; one of an older version covers nothing."""
         if self.outstanding and version == self.newest_version:
             self.outstanding = [order for order in self.outstanding if order.phase.rank > phase.rank]

@@ -1,8 +1,8 @@
 """Connects a host to the leader, through one replica at a time, and brings the leader the host's farewell.
 
 A `Connection` lives as long as its host, which may be a member several times: as one incarnation after another. It
-gives events to `host`, the protocol of the present incarnation, and makes the next `NativeHost` when that one is over.
-The farewell ends an incarnation. Without it, other hosts get the slots only when the incarnation's lease is over.
+gives events to `host`, the protocol of the present incarnation, and makes the next `HostProtocol` when that one is
+over. The farewell ends an incarnation. Without it, other hosts get the slots only when the incarnation's lease is over.
 
 `handle(event, now_ms)` returns effects, to be carried out in this order; `next_deadline_ms()` returns when the next
 `Tick` is due. The rules C1 to C4 are in spec/README.md, with their reasons.
@@ -14,9 +14,8 @@ from collections.abc import Callable
 
 from attrs import define, evolve, field, frozen
 
-from callboard.core.hosts.host import HELLO_REPEAT_MS, NativeHost
+from callboard.core.hosts.host import HELLO_REPEAT_MS, HostProtocol
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     Connected,
     Disconnected,
     Drained,
@@ -26,16 +25,17 @@ from callboard.core.hosts.host_events import (
     LeaveRequested,
     MessageFromLeader,
     MessageToLeader,
-    SendFarewell,
+    ReplyReceived,
+    SendDeregistration,
     SendHello,
     Stopped,
     TurnsLeft,
     WelcomeReceived,
 )
-from callboard.core.hosts.leases import NEVER_MS, PATIENCE_MIN_MS, patience_ms, stood_still
-from callboard.core.hosts.messages import NO_INCARNATION, Farewell, Gone, Hello, Tick
+from callboard.core.hosts.leases import NEVER_MS, REPLY_TIMEOUT_MIN_MS, reply_timeout_ms, was_stalled
+from callboard.core.hosts.messages import NO_INCARNATION, Deregistration, Gone, Hello, Tick
 from callboard.core.hosts.replicas import ReplicaAddresses
-from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 
@@ -44,7 +44,7 @@ LONGEST_PAUSE_MS = 2000
 SILENCE_MS = 3 * HELLO_REPEAT_MS
 """A host that is no member yet leaves a replica after so long without an answer. Until then it repeats its hello: only
 a repeated hello takes over the name of a connected member."""
-PATIENCE_DOUBLED_MAX = 4
+TIMEOUT_DOUBLINGS_MAX = 4
 """A member doubles its wait for an answer after each silent replica in a row, at most so many times."""
 
 
@@ -119,7 +119,7 @@ class Stream:
     unanswered_ms: int | None = None
     is_reached: bool = False
     is_welcomed: bool = False
-    has_farewell: bool = False
+    has_deregistration: bool = False
 
 
 @define(eq=False)
@@ -127,18 +127,18 @@ class Connection:
     """See the module's description.
 
     `record`: describes the host; each incarnation has its own `process`, from `new_token`. `random`: returns numbers
-    from 0 to 1. `farewell_of`: the last hello of an incarnation that still owes its farewell.
+    from 0 to 1. `build_deregistration`: the last hello of an incarnation that still owes its farewell.
     """
 
     namespace: str
     policy: Policy
-    record: NativeHostRecord
+    record: HostRecord
     replicas: ReplicaAddresses
     new_token: Callable[[], str]
     random: Callable[[], float]
     trace: TraceSink | None = None
-    farewell_of: Hello | None = None
-    host: NativeHost = field(init=False)
+    build_deregistration: Hello | None = None
+    host: HostProtocol = field(init=False)
     address: str = field(init=False, default="")
     """Of the replica that was dialled last."""
     streams_ended: int = field(init=False, default=0)
@@ -157,12 +157,12 @@ class Connection:
     _effects: list[ConnectionEffect] = field(init=False, factory=list)
 
     def __attrs_post_init__(self) -> None:
-        self.host = self._next_host()
-        if self.farewell_of is not None:
-            self.streams_ended = self.farewell_of.connection
+        self.host = self._create_incarnation()
+        if self.build_deregistration is not None:
+            self.streams_ended = self.build_deregistration.connection
 
-    def _next_host(self) -> NativeHost:
-        return NativeHost(self.namespace, self.policy, evolve(self.record, process=self.new_token()), self.trace)
+    def _create_incarnation(self) -> HostProtocol:
+        return HostProtocol(self.namespace, self.policy, evolve(self.record, process=self.new_token()), self.trace)
 
     @property
     def joins(self) -> bool:
@@ -172,12 +172,12 @@ class Connection:
     @property
     def has_left(self) -> bool:
         """Whether the host is out for good, and owes no farewell."""
-        return self.over is not None and self.farewell_of is None
+        return self.over is not None and self.build_deregistration is None
 
     @property
-    def is_refused(self) -> bool:
+    def is_rejected(self) -> bool:
         """Whether a replica has refused the last attempt that the host made there, since its last welcome."""
-        return any(each.is_refusal for each in self._unwelcome)
+        return any(each.is_rejection for each in self._unwelcome)
 
     @property
     def is_unwelcome(self) -> bool:
@@ -191,30 +191,30 @@ class Connection:
     def handle(self, event: ConnectionEvent, now_ms: int) -> list[ConnectionEffect]:
         """Take in one event. Returns the effects, to be carried out in this order."""
         stream = self._stream
-        if stream is not None and stream.unanswered_ms is not None and stood_still(self._due_ms, now_ms):
+        if stream is not None and stream.unanswered_ms is not None and was_stalled(self._due_ms, now_ms):
             stream.unanswered_ms = now_ms
         match event:
             case Tick() | Drained() | TurnsLeft():
-                self._tell_host(event, now_ms)
+                self._forward_to_host(event, now_ms)
             case LeaveRequested():
                 self.is_stopping = True
-                self._tell_host(event, now_ms)
+                self._forward_to_host(event, now_ms)
             case Failed(reason):
                 self._stop(Stopped(reason), now_ms)
             case _ if stream is None or event.connection != stream.connection:
                 pass
-            case Connected(connection) if self.over is not None and self.farewell_of is not None:
-                self._send(SendHello(connection, evolve(self.farewell_of, connection=connection)), now_ms)
+            case Connected(connection) if self.over is not None and self.build_deregistration is not None:
+                self._send(SendHello(connection, evolve(self.build_deregistration, connection=connection)), now_ms)
             case Connected():
-                self._tell_host(event, now_ms)
+                self._forward_to_host(event, now_ms)
             case Disconnected():
-                self._disconnected(event, stream, now_ms)
+                self._on_disconnected(event, stream, now_ms)
             case Reached():
                 stream.is_reached = True
             case StoreAwaited():
                 stream.is_welcomed, stream.unanswered_ms = True, None
             case _:
-                self._hear(event, stream, now_ms)
+                self._on_message(event, stream, now_ms)
         self._leave_silent_replica(now_ms)
         if self._stream is None and not self.has_left and now_ms >= self._dial_ms:
             self.address = self.replicas.next()
@@ -226,26 +226,26 @@ class Connection:
 
     def _next_due_ms(self) -> int:
         host_ms = self.host.next_deadline_ms()
-        own_ms = self._dial_ms if self._stream is None else self._silent_at_ms(self._stream)
+        own_ms = self._dial_ms if self._stream is None else self._reply_deadline_ms(self._stream)
         return own_ms if host_ms is None else min(host_ms, own_ms)
 
     # ---- the present incarnation
 
-    def _tell_host(self, event: HostEvent, now_ms: int) -> None:
+    def _forward_to_host(self, event: HostEvent, now_ms: int) -> None:
         for effect in self.host.handle(event, now_ms):
             if isinstance(effect, MessageToLeader):
                 self._send(effect, now_ms)
             elif isinstance(effect, Stopped):
-                self._incarnation_ended(effect, now_ms)
+                self._on_incarnation_ended(effect, now_ms)
             else:
                 self._effects.append(effect)
 
-    def _incarnation_ended(self, stopped: Stopped, now_ms: int) -> None:
+    def _on_incarnation_ended(self, stopped: Stopped, now_ms: int) -> None:
         """Begin the next incarnation, or end the host if it has left or another process took its name."""
         if self.host.incarnation != NO_INCARNATION:
-            self.farewell_of = self.host.hello()
+            self.build_deregistration = self.host.build_hello()
         if stopped.returns and not stopped.replaced:
-            self.host = self._next_host()
+            self.host = self._create_incarnation()
             self._effects += [stopped, EndStream(stopped.reason)]
             return
         if stopped.returns:
@@ -259,7 +259,7 @@ class Connection:
         self._effects.append(stopped)
         if self._stream is None:
             self._dial_ms = now_ms
-        elif self.farewell_of is not None and not self._stream.has_farewell:
+        elif self.build_deregistration is not None and not self._stream.has_deregistration:
             self._pause_ms = 0
             self._effects.append(EndStream("the host says farewell on another one"))
 
@@ -269,71 +269,77 @@ class Connection:
         if self._stream is not None:
             if self._stream.unanswered_ms is None:
                 self._stream.unanswered_ms = now_ms
-            self._stream.has_farewell |= isinstance(message, SendFarewell)
+            self._stream.has_deregistration |= isinstance(message, SendDeregistration)
             self._effects.append(message)
 
-    def _hear(self, message: MessageFromLeader, stream: Stream, now_ms: int) -> None:
+    def _on_message(self, message: MessageFromLeader, stream: Stream, now_ms: int) -> None:
         stream.unanswered_ms = None
         match message:
             case WelcomeReceived():
                 stream.is_welcomed, self._unwelcome = True, []
-                self._say_farewell(stream, now_ms)
+                self._deregister(stream, now_ms)
                 if self.over is None:
-                    self.farewell_of = None  # sent once: a host that joins again waits for no confirmation
+                    self.build_deregistration = None  # sent once: a host that joins again waits for no confirmation
             case GoneReceived(_, gone):
-                self._hear_gone(gone, stream, now_ms)
-        self._tell_host(message, now_ms)
+                self._on_gone(gone, stream, now_ms)
+        self._forward_to_host(message, now_ms)
         match message:
             case WelcomeReceived() if self.over is None:
-                self._effects.append(Welcomed(self.host.hello()))
-            case AnswerReceived():
+                self._effects.append(Welcomed(self.host.build_hello()))
+            case ReplyReceived():
                 self._silent_replicas = 0
                 self._effects.append(LeaseRenewed())
 
-    def _say_farewell(self, stream: Stream, now_ms: int) -> None:
-        if self.farewell_of is not None:
-            farewell = Farewell(self.farewell_of.incarnation, self.farewell_of.host.process)
-            self._send(SendFarewell(stream.connection, farewell), now_ms)
+    def _deregister(self, stream: Stream, now_ms: int) -> None:
+        if self.build_deregistration is not None:
+            deregistration = Deregistration(
+                self.build_deregistration.incarnation, self.build_deregistration.host.process
+            )
+            self._send(SendDeregistration(stream.connection, deregistration), now_ms)
 
-    def _hear_gone(self, gone: Gone, stream: Stream, now_ms: int) -> None:
+    def _on_gone(self, gone: Gone, stream: Stream, now_ms: int) -> None:
         """A leader sends GONE to a former member. A host that is out for good then repeats its farewell if this leader
         still awaits it (it may have been lost between two leaders); otherwise the host has left."""
-        if self.over is None or self.farewell_of is None or self.farewell_of.incarnation != gone.incarnation:
+        if (
+            self.over is None
+            or self.build_deregistration is None
+            or self.build_deregistration.incarnation != gone.incarnation
+        ):
             return
-        if gone.awaits_farewell:
-            self._say_farewell(stream, now_ms)
+        if gone.awaits_deregistration:
+            self._deregister(stream, now_ms)
         else:
             self._leave(is_heard=True)
 
     def _leave(self, *, is_heard: bool) -> None:
-        self.farewell_of = None
+        self.build_deregistration = None
         self._effects.append(Left(is_heard))
 
-    def _silent_at_ms(self, stream: Stream) -> int:
+    def _reply_deadline_ms(self, stream: Stream) -> int:
         """When the host leaves the replica of this stream, unless it answers."""
         # A host that is welcomed, but no member yet, waits for its own state store and not for the replica.
         if stream.unanswered_ms is None or (self.joins and stream.is_welcomed):
             return NEVER_MS
         if self.host.incarnation == NO_INCARNATION:
             return stream.unanswered_ms + SILENCE_MS
-        wait_ms = patience_ms(self.policy, self.host.settings)
+        wait_ms = reply_timeout_ms(self.policy, self.host.settings)
         # The first replica may have been silent because this one led and froze. The lease still lasts for a third one.
         if self._silent_replicas == 1 and not stream.is_reached:
-            return stream.unanswered_ms + max(wait_ms // 2, PATIENCE_MIN_MS)
-        longer = min(self._silent_replicas, PATIENCE_DOUBLED_MAX)
+            return stream.unanswered_ms + max(wait_ms // 2, REPLY_TIMEOUT_MIN_MS)
+        longer = min(self._silent_replicas, TIMEOUT_DOUBLINGS_MAX)
         return stream.unanswered_ms + (wait_ms << longer)
 
     def _leave_silent_replica(self, now_ms: int) -> None:
         stream = self._stream
-        if stream is not None and now_ms >= self._silent_at_ms(stream):
+        if stream is not None and now_ms >= self._reply_deadline_ms(stream):
             stream.unanswered_ms = None
             self._silent_replicas += 1
             self._effects.append(EndStream("the replica does not answer"))
 
-    def _disconnected(self, end: Disconnected, stream: Stream, now_ms: int) -> None:
+    def _on_disconnected(self, end: Disconnected, stream: Stream, now_ms: int) -> None:
         self._stream = None
         self.streams_ended += 1
-        self._tell_host(end, now_ms)
+        self._forward_to_host(end, now_ms)
         lasted = stream.is_welcomed and now_ms - stream.dialled_ms > LONGEST_PAUSE_MS
         was_former = self.address in self.replicas.former
         if self.replicas.follow(end.reason) or lasted:
@@ -343,11 +349,11 @@ class Connection:
             self._pause_ms = max(FIRST_PAUSE_MS, min(2 * self._pause_ms, LONGEST_PAUSE_MS))
         if not stream.is_welcomed:
             self._unwelcome = [*self._unwelcome, end][-len(self.replicas) :]
-        if self.joins and self.is_unwelcome and all(each.is_refusal for each in self._unwelcome):
+        if self.joins and self.is_unwelcome and all(each.is_rejection for each in self._unwelcome):
             self._stop(Stopped(f"{end.reason} (answer of replica {self.address})"), now_ms)
         # The application stops, and no replica runs that could take the farewell: do not wait for one.
         if self.is_stopping and self.is_unwelcome and not any(each.is_reached for each in self._unwelcome):
             if self.over is None:
-                self._tell_host(LeaveRequested("the application stops, and no replica runs"), now_ms)
+                self._forward_to_host(LeaveRequested("the application stops, and no replica runs"), now_ms)
             else:
                 self._leave(is_heard=False)

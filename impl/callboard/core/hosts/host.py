@@ -1,13 +1,13 @@
 """A native host's side of the protocol: one incarnation of one process (rules H1 to H8 of tla/handoff).
 
 `handle(event, now_ms)` returns effects. `now_ms` is the process's own monotonic clock, one that goes on during suspend
-where the system has it. The host asks `admit` and `gate_open` for every call; each takes a few look-ups.
+where the system has it. The host asks `admit` and `passes_lease_check` for every call; each takes a few look-ups.
 
 * A lease counts from when the host *sent* the renewal that the leader answered. It has three deadlines (module leases):
   the host stops admitting turns, cancels running ones, and shuts the gate, after which no effect or reply leaves it.
   The gate compares with the clock; it needs no timer.
 * A right to a slot ends when the slot is drained after a table took it away, or with the lease. It never comes back:
-  the host needs a new grant with a higher fence. A turn carries its `Right` object, and the gate checks that very
+  the host needs a new grant with a higher fence. A turn carries its `HeldGrant` object, and the gate checks that very
   object.
 * After `Stopped` this object does nothing more. The next incarnation takes over none of it.
 """
@@ -21,8 +21,8 @@ from typing import assert_never
 
 from attrs import define, evolve, field
 
+from callboard.core.hosts.grants import HeldGrants
 from callboard.core.hosts.host_events import (
-    AnswerReceived,
     CancelTurn,
     CancelTurns,
     Connected,
@@ -33,15 +33,16 @@ from callboard.core.hosts.host_events import (
     GoneReceived,
     Granted,
     GrantsReceived,
+    HeldGrant,
     HostEffect,
     HostEvent,
     LeaveRequested,
     MessageFromLeader,
     NotAdmitted,
+    ReplyReceived,
     ReportTurns,
     Retained,
-    Right,
-    SendFarewell,
+    SendDeregistration,
     SendHello,
     SendRenewal,
     SendTableRequest,
@@ -53,26 +54,25 @@ from callboard.core.hosts.host_events import (
     TurnsOf,
     WelcomeReceived,
 )
-from callboard.core.hosts.leases import NEVER_MS, NO_LEASE, Deadlines, deadlines, renew_every_ms
+from callboard.core.hosts.leases import NEVER_MS, NO_LEASE, Deadlines, compute_deadlines, renew_every_ms
 from callboard.core.hosts.messages import (
     NO_INCARNATION,
-    Farewell,
-    Held,
+    Deregistration,
+    HeldSpan,
     Hello,
     Renewal,
-    RenewalAnswer,
+    RenewalReply,
     SlotRun,
     TableRequest,
     Tick,
     Welcome,
 )
-from callboard.core.hosts.rights import Rights
-from callboard.core.hosts.slot_index import Slot, excepting, held_runs, slot_runs
-from callboard.core.hosts.tables import TableDelta, changed_types, former_owners, patch
-from callboard.core.hosts.tracing import host_step
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord
+from callboard.core.hosts.slot_index import Slot, exclude_actors, merge_held_runs, merge_slot_runs
+from callboard.core.hosts.tables import TableDelta, changed_types, find_former_owners, patch
+from callboard.core.hosts.tracing import to_host_step
+from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.table_view import HostEntry, TableError, TableView, empty_view
-from callboard.core.state.tracing import Step, TraceSink, steps_of, table_fields
+from callboard.core.state.tracing import Step, TraceSink, iter_steps, table_fields
 from callboard.core.state.versions import Policy
 
 
@@ -115,7 +115,7 @@ class SentRenewals:
             del self.sent_ms[next(iter(self.sent_ms))]
         return base_number
 
-    def answered(self, number: int) -> int | None:
+    def record_reply(self, number: int) -> int | None:
         """Note the answer to a renewal. Returns when the host sent the renewal; None if a later one was answered."""
         at_ms = self.sent_ms.get(number)
         self.sent_ms = {each: sent_ms for each, sent_ms in self.sent_ms.items() if each > number}
@@ -139,12 +139,12 @@ RETAIN_AFTER_MS = 200
 
 
 @define(eq=False)
-class NativeHost:
+class HostProtocol:
     """One incarnation of a host; see the module's description."""
 
     namespace: str
     policy: Policy
-    record: NativeHostRecord
+    record: HostRecord
     trace: TraceSink | None = None
     incarnation: int = field(init=False, default=NO_INCARNATION)
     phase: HostPhase = field(init=False, default=HostPhase.JOINING)
@@ -161,7 +161,7 @@ class NativeHost:
     _table_asked_until_ms: int = field(init=False, default=-NEVER_MS)
     _awaited_until_ms: int = field(init=False, default=-NEVER_MS)
     """Until then the leader may wait for this host's reports, since slots have moved away from it."""
-    _rights: Rights = field(init=False, factory=Rights)
+    _held_grants: HeldGrants = field(init=False, factory=HeldGrants)
     _deadlines: Deadlines = field(init=False, default=NO_LEASE)
     _base_ms: int | None = field(init=False, default=None)
     _cancelled: bool = field(init=False, default=False)
@@ -180,68 +180,68 @@ class NativeHost:
 
     # ---- queries
 
-    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> Right | NotAdmitted:
+    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> HeldGrant | NotAdmitted:
         """Return the right under which a turn may start now, or why none may (rule H4). `actor_id`: None for any."""
         if now_ms < self._deadlines.admit_until_ms:
-            right = self._rights.admitting.get(actor_type, {}).get(slot)
-            if right is not None:
-                if self._rights.without and actor_id in self._rights.without.get((actor_type, slot), ()):
+            grant = self._held_grants.admitting.get(actor_type, {}).get(slot)
+            if grant is not None:
+                if self._held_grants.without and actor_id in self._held_grants.without.get((actor_type, slot), ()):
                     return NotAdmitted.RETAINED
                 if self.trace is not None:
-                    self._trace_turn("Admit", right, now_ms)
-                return right
-        return self._refusal(actor_type, slot, now_ms)
+                    self._trace_turn("Admit", grant, now_ms)
+                return grant
+        return self._explain_rejection(actor_type, slot, now_ms)
 
-    def gate_open(self, right: Right, now_ms: int) -> bool:
-        """Whether an effect or reply of a turn admitted under `right` may pass now (rule H5)."""
-        if now_ms >= self._deadlines.gate_until_ms:
+    def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:
+        """Whether an effect or reply of a turn admitted under `grant` may pass now (rule H5)."""
+        if now_ms >= self._deadlines.serve_until_ms:
             return False
-        of_type = self._rights.live.get(right.actor_type)
-        if of_type is None or of_type.get(right.slot) is not right:
-            return right in self._rights.retained
+        of_type = self._held_grants.live.get(grant.actor_type)
+        if of_type is None or of_type.get(grant.slot) is not grant:
+            return grant in self._held_grants.retained
         if self.trace is not None:
-            self._trace_turn("Effect", right, now_ms)
+            self._trace_turn("Effect", grant, now_ms)
         return True
 
-    def admits_within(self, right: Right, now_ms: int) -> bool:
-        """Whether a call may begin now within, or beside, a turn that runs under `right`: also after the slot or the
+    def admits_within(self, grant: HeldGrant, now_ms: int) -> bool:
+        """Whether a call may begin now within, or beside, a turn that runs under `grant`: also after the slot or the
         actor has moved."""
-        return now_ms < self._deadlines.admit_until_ms and self.gate_open(right, now_ms)
+        return now_ms < self._deadlines.admit_until_ms and self.passes_lease_check(grant, now_ms)
 
     def retained_by(self, actor_type: str, slot: int, actor_id: str) -> HostEntry | None:
         """The other host that still runs a turn of an actor of this host's slot; None if it is not known."""
-        incarnation = self._rights.without.get((actor_type, slot), {}).get(actor_id, NO_INCARNATION)
+        incarnation = self._held_grants.without.get((actor_type, slot), {}).get(actor_id, NO_INCARNATION)
         if self.view is None or incarnation == self.incarnation:
             return None
         return self.view.hosts.get(incarnation)
 
     def live_runs(self) -> tuple[SlotRun, ...]:
         """All slots in which turns may run."""
-        return slot_runs(self._rights.live_slots())
+        return merge_slot_runs(self._held_grants.live_slots())
 
-    def retains(self, right: Right) -> bool:
+    def retains(self, grant: HeldGrant) -> bool:
         """Whether the host has released the slot but for actors that have turns under this right."""
-        return right in self._rights.retained
+        return grant in self._held_grants.retained
 
-    def _traced(self, action: str, **fields: object) -> None:
-        """Trace a member's step of the specification that returns no effect; `host_step` traces the others."""
+    def _trace_step(self, action: str, **fields: object) -> None:
+        """Trace a member's step of the specification that returns no effect; `to_host_step` traces the others."""
         if self.trace is not None and self.incarnation != NO_INCARNATION:
             self._noted.append((len(self._effects), (action, fields)))
 
     def _trace_steps(self, effects: Sequence[HostEffect], now_ms: int) -> None:
         if self.trace is not None:
             noted, self._noted = self._noted, []
-            for action, fields in steps_of(noted, effects, partial(host_step, epoch=self.epoch)):
+            for action, fields in iter_steps(noted, effects, partial(to_host_step, epoch=self.epoch)):
                 self.trace(action, {"incarnation": self.incarnation, "now_ms": now_ms, **fields})
 
-    def _trace_turn(self, action: str, right: Right, now_ms: int) -> None:
+    def _trace_turn(self, action: str, grant: HeldGrant, now_ms: int) -> None:
         assert self.trace is not None
-        of_turn = {"actor_type": right.actor_type, "slot": right.slot, "since": right.since, "fence": right.fence}
+        of_turn = {"actor_type": grant.actor_type, "slot": grant.slot, "since": grant.since, "fence": grant.fence}
         self.trace(action, {"incarnation": self.incarnation, "now_ms": now_ms, **of_turn})
 
     def lease_remaining_ms(self, now_ms: int) -> int | None:
         """How long the gate stays open without another answer; None for ever."""
-        until_ms = self._deadlines.gate_until_ms
+        until_ms = self._deadlines.serve_until_ms
         return None if until_ms == NEVER_MS else max(0, until_ms - now_ms)
 
     def next_deadline_ms(self) -> int | None:
@@ -249,11 +249,11 @@ class NativeHost:
         if self.phase is HostPhase.OVER:
             return None
         due = [self._hello_due_ms, self._renew_due_ms if self._may_renew() else NEVER_MS]
-        if self._rights.any_live():
-            due.append(self._deadlines.gate_until_ms)
+        if self._held_grants.any_live():
+            due.append(self._deadlines.serve_until_ms)
             if not self._cancelled:
                 due.append(self._deadlines.cancel_at_ms)
-        for drain in self._rights.drains:
+        for drain in self._held_grants.drains:
             if self._retains():
                 due.append(drain.retain_at_ms)
             due.append(self._heard_clock_ms + max(1, min(drain.left_ms, self.settings.tick_ms)))
@@ -263,7 +263,7 @@ class NativeHost:
     def _retains(self) -> bool:
         return self.policy is Policy.EXCLUSIVE and self.phase is HostPhase.RUNNING
 
-    def _refusal(self, actor_type: str, slot: int, now_ms: int) -> NotAdmitted:
+    def _explain_rejection(self, actor_type: str, slot: int, now_ms: int) -> NotAdmitted:
         if self._gave_away or self.phase is HostPhase.OVER:
             return NotAdmitted.LEAVING
         table = None if self.view is None else self.view.tables.get(actor_type)
@@ -299,30 +299,30 @@ class NativeHost:
             case Tick():
                 pass
             case Drained(actor_type, slots):
-                self._drained(actor_type, slots, now_ms)
-            case TurnsLeft(right, actor_ids):
-                self._turns_left(right, actor_ids, now_ms)
+                self._on_drained(actor_type, slots, now_ms)
+            case TurnsLeft(grant, actor_ids):
+                self._on_turns_left(grant, actor_ids, now_ms)
             case LeaveRequested(reason):
                 self._leave_requested(reason, now_ms)
             case Connected():
-                self._connected(event, now_ms)
+                self._on_connected(event, now_ms)
             case _ if event.connection != self._connection:
                 pass
             case Disconnected():
                 self._connection, self._welcomed, self._hello_due_ms = 0, False, NEVER_MS
             case _:
-                self._hear(event, now_ms)
+                self._on_message(event, now_ms)
 
-    def _hear(self, message: MessageFromLeader, now_ms: int) -> None:
+    def _on_message(self, message: MessageFromLeader, now_ms: int) -> None:
         match message:
             case WelcomeReceived(_, welcome):
-                self._welcome(welcome, now_ms)
-            case AnswerReceived(_, answer):
-                self._answer(answer, now_ms)
+                self._on_welcome(welcome, now_ms)
+            case ReplyReceived(_, reply):
+                self._on_reply(reply, now_ms)
             case TableReceived(_, delta):
-                self._table(delta, now_ms)
+                self._on_table(delta, now_ms)
             case GrantsReceived(_, grants):
-                if grants.incarnation == self.incarnation and self._hears(grants.epoch):
+                if grants.incarnation == self.incarnation and self._accept_epoch(grants.epoch):
                     self._accept(grants.grants, now_ms)
             case GoneReceived(_, gone):
                 if gone.incarnation == self.incarnation:
@@ -330,29 +330,29 @@ class NativeHost:
             case unreachable:
                 assert_never(unreachable)
 
-    def _hears(self, epoch: int) -> bool:
+    def _accept_epoch(self, epoch: int) -> bool:
         """Note the epoch of a leader's message. Returns whether to heed it: not if a later leader is known."""
         if epoch < self.epoch:
             return False
         if epoch > self.epoch:
-            self._traced("HearEpoch", epoch=epoch)
+            self._trace_step("RecvEpoch", epoch=epoch)
         self.epoch = epoch
         return True
 
-    def _connected(self, event: Connected, now_ms: int) -> None:
+    def _on_connected(self, event: Connected, now_ms: int) -> None:
         if event.connection <= self._last_connection:
             raise ValueError(f"connection {event.connection} is not newer than {self._last_connection}")
         self._connection = self._last_connection = event.connection
         self._welcomed = False
         if event.store_floor is not None:
             self.record = evolve(self.record, store_floor=event.store_floor)
-        self._hello(now_ms)
+        self._send_hello(now_ms)
 
-    def _hello(self, now_ms: int) -> None:
-        self._effects.append(SendHello(self._connection, self.hello()))
+    def _send_hello(self, now_ms: int) -> None:
+        self._effects.append(SendHello(self._connection, self.build_hello()))
         self._hello_due_ms = now_ms + HELLO_REPEAT_MS
 
-    def hello(self) -> Hello:
+    def build_hello(self) -> Hello:
         """The hello of this incarnation on its newest connection."""
         view = self.view
         return Hello(
@@ -365,22 +365,22 @@ class NativeHost:
             have_digest=b"" if view is None else view.digest,
         )
 
-    def _welcome(self, welcome: Welcome, now_ms: int) -> None:
-        if not self._hears(welcome.epoch):
+    def _on_welcome(self, welcome: Welcome, now_ms: int) -> None:
+        if not self._accept_epoch(welcome.epoch):
             return
         if self.phase is HostPhase.JOINING:
             self.incarnation, self.settings = welcome.incarnation, welcome.settings
-            self._traced("Welcomed", name=self.record.name, namespace=self.namespace, epoch=welcome.epoch)
-            self._deadlines = deadlines(self.policy, self.settings, None)
+            self._trace_step("Welcomed", name=self.record.name, namespace=self.namespace, epoch=welcome.epoch)
+            self._deadlines = compute_deadlines(self.policy, self.settings, None)
             self.phase = HostPhase.RUNNING
         if welcome.incarnation == self.incarnation:
             self._welcomed, self._hello_due_ms = True, NEVER_MS
             self._renewals.base_number = 0
-            self._prompt(now_ms)
+            self._renew_soon(now_ms)
 
     # ---- tables and grants
 
-    def _table(self, delta: TableDelta, now_ms: int) -> None:
+    def _on_table(self, delta: TableDelta, now_ms: int) -> None:
         before = self.view
         if self.phase is not HostPhase.RUNNING or (before is not None and delta.to_version <= before.version):
             return
@@ -394,9 +394,9 @@ class NativeHost:
             text = f"table of version {after.version} does not have incarnation {self.incarnation}"
             self._leave(Stopped(text, returns=True), now_ms)
             return
-        lost = self._rights.lost_with(before, after)
+        lost = self._held_grants.find_lost_slots(before, after)
         self.view = after
-        self._traced(
+        self._trace_step(
             "Start" if before is None else "Install",
             from_version=delta.from_version,
             version=after.version,
@@ -409,10 +409,14 @@ class NativeHost:
             self._take_owned(now_ms)
         # The leader waits until former owners report the table, also if their slots have moved on meanwhile. A host
         # that skipped a table may have owned slots in it. Other hosts report the table when they renew anyway.
-        if before is None or after.version > before.version + 1 or self.incarnation in former_owners(before, delta):
+        if (
+            before is None
+            or after.version > before.version + 1
+            or self.incarnation in find_former_owners(before, delta)
+        ):
             self._awaited_until_ms = now_ms + self.settings.leave_ms
         if now_ms < self._awaited_until_ms:
-            self._prompt(now_ms)
+            self._renew_soon(now_ms)
 
     def _ask_for_table(self, now_ms: int) -> None:
         if now_ms >= self._table_asked_until_ms:
@@ -424,13 +428,13 @@ class NativeHost:
         """Admit no more turns to slots that moved. Clock readings are rounded down, hence one millisecond more."""
         if slots:
             retain_at_ms = now_ms + min(RETAIN_AFTER_MS, self.settings.drain_ms)
-            self._rights.drain(slots, self.settings.drain_ms + 1, retain_at_ms)
-            self._effects.append(StopAdmitting(slot_runs(slots)))
+            self._held_grants.drain(slots, self.settings.drain_ms + 1, retain_at_ms)
+            self._effects.append(StopAdmitting(merge_slot_runs(slots)))
 
-    def _accept(self, grants: Iterable[Held], now_ms: int) -> None:
+    def _accept(self, grants: Iterable[HeldSpan], now_ms: int) -> None:
         """Rule H3, slot by slot."""
         view = self.view
-        if self._gave_away or view is None or now_ms >= self._deadlines.gate_until_ms:
+        if self._gave_away or view is None or now_ms >= self._deadlines.serve_until_ms:
             return
         accepted, covered = [], []
         for held in grants:
@@ -443,71 +447,73 @@ class NativeHost:
                 mine = table.owners[slot] == self.incarnation and table.since[slot] == held.since
                 if not mine:
                     continue
-                right = (held.actor_type, slot, held.since, held.fence)
-                if self._rights.may_accept(held.actor_type, slot, held.fence):
-                    self._rights.grant(*right, without)
-                    accepted.append(right)
-                elif self._rights.without and self._rights.covers_now(*right, without):
-                    covered.append(right)
+                grant = (held.actor_type, slot, held.since, held.fence)
+                if self._held_grants.may_accept(held.actor_type, slot, held.fence):
+                    self._held_grants.grant(*grant, without)
+                    accepted.append(grant)
+                elif self._held_grants.without and self._held_grants.extend_coverage(*grant, without):
+                    covered.append(grant)
         if covered:
-            self._effects.append(Granted(excepting(held_runs(covered), self._rights.without), again=True))
-            self._prompt(now_ms)
+            self._effects.append(
+                Granted(exclude_actors(merge_held_runs(covered), self._held_grants.without), again=True)
+            )
+            self._renew_soon(now_ms)
         if accepted:
-            self._effects.append(Granted(excepting(held_runs(accepted), self._rights.without)))
-            self._prompt(now_ms)
+            self._effects.append(Granted(exclude_actors(merge_held_runs(accepted), self._held_grants.without)))
+            self._renew_soon(now_ms)
 
     def _take_owned(self, now_ms: int) -> None:
         """Policy `eventual`: the table alone gives rights, to slots that are not being drained."""
         view = self.view
-        if self.phase is not HostPhase.RUNNING or view is None or now_ms >= self._deadlines.gate_until_ms:
+        if self.phase is not HostPhase.RUNNING or view is None or now_ms >= self._deadlines.serve_until_ms:
             return
         owned: dict[int, list[int]] = {}
         taken = []
         for kind, table in view.tables.items():
             if id(table) not in owned:
                 owned[id(table)] = [slot for slot, owner in enumerate(table.owners) if owner == self.incarnation]
-            live = self._rights.live.get(kind, {})
+            live = self._held_grants.live.get(kind, {})
             taken += [(kind, slot, table.since[slot], 0) for slot in owned[id(table)] if slot not in live]
         for key in taken:
-            self._rights.grant(*key)
+            self._held_grants.grant(*key)
         if taken:
-            self._effects.append(Granted(held_runs(taken)))
+            self._effects.append(Granted(merge_held_runs(taken)))
 
-    def _drained(self, actor_type: str, slots: Iterable[int], now_ms: int) -> None:
-        ended = self._rights.drained(actor_type, slots)
+    def _on_drained(self, actor_type: str, slots: Iterable[int], now_ms: int) -> None:
+        ended = self._held_grants.release_drained(actor_type, slots)
         if ended:
-            self._ended(ended, EndReason.RELEASED)
+            self._emit_ended(ended, EndReason.RELEASED)
             if self.policy is Policy.EVENTUAL:
                 self._take_owned(now_ms)
-            self._prompt(now_ms)
+            self._renew_soon(now_ms)
 
-    def _turns_left(self, right: Right, actor_ids: tuple[str, ...], now_ms: int) -> None:
+    def _on_turns_left(self, grant: HeldGrant, actor_ids: tuple[str, ...], now_ms: int) -> None:
         """Release a slot but for these actors, or some of the actors that the host retained."""
-        if right in self._rights.retained or self._retains():
-            released = self._rights.retain(right, actor_ids)
+        if grant in self._held_grants.retained or self._retains():
+            released = self._held_grants.retain(grant, actor_ids)
             if released is not None:
-                self._traced("LetGo", slots=[[*released, 1]], reason=EndReason.RELEASED.value)
-                self._effects.append(Retained(right))
-            self._prompt(now_ms)
+                self._trace_step("Release", slots=[[*released, 1]], reason=EndReason.RELEASED.value)
+                self._effects.append(Retained(grant))
+            self._renew_soon(now_ms)
 
-    def _ended(self, slots: list[Slot], reason: EndReason) -> None:
-        self._effects.append(Ended(slot_runs(slots), reason))
+    def _emit_ended(self, slots: list[Slot], reason: EndReason) -> None:
+        self._effects.append(Ended(merge_slot_runs(slots), reason))
 
     # ---- leases
 
     def _may_renew(self) -> bool:
         return self._welcomed and not self._removed
 
-    def _prompt(self, now_ms: int) -> None:
+    def _renew_soon(self, now_ms: int) -> None:
         """Renew soon, to report news, but leave a gap after the last renewal."""
         gap_ms = max(1, self.settings.tick_ms // 8)
         self._renew_due_ms = min(self._renew_due_ms, max(now_ms, self._renewals.last_sent_ms + gap_ms))
 
     def _renew(self, now_ms: int) -> None:
         base_number = self._renewals.begin(now_ms)
-        taken, dropped, retained = self._rights.take_changes()
+        taken, dropped, retained = self._held_grants.take_changes()
         if base_number == 0:
-            (taken, retained), dropped = self._rights.held(), ()
+            (taken, retained), dropped = self._held_grants.list_held(), ()
         if self.policy is Policy.EVENTUAL:
             taken, dropped, retained = (), (), ()
         renewal = Renewal(
@@ -519,46 +525,46 @@ class NativeHost:
             base_number=base_number,
             taken=taken,
             dropped=dropped,
-            requests=self._rights.requests() if self.policy is Policy.EXCLUSIVE else (),
+            requests=self._held_grants.list_requests() if self.policy is Policy.EXCLUSIVE else (),
             leaving=self.phase is HostPhase.LEAVING,
             retained=retained,
         )
         self._renew_due_ms = now_ms + renew_every_ms(self.policy, self.settings)
         self._effects.append(SendRenewal(self._connection, renewal))
 
-    def _answer(self, answer: RenewalAnswer, now_ms: int) -> None:
-        if answer.incarnation != self.incarnation or not self._hears(answer.epoch):
+    def _on_reply(self, reply: RenewalReply, now_ms: int) -> None:
+        if reply.incarnation != self.incarnation or not self._accept_epoch(reply.epoch):
             return
-        sent_ms = self._renewals.answered(answer.number)
+        sent_ms = self._renewals.record_reply(reply.number)
         if sent_ms is not None and (self._base_ms is None or sent_ms > self._base_ms):
             self._base_ms, self._cancelled = sent_ms, False
-            self._deadlines = deadlines(self.policy, self.settings, sent_ms)
-            gate_until_ms = self._deadlines.gate_until_ms
-            self._traced("HearAnswer", number=answer.number, base_ms=sent_ms, gate_until_ms=gate_until_ms)
-        if not answer.holding_known and self._renewals.start_over(answer.number):
-            self._prompt(now_ms)
+            self._deadlines = compute_deadlines(self.policy, self.settings, sent_ms)
+            serve_until_ms = self._deadlines.serve_until_ms
+            self._trace_step("RecvReply", number=reply.number, base_ms=sent_ms, serve_until_ms=serve_until_ms)
+        if not reply.holding_known and self._renewals.start_over(reply.number):
+            self._renew_soon(now_ms)
         if self.policy is Policy.EVENTUAL:
             self._take_owned(now_ms)
-        self._accept(answer.grants, now_ms)
-        self._effects += [CancelTurn(*actor) for actor in answer.cancel]
+        self._accept(reply.grants, now_ms)
+        self._effects += [CancelTurn(*actor) for actor in reply.cancel]
         have_version = 0 if self.view is None else self.view.version
-        if answer.leaves and answer.version <= have_version:
+        if reply.leaves and reply.version <= have_version:
             self._give_away(now_ms)
         # Tables are sent before answers that know of them: this one was lost on its way.
-        if answer.version > have_version and self.phase is HostPhase.RUNNING:
+        if reply.version > have_version and self.phase is HostPhase.RUNNING:
             self._ask_for_table(now_ms)
 
     def _expire(self, now_ms: int) -> None:
         if now_ms >= self._hello_due_ms:
-            self._hello(now_ms)
-        if now_ms >= self._deadlines.gate_until_ms:
-            ended = self._rights.lapse()
+            self._send_hello(now_ms)
+        if now_ms >= self._deadlines.serve_until_ms:
+            ended = self._held_grants.expire_all()
             if ended:
-                self._ended(ended, EndReason.LEASE)
-        elif now_ms >= self._deadlines.cancel_at_ms and not self._cancelled and self._rights.any_live():
+                self._emit_ended(ended, EndReason.LEASE)
+        elif now_ms >= self._deadlines.cancel_at_ms and not self._cancelled and self._held_grants.any_live():
             self._cancelled = True
-            slots = self._rights.live_slots()
-            self._effects.append(CancelTurns(slot_runs(slots), self._deadlines.gate_until_ms))
+            slots = self._held_grants.live_slots()
+            self._effects.append(CancelTurns(merge_slot_runs(slots), self._deadlines.serve_until_ms))
         self._end_drains(now_ms)
         self._finish()
 
@@ -570,18 +576,18 @@ class NativeHost:
         """
         ran_ms = min(now_ms - self._heard_clock_ms, self.settings.tick_ms)
         self._heard_clock_ms = now_ms
-        for drain in list(self._rights.drains):
+        for drain in list(self._held_grants.drains):
             drain.left_ms -= ran_ms
             if now_ms >= drain.retain_at_ms and self._retains():
                 drain.retain_at_ms = now_ms + RETAIN_AFTER_MS  # again: too many actors may be retained for now
-                self._effects.append(ReportTurns(slot_runs(drain.slots)))
+                self._effects.append(ReportTurns(merge_slot_runs(drain.slots)))
             elif drain.left_ms <= 0 and not drain.cancelled:
                 drain.cancelled, drain.left_ms = True, self.settings.margin_ms
-                shuts_ms = min(now_ms + drain.left_ms, self._deadlines.gate_until_ms)
-                self._effects.append(CancelTurns(slot_runs(drain.slots), shuts_ms, TurnsOf.DRAINING))
+                shuts_ms = min(now_ms + drain.left_ms, self._deadlines.serve_until_ms)
+                self._effects.append(CancelTurns(merge_slot_runs(drain.slots), shuts_ms, TurnsOf.DRAINING))
             elif drain.left_ms <= 0:
                 for kind in sorted({kind for kind, _ in drain.slots}):
-                    self._drained(kind, [slot for of_kind, slot in drain.slots if of_kind == kind], now_ms)
+                    self._on_drained(kind, [slot for of_kind, slot in drain.slots if of_kind == kind], now_ms)
 
     # ---- leaving
 
@@ -589,21 +595,21 @@ class NativeHost:
         """An orderly stop. Under policy `exclusive` this host first gives its slots to others, and stays a member until
         its last turn is over. Without a connection it does not wait for others to take the slots."""
         leaving = Stopped(reason)
-        if not (self._retains() and self._rights.any_live()):
+        if not (self._retains() and self._held_grants.any_live()):
             self._leave(leaving, now_ms)
             return
         if self._leaving is None:
             self._leaving, self.record = leaving, evolve(self.record, leaving=True)
             if self._connection:
-                self._hello(now_ms)
+                self._send_hello(now_ms)
         if not self._connection:
             self._give_away(now_ms)
 
     def _give_away(self, now_ms: int) -> None:
         """Admit, accept and request nothing more (rule H8). Turns go on; the host is over after the last one."""
         self._gave_away = True
-        self._stop_admitting(self._rights.admitting_slots(), now_ms)
-        self._rights.lapsed = {}
+        self._stop_admitting(self._held_grants.admitting_slots(), now_ms)
+        self._held_grants.lapsed = {}
 
     def _leave(self, leaving: Stopped, now_ms: int) -> None:
         """Give up all slots, and report that in the next renewals, if the host still sends any.
@@ -617,21 +623,21 @@ class NativeHost:
         if self.phase is HostPhase.LEAVING:
             return
         self.phase = HostPhase.LEAVING
-        self._traced("LearnGone" if leaving.returns else "Leave", reason=leaving.reason)
+        self._trace_step("LearnGone" if leaving.returns else "Leave", reason=leaving.reason)
         self._give_away(now_ms)
-        self._prompt(now_ms)
+        self._renew_soon(now_ms)
 
     def _finish(self) -> None:
         """Say farewell once no right lives."""
         leaving = self._leaving
-        if leaving is None or self._rights.any_live():
+        if leaving is None or self._held_grants.any_live():
             return
         if self.phase is HostPhase.RUNNING:
-            self._traced("Leave", reason=leaving.reason)
+            self._trace_step("Leave", reason=leaving.reason)
         self.phase = HostPhase.OVER
         self._deadlines = NO_LEASE
-        self._traced("SayFarewell")
+        self._trace_step("Deregister")
         if self._connection and self.incarnation != NO_INCARNATION:
-            farewell = Farewell(self.incarnation, self.record.process)
-            self._effects.append(SendFarewell(self._connection, farewell))
+            deregistration = Deregistration(self.incarnation, self.record.process)
+            self._effects.append(SendDeregistration(self._connection, deregistration))
         self._effects.append(leaving)

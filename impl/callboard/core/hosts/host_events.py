@@ -7,24 +7,24 @@ from enum import StrEnum
 from attrs import frozen
 
 from callboard.core.hosts.messages import (
-    Farewell,
+    Deregistration,
     Gone,
     Grants,
-    Held,
+    HeldSpan,
     Hello,
     Renewal,
-    RenewalAnswer,
+    RenewalReply,
     SlotRun,
     TableRequest,
     Tick,
     Welcome,
 )
 from callboard.core.hosts.tables import TableDelta
-from callboard.core.state.slot_records import StoreFloor
+from callboard.core.state.slot_records import StoreOwnership
 
 
 @frozen(eq=False, slots=True)
-class Right:
+class HeldGrant:
     """A right to serve one slot. A turn carries it from its admission to the gate. Compares by identity.
 
     `fence` is 0 under policy `eventual`.
@@ -44,7 +44,7 @@ class Connected:
     """The host opened a stream to a replica. `store_floor`: of its state store, which it reads before it joins."""
 
     connection: int
-    store_floor: StoreFloor | None = None
+    store_floor: StoreOwnership | None = None
 
 
 @frozen
@@ -52,13 +52,13 @@ class Disconnected:
     """The stream ended, or could not be opened. The host ignores this, and all messages, of connections before the
     newest.
 
-    `reason`: in the replica's words, if it gave any. `is_refusal`: the replica will refuse this host next time, too.
+    `reason`: in the replica's words, if it gave any. `is_rejection`: the replica will refuse this host next time, too.
     `is_reached`: whether a replica may have got a message.
     """
 
     connection: int
     reason: str = ""
-    is_refusal: bool = False
+    is_rejection: bool = False
     is_reached: bool = True
 
 
@@ -79,11 +79,11 @@ class TableReceived:
 
 
 @frozen
-class AnswerReceived:
+class ReplyReceived:
     """The answer to a renewal came."""
 
     connection: int
-    answer: RenewalAnswer
+    reply: RenewalReply
 
 
 @frozen
@@ -116,7 +116,7 @@ class TurnsLeft:
     """Only these actors still have turns under a right that drains. The runtime reports this after `ReportTurns`, and
     again whenever one of these actors has finished its last turn."""
 
-    right: Right
+    grant: HeldGrant
     actor_ids: tuple[str, ...]
 
 
@@ -127,7 +127,7 @@ class LeaveRequested:
     reason: str
 
 
-MessageFromLeader = WelcomeReceived | TableReceived | AnswerReceived | GrantsReceived | GoneReceived
+MessageFromLeader = WelcomeReceived | TableReceived | ReplyReceived | GrantsReceived | GoneReceived
 HostEvent = Connected | Disconnected | MessageFromLeader | Drained | TurnsLeft | LeaveRequested | Tick
 
 
@@ -152,11 +152,11 @@ class SendRenewal:
 
 
 @frozen
-class SendFarewell:
+class SendDeregistration:
     """Write a farewell to the connection, as the incarnation's last message."""
 
     connection: int
-    farewell: Farewell
+    deregistration: Deregistration
 
 
 @frozen
@@ -178,9 +178,9 @@ class TableInstalled:
 @frozen
 class Granted:
     """The host may serve these slots from now on (`fence` 0 under policy `eventual`), except the actors in
-    `Held.without`. `again`: it already served the slots, and `without` now excepts fewer actors."""
+    `HeldSpan.without`. `again`: it already served the slots, and `without` now excepts fewer actors."""
 
-    spans: tuple[Held, ...]
+    spans: tuple[HeldSpan, ...]
     again: bool = False
 
 
@@ -204,7 +204,7 @@ class Retained:
     """The host has released the slot of this right, except for the actors that `TurnsLeft` named. They keep the right
     until their last turns are over."""
 
-    right: Right
+    grant: HeldGrant
 
 
 class TurnsOf(StrEnum):
@@ -217,10 +217,10 @@ class TurnsOf(StrEnum):
 
 @frozen
 class CancelTurns:
-    """Cancel the turns that still run in these slots. The slots' gate shuts at `gate_shuts_at_ms` or earlier."""
+    """Cancel the turns that still run in these slots. The slots' gate shuts at `lease_expires_at_ms` or earlier."""
 
     spans: tuple[SlotRun, ...]
-    gate_shuts_at_ms: int
+    lease_expires_at_ms: int
     turns_of: TurnsOf = TurnsOf.ALL
 
 
@@ -249,7 +249,7 @@ class Ended:
 
 @frozen
 class Stopped:
-    """This incarnation is over. `returns`: the host joins again, with a new `NativeHost` and a new process token.
+    """This incarnation is over. `returns`: the host joins again, with a new `HostProtocol` and a new process token.
 
     `replaced`: another process took the host's name. If the host joined again, it would disconnect that process.
     """
@@ -259,7 +259,7 @@ class Stopped:
     replaced: bool = False
 
 
-MessageToLeader = SendHello | SendRenewal | SendFarewell | SendTableRequest
+MessageToLeader = SendHello | SendRenewal | SendDeregistration | SendTableRequest
 HostEffect = (
     MessageToLeader
     | TableInstalled

@@ -15,11 +15,11 @@ from operator import attrgetter
 from attrs import define, evolve, field
 
 from callboard.core.hosts.leases import NEVER_MS, overdue_after_ms
-from callboard.core.hosts.messages import Held, Renewal, SlotRun
-from callboard.core.hosts.slot_index import NO_ACTORS, Holding, SlotIndex, excepting, held_runs
-from callboard.core.hosts.tables import runs
-from callboard.core.state.commands import ConfirmClear, FenceSpan, RaiseFences, RemoveTombstones, Room, SlotSpan
-from callboard.core.state.slot_records import Cause, NativeNamespace
+from callboard.core.hosts.messages import HeldSpan, Renewal, SlotRun
+from callboard.core.hosts.slot_index import NO_ACTORS, ReportedGrants, SlotIndex, exclude_actors, merge_held_runs
+from callboard.core.hosts.tables import find_runs
+from callboard.core.state.commands import ConfirmClear, EntryBudget, FenceSpan, RaiseFences, RemoveTombstones, SlotSpan
+from callboard.core.state.slot_records import Cause, HostNamespace
 
 LAGGING_IGNORED = 20
 """Changes of members never wait for so few lagging hosts."""
@@ -50,14 +50,14 @@ class KnownHost:
     answered_ms: int | None = None
     last_number: int = 0
     version: int = 0
-    holding: Holding = field(factory=Holding)
+    holding: ReportedGrants = field(factory=ReportedGrants)
     holding_number: int = 0
     sent_version: int = 0
     behind: tuple[int, int] | None = None
     owing: dict[int, int] = field(factory=dict)
     removed_as_overdue: bool = False
-    farewell: bool = False
-    grants: tuple[Held, ...] | None = None
+    deregistration: bool = False
+    grants: tuple[HeldSpan, ...] | None = None
     snapshot_from_ms: int = 0
 
     @property
@@ -65,7 +65,7 @@ class KnownHost:
         """Whether the leader has all renewals that the newest report builds on. If not, `version` may be old too."""
         return self.holding_number != 0
 
-    def connected(self, stream_id: int, connection: int) -> None:
+    def on_connected(self, stream_id: int, connection: int) -> None:
         """Note a newer connection of the host. Its first report there must be a full one."""
         self.stream_id, self.connection, self.holding_number = stream_id, connection, 0
 
@@ -82,7 +82,7 @@ class KnownHost:
         renewal changes nothing."""
         self.last_number = renewal.number
         if renewal.base_number == 0:
-            self.holding = Holding()
+            self.holding = ReportedGrants()
         elif renewal.base_number != self.holding_number:
             self.holding_number = 0
             return False
@@ -110,7 +110,7 @@ class KnownHost:
 class Liveness:
     """Decides which members are silent or lag, and which tombstones are over. The epoch began at `started_ms`."""
 
-    namespace: NativeNamespace
+    namespace: HostNamespace
     started_ms: int
     hosts: dict[int, KnownHost] = field(init=False, factory=dict)
     tombstone_due_ms: int | None = field(init=False, default=None)
@@ -122,18 +122,18 @@ class Liveness:
     _heard: dict[int, int] = field(init=False, factory=dict)
     """When each member last sent something, the longest silent first."""
     _behind: dict[int, int] = field(init=False, factory=dict)
-    _patient_until_ms: int = field(init=False, default=-NEVER_MS)
+    _grace_until_ms: int = field(init=False, default=-NEVER_MS)
 
-    def leader_was_late(self, now_ms: int) -> None:
+    def reset_silence(self, now_ms: int) -> None:
         """Count the silence of all hosts from now on, as at the start of an epoch: the leader's process stood still,
         and hosts' messages may wait to be read."""
-        self._patient_until_ms = now_ms + self.namespace.settings.failure_timeout_ms
+        self._grace_until_ms = now_ms + self.namespace.settings.failure_timeout_ms
 
     def is_member(self, incarnation: int) -> bool:
         """Whether the incarnation is a member in the newest state that this leader has seen."""
         return incarnation in self._heard
 
-    def follow(self, namespace: NativeNamespace, now_ms: int) -> list[KnownHost]:
+    def follow(self, namespace: HostNamespace, now_ms: int) -> list[KnownHost]:
         """Follow a change of members or tombstones. Returns the hosts that are no members any more."""
         self.namespace = namespace
         present = {member.incarnation: member for member in namespace.members.values()}
@@ -159,7 +159,7 @@ class Liveness:
         self.schedule_tombstones(now_ms)
         return removed
 
-    def stays(self, incarnation: int) -> bool:
+    def is_staying(self, incarnation: int) -> bool:
         """Whether the incarnation is a member, and the leader is not about to remove it."""
         return incarnation in self._heard and incarnation not in self.removals
 
@@ -183,31 +183,31 @@ class Liveness:
             if known.version < known.sent_version:
                 self.note_tables_sent(known, now_ms)
 
-    def silent(self, now_ms: int) -> list[int]:
+    def find_silent(self, now_ms: int) -> list[int]:
         """Members that the leader has not heard for the failure timeout, the longest silent first."""
-        return self._longer_than_timeout(self._heard, now_ms)
+        return self._find_timed_out(self._heard, now_ms)
 
     def to_remove(self, now_ms: int, items_max: int) -> dict[int, tuple[Cause, str]]:
         """Members to remove, with cause and reason, as many as one command takes; silent ones first."""
         timeout_s = self.namespace.settings.failure_timeout_ms / 1000
         silent = {
             each: (Cause.SILENT, f"{self.hosts[each].name} was silent for {timeout_s:g} s")
-            for each in self.silent(now_ms)
+            for each in self.find_silent(now_ms)
         }
         return dict(list({**silent, **self.removals}.items())[:items_max])
 
-    def most_lag(self) -> bool:
+    def is_majority_lagging(self) -> bool:
         """Whether most members, and not only a few, have not installed the newest tables that the leader sent."""
         return len(self._behind) > max(LAGGING_IGNORED, len(self._heard) // 2)
 
-    def lagging(self, now_ms: int) -> list[int]:
+    def find_lagging(self, now_ms: int) -> list[int]:
         """Members that have not installed a table for the failure timeout since it was sent."""
-        return self._longer_than_timeout(self._behind, now_ms)
+        return self._find_timed_out(self._behind, now_ms)
 
-    def _longer_than_timeout(self, from_ms: dict[int, int], now_ms: int) -> list[int]:
+    def _find_timed_out(self, from_ms: dict[int, int], now_ms: int) -> list[int]:
         limit_ms = now_ms - self.namespace.settings.failure_timeout_ms
         found: list[int] = []
-        if now_ms < self._patient_until_ms:
+        if now_ms < self._grace_until_ms:
             return found
         for incarnation, at_ms in from_ms.items():
             if at_ms > limit_ms:
@@ -219,7 +219,7 @@ class Liveness:
         """When the longest silent member, and the one that lags longest, reach the failure timeout."""
         timeout_ms = self.namespace.settings.failure_timeout_ms
         oldest = (next(iter(from_ms.values()), None) for from_ms in (self._heard, self._behind))
-        return [max(at_ms + timeout_ms, self._patient_until_ms) for at_ms in oldest if at_ms is not None]
+        return [max(at_ms + timeout_ms, self._grace_until_ms) for at_ms in oldest if at_ms is not None]
 
     def wait_over_ms(self, incarnation: int) -> int:
         """When the last possible lease of a removed incarnation has surely run out (rule L2).
@@ -236,17 +236,17 @@ class Liveness:
         due = [self._tombstone_until_ms(incarnation, now_ms) for incarnation in self.namespace.tombstones]
         self.tombstone_due_ms = min(due, default=None)
 
-    def removable_tombstones(self, name: str, now_ms: int, entry_bytes: int) -> RemoveTombstones | None:
+    def find_removable_tombstones(self, name: str, now_ms: int, entry_bytes: int) -> RemoveTombstones | None:
         """The command for tombstones of incarnations that surely hold nothing any more (rule L2), as many as fit, or
         None."""
         if self.tombstone_due_ms is None or now_ms < self.tombstone_due_ms:
             return None
         gone = (each for each in self.namespace.tombstones if self._tombstone_until_ms(each, now_ms) <= now_ms)
-        fitting = Room.beside(RemoveTombstones(name, ()), entry_bytes).take(gone)
+        fitting = EntryBudget.for_command(RemoveTombstones(name, ()), entry_bytes).take(gone)
         return RemoveTombstones(name, fitting) if fitting else None
 
     def _tombstone_until_ms(self, incarnation: int, now_ms: int) -> int:
-        return now_ms if self.hosts[incarnation].farewell else self.wait_over_ms(incarnation)
+        return now_ms if self.hosts[incarnation].deregistration else self.wait_over_ms(incarnation)
 
 
 @define(eq=False)
@@ -260,42 +260,42 @@ class Releases:
     """Busy actors of slots that all earlier owners have released otherwise. None are left when their last turns are
     over; the slot stays here until the log says that it is clear."""
     _ready: dict[tuple[str, int], int] = field(init=False, factory=dict)
-    fence_wishes: dict[int, tuple[int, tuple[Held, ...]]] = field(init=False, factory=dict)
+    fence_wishes: dict[int, tuple[int, tuple[HeldSpan, ...]]] = field(init=False, factory=dict)
     """By owner: since when it has asked for higher fences, and the slots of its newest request that still need one."""
     _overdue_from_ms: dict[int, int] = field(init=False, factory=dict)
     """When each host that owes slots becomes overdue."""
 
     @property
-    def namespace(self) -> NativeNamespace:
+    def namespace(self) -> HostNamespace:
         """The namespace as of the last `update`."""
         return self.index.namespace
 
-    def update(self, namespace: NativeNamespace, now_ms: int) -> set[int]:
+    def update(self, namespace: HostNamespace, now_ms: int) -> set[int]:
         """Follow a change of the namespace. Returns the incarnations whose grants may have changed."""
-        rights_before = self.namespace.rights
+        grants_before = self.namespace.grants
         affected = self.index.update(namespace)
-        if namespace.rights is not rights_before:
+        if namespace.grants is not grants_before:
             self._ready, self._overdue_from_ms, self.retained = {}, {}, {}
             for incarnation, (_, wished) in list(self.fence_wishes.items()):
                 self.request(incarnation, wished, now_ms)
             for incarnation in self.index.waiting:
                 if incarnation in self.hosts:
-                    affected |= self.examine(self.hosts[incarnation], now_ms)
+                    affected |= self.find_clear_slots(self.hosts[incarnation], now_ms)
             for host in self.hosts.values():
                 if host.incarnation not in self.index.waiting:
                     host.owing = {}
         return affected
 
-    def examine(self, host: KnownHost, now_ms: int) -> set[int]:
+    def find_clear_slots(self, host: KnownHost, now_ms: int) -> set[int]:
         """Find the slots that are clear now (rule L1), completely or except for retained actors, since this host has
         reported something or other slots wait for it. Returns the owners of slots whose retained actors changed."""
         owed, owners = set[int](), set[int]()
         for kind, slots in self.index.waiting.get(host.incarnation, {}).items():
-            table, pending = self.namespace.tables[kind], self.namespace.rights[kind].pending
+            table, pending = self.namespace.tables[kind], self.namespace.grants[kind].pending
             since = table.since
             for slot in slots:
                 if host.has_released(kind, slot, since[slot]):
-                    retained = self._retained(pending[slot], kind, slot, since[slot])
+                    retained = self._find_retained(pending[slot], kind, slot, since[slot])
                     if retained is None:
                         continue
                     if not retained:
@@ -315,7 +315,7 @@ class Releases:
             self.hosts[owner].grants = None
         return owners
 
-    def _retained(self, givers: Iterable[int], kind: str, slot: int, since: int) -> frozenset[str] | None:
+    def _find_retained(self, givers: Iterable[int], kind: str, slot: int, since: int) -> frozenset[str] | None:
         """The actors that earlier owners retain, or None if one of them has not released the slot."""
         retained = NO_ACTORS
         for giver in givers:
@@ -328,7 +328,7 @@ class Releases:
     def pending_sinces(self) -> set[int]:
         """The `since` of all slots that wait for earlier owners."""
         tables = self.namespace.tables
-        return {tables[kind].since[slot] for kind, rights in self.namespace.rights.items() for slot in rights.pending}
+        return {tables[kind].since[slot] for kind, grants in self.namespace.grants.items() for slot in grants.pending}
 
     def overdue_ms(self, host: KnownHost, now_ms: int) -> int | None:
         """For how long the host has been overdue, or None if it is not.
@@ -346,41 +346,41 @@ class Releases:
         """When each host that owes slots becomes overdue; without hosts that the leader removes anyway."""
         return [at_ms for each, at_ms in self._overdue_from_ms.items() if each not in removals]
 
-    def owing_too_long(self, now_ms: int) -> list[int]:
+    def find_overdue(self, now_ms: int) -> list[int]:
         """Hosts that are overdue with releasing slots."""
         return [each for each, at_ms in self._overdue_from_ms.items() if at_ms <= now_ms]
 
-    def request(self, owner: int, requests: Iterable[Held], now_ms: int) -> None:
+    def request(self, owner: int, requests: Iterable[HeldSpan], now_ms: int) -> None:
         """Note for which slots an owner asks for higher fences (rule L4): only those that it asks for with the present
         `since` and fence. If it names a lower fence, it has missed a grant, which the leader repeats anyway. A host
         repeats its requests until they are granted, so that only its newest message counts."""
-        wished = tuple(run for held in requests for run in self._present(held, owner))
+        wished = tuple(run for held in requests for run in self._filter_current(held, owner))
         from_ms, _ = self.fence_wishes.pop(owner, (now_ms, ()))
         if wished:
             self.fence_wishes[owner] = from_ms, wished
 
-    def _present(self, held: Held, owner: int) -> list[Held]:
+    def _filter_current(self, held: HeldSpan, owner: int) -> list[HeldSpan]:
         """The slots of `held` that `owner` has now with this `since` and fence.
 
         One short message can name all slots of a thousand types, so that this loop has to be quick.
         """
         kind, first, end = held.actor_type, held.first, held.first + held.count
-        rights = self.namespace.rights.get(kind)
-        if rights is None:
+        grants = self.namespace.grants.get(kind)
+        if grants is None:
             return []
         table, wanted = self.namespace.tables[kind], (owner, held.since, held.fence)
-        now = zip(table.owners[first:end], table.since[first:end], rights.fences[first:end], strict=True)
+        now = zip(table.owners[first:end], table.since[first:end], grants.fences[first:end], strict=True)
         slots = [slot for slot, each in enumerate(now, first) if each == wanted]
         if len(slots) == held.count:
             return [held]
-        return [Held(kind, *run, held.since, held.fence) for run in runs(slots)]
+        return [HeldSpan(kind, *run, held.since, held.fence) for run in find_runs(slots)]
 
-    def confirmation(self, name: str, entry_bytes: int) -> ConfirmClear | None:
+    def build_confirmation(self, name: str, entry_bytes: int) -> ConfirmClear | None:
         """The command for slots that are clear, as many as fit, or None."""
         if not self._ready:
             return None
         clear = (span for kind in sorted({kind for kind, _ in self._ready}) for span in self._clear_spans(kind))
-        return ConfirmClear(name, Room.beside(ConfirmClear(name, ()), entry_bytes).take(clear))
+        return ConfirmClear(name, EntryBudget.for_command(ConfirmClear(name, ()), entry_bytes).take(clear))
 
     def _clear_spans(self, kind: str) -> Iterator[SlotSpan]:
         """The fewest spans that name the clear slots of a type, and no slot that has to wait on.
@@ -389,13 +389,13 @@ class Releases:
         After many changes a host's slots are scattered, and a span for each would take dozens of commands.
         """
         since = self.namespace.tables[kind].since
-        waiting = sorted((since[slot], slot) for slot in self.namespace.rights[kind].pending)
+        waiting = sorted((since[slot], slot) for slot in self.namespace.grants[kind].pending)
         for clear_since, group in groupby((slot for _, slot in waiting), lambda slot: self._ready.get((kind, slot))):
             if clear_since is not None:
                 slots = list(group)
                 yield SlotSpan(kind, slots[0], slots[-1] - slots[0] + 1, clear_since)
 
-    def raised_fences(self, name: str, entry_bytes: int) -> RaiseFences | None:
+    def build_raise_fences(self, name: str, entry_bytes: int) -> RaiseFences | None:
         """The command for fences that owners asked for, as many as fit, or None."""
         if not self.fence_wishes:
             return None
@@ -403,29 +403,31 @@ class Releases:
             (held for _, each in self.fence_wishes.values() for held in each), key=attrgetter("actor_type", "first")
         )
         spans = (FenceSpan(each.actor_type, each.first, each.count, each.since, each.fence) for each in wished)
-        return RaiseFences(name, Room.beside(RaiseFences(name, ()), entry_bytes).take(spans))
+        return RaiseFences(name, EntryBudget.for_command(RaiseFences(name, ()), entry_bytes).take(spans))
 
-    def grants(self, host: KnownHost) -> tuple[Held, ...]:
+    def list_due_grants(self, host: KnownHost) -> tuple[HeldSpan, ...]:
         """Return the slots that are granted to the host and that it does not report as held (rule L3)."""
         if host.grants is None:
-            found = held_runs(self.index.granted(host.incarnation, host.actor_types, host.holding, self.retained))
-            spans = excepting(found, {key: actors for key, actors in self.retained.items() if actors})
-            host.grants = tuple(self._naming_hosts(each) if each.without else each for each in spans)
+            found = merge_held_runs(
+                self.index.iter_granted(host.incarnation, host.actor_types, host.holding, self.retained)
+            )
+            spans = exclude_actors(found, {key: actors for key, actors in self.retained.items() if actors})
+            host.grants = tuple(self._add_retaining_hosts(each) if each.without else each for each in spans)
         return host.grants
 
-    def _naming_hosts(self, granted: Held) -> Held:
+    def _add_retaining_hosts(self, granted: HeldSpan) -> HeldSpan:
         """The grant of a slot with the incarnations that retain its actors."""
         kind, slot = granted.actor_type, granted.first
-        hosts = [self.hosts[each] for each in self.namespace.rights[kind].pending.get(slot, ()) if each in self.hosts]
+        hosts = [self.hosts[each] for each in self.namespace.grants[kind].pending.get(slot, ()) if each in self.hosts]
         found = {actor_id: host.incarnation for host in hosts for actor_id in host.retained(kind, slot)}
         return evolve(granted, retained_by=tuple(found.get(actor_id, 0) for actor_id in granted.without))
 
 
-def renewal_problem(renewal: Renewal, namespace: NativeNamespace) -> str | None:
+def find_renewal_problem(renewal: Renewal, namespace: HostNamespace) -> str | None:
     """Why no correct host sends this, as one line naming field and value, or None."""
     if renewal.version > namespace.version.wire:
         return f"table version {renewal.version} is above the newest, {namespace.version.wire}"
-    named: tuple[Held | SlotRun, ...] = (*renewal.taken, *renewal.dropped, *renewal.requests)
+    named: tuple[HeldSpan | SlotRun, ...] = (*renewal.taken, *renewal.dropped, *renewal.requests)
     for each in named:
         if each.first < 0 or each.count < 1 or each.first + each.count > namespace.slots:
             last = each.first + each.count - 1

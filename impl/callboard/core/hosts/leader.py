@@ -3,7 +3,7 @@
 A new leader knows only the replicated namespace, and counts every wait from the start of its epoch. It follows rules L1
 to L5 of ExclusiveHandoff and "The rule, as checked" of Leases (tla):
 
-* A host sends a hello (`_hello`). The leader makes it a member by a batch in the log, and then welcomes it.
+* A host sends a hello (`_on_hello`). The leader makes it a member by a batch in the log, and then welcomes it.
 * The leader collects the renewals of all members for a tick. Then one leadership check, an entry in the log, confirms
   that it still leads, and it answers them. If the check fails, they wait for the next one.
 * Only after such a check does the leader refuse a host for good or tell it that it was removed: a deposed leader may
@@ -27,25 +27,25 @@ from typing import assert_never
 
 from attrs import define, evolve, field
 
-from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases, renewal_problem
+from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases, find_renewal_problem
 from callboard.core.hosts.leader_events import (
     CloseStream,
-    FarewellReceived,
+    DeregistrationReceived,
     HelloReceived,
     LeaderEffect,
     LeaderEvent,
     LeaderLimits,
-    LeadershipConfirmed,
-    LeadershipNotConfirmed,
     ProposalDone,
     ProposalFailed,
     Propose,
+    QuorumCheckFailed,
+    QuorumConfirmed,
     RenewalReceived,
     RenewalsReceived,
-    RequestLeadershipCheck,
-    SendAnswer,
+    RequestQuorumCheck,
     SendGone,
     SendGrants,
+    SendReply,
     SendTable,
     SendWelcome,
     StateChanged,
@@ -55,34 +55,34 @@ from callboard.core.hosts.leader_events import (
 from callboard.core.hosts.log_requests import Proposals, RenewalChecks
 from callboard.core.hosts.messages import (
     NO_INCARNATION,
-    Farewell,
+    Deregistration,
     Gone,
     Grants,
-    Held,
+    HeldSpan,
     Hello,
     Renewal,
-    RenewalAnswer,
+    RenewalReply,
     TableRequest,
     Tick,
     Welcome,
 )
 from callboard.core.hosts.slot_index import SlotIndex
 from callboard.core.hosts.tables import TableDelta, TableFeed
-from callboard.core.hosts.tracing import leader_step
+from callboard.core.hosts.tracing import to_leader_step
 from callboard.core.hosts.views import OperatorViews
-from callboard.core.state.commands import LATEST_S, Command, CommitNativeBatch, Removal, Room
-from callboard.core.state.records import AnswerCode
-from callboard.core.state.slot_membership import REASON_LENGTH_MAX, native_host_problem
-from callboard.core.state.slot_records import Cause, NativeHostRecord, NativeMember, NativeNamespace
+from callboard.core.state.commands import LATEST_S, Command, CommitNativeBatch, EntryBudget, Removal
+from callboard.core.state.records import ResultCode
+from callboard.core.state.slot_membership import REASON_LENGTH_MAX, find_host_problem
+from callboard.core.state.slot_records import Cause, HostMember, HostNamespace, HostRecord
 from callboard.core.state.store_owners import (
-    changed_store_problem,
-    floor_of,
-    floor_problem,
-    lost_store_problem,
-    store_problem,
+    find_changed_store_problem,
+    find_lost_store_problem,
+    find_ownership,
+    find_ownership_problem,
+    find_store_problem,
 )
-from callboard.core.state.table_view import view_of
-from callboard.core.state.tracing import Step, TraceSink, steps_of
+from callboard.core.state.table_view import build_view
+from callboard.core.state.tracing import Step, TraceSink, iter_steps
 from callboard.core.state.versions import Policy
 
 TAKEOVER_AFTER_MS = 500
@@ -115,7 +115,7 @@ class Streams(Mapping[int, Hello]):
     def __len__(self) -> int:
         return len(self._hellos)
 
-    def opened(self, stream_id: int, hello: Hello) -> None:
+    def record_hello(self, stream_id: int, hello: Hello) -> None:
         """Note the first or a later hello of a stream."""
         self._hellos[stream_id] = hello
         self._deferred.pop(stream_id, None)
@@ -144,7 +144,7 @@ class Streams(Mapping[int, Hello]):
         """Whether a refusal waits for a leadership check."""
         return bool(self._deferred)
 
-    def defer_refusal(self, stream_id: int, check_id: int) -> None:
+    def defer_rejection(self, stream_id: int, check_id: int) -> None:
         """Refuse the stream's hello later: once this leadership check, or a later one, has succeeded."""
         self._deferred[stream_id] = check_id
 
@@ -177,12 +177,12 @@ class Joins:
     """
 
     items_max: int
-    _waiting: dict[str, tuple[NativeHostRecord, int]] = field(init=False, factory=dict)
+    _waiting: dict[str, tuple[HostRecord, int]] = field(init=False, factory=dict)
     _names: dict[int, str] = field(init=False, factory=dict)
-    _in_flight: tuple[tuple[NativeHostRecord, int], ...] = field(init=False, default=())
+    _in_flight: tuple[tuple[HostRecord, int], ...] = field(init=False, default=())
     _singly: int = field(init=False, default=0)
     """How many hosts of a refused batch the leader still has to propose one by one."""
-    _was_refused: bool = field(init=False, default=False)
+    _was_rejected: bool = field(init=False, default=False)
     """Whether the last batch had hosts, and apply refused it."""
     _former: dict[tuple[str, str], None] = field(init=False, factory=dict)
     """Names and tokens of processes that were members, the oldest first."""
@@ -190,7 +190,7 @@ class Joins:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, host: NativeHostRecord, stream_id: int) -> int | None:
+    def add(self, host: HostRecord, stream_id: int) -> int | None:
         """The stream asks for `host` to become a member. Returns another stream that it displaces, if any."""
         earlier = self._waiting.get(host.name)
         self._waiting[host.name] = (host, stream_id)
@@ -206,7 +206,7 @@ class Joins:
         if name is not None:
             del self._waiting[name]
 
-    def settle(self, members: Mapping[str, NativeMember]) -> list[int]:
+    def settle(self, members: Mapping[str, HostMember]) -> list[int]:
         """Forget hosts that are members now. Returns their streams."""
         settled = []
         for name, (host, stream_id) in list(self._waiting.items()):
@@ -216,7 +216,7 @@ class Joins:
                 self.forget_stream(stream_id)
         return settled
 
-    def follow(self, before: Mapping[str, NativeMember], after: Mapping[str, NativeMember]) -> None:
+    def follow(self, before: Mapping[str, HostMember], after: Mapping[str, HostMember]) -> None:
         """Members changed: remember the removed processes, and forget their own requests to join."""
         for name, member in before.items():
             present = after.get(name)
@@ -231,14 +231,14 @@ class Joins:
         while len(self._former) > FORMER_PROCESSES_MAX:
             del self._former[next(iter(self._former))]
 
-    def is_gone(self, hello: Hello, member: NativeMember | None) -> bool:
+    def is_gone(self, hello: Hello, member: HostMember | None) -> bool:
         """Whether the hello comes from a former member, as far as this leader knows. `member`: the present one of that
         name."""
         if member is not None and is_of(hello, member):
             return False
         return hello.incarnation != NO_INCARNATION or self.was_member(hello.host)
 
-    def was_member(self, host: NativeHostRecord) -> bool:
+    def was_member(self, host: HostRecord) -> bool:
         """Whether the process of `host` was a member and was removed: it must join as a new incarnation, with a new
         token.
 
@@ -247,8 +247,8 @@ class Joins:
         """
         return (host.name, host.process) in self._former
 
-    def next_batch(self, room: Room, removed: Collection[tuple[str, str]]) -> tuple[NativeHostRecord, ...]:
-        """The hosts of the next batch that fit its command. Call `done` or `refused` with its outcome.
+    def next_batch(self, room: EntryBudget, removed: Collection[tuple[str, str]]) -> tuple[HostRecord, ...]:
+        """The hosts of the next batch that fit its command. Call `on_committed` or `on_rejected` with its outcome.
 
         `removed`: names and tokens of the processes that the command removes. The batch leaves them out: apply removes
         first, and would then add such a process as a new incarnation. After a refused batch, removals go without
@@ -256,20 +256,20 @@ class Joins:
         """
         waiting = (each for each in self._waiting.values() if (each[0].name, each[0].process) not in removed)
         count = 1 if self._singly else self.items_max
-        hosts = room.take(host for host, _ in islice(waiting, 0 if removed and self._was_refused else count))
+        hosts = room.take(host for host, _ in islice(waiting, 0 if removed and self._was_rejected else count))
         self._in_flight = tuple(self._waiting[host.name] for host in hosts)
         return hosts
 
-    def done(self) -> None:
+    def on_committed(self) -> None:
         """The batch committed."""
-        self._was_refused = False
+        self._was_rejected = False
         self._singly = max(0, self._singly - len(self._in_flight))
 
-    def refused(self) -> int | None:
+    def on_rejected(self) -> int | None:
         """Apply refused the batch, and would refuse it again. Returns the stream of the refused host, if it is
         known."""
         tried, self._in_flight = self._in_flight, ()
-        self._was_refused = bool(tried)
+        self._was_rejected = bool(tried)
         if len(tried) == 1:
             self._singly = max(0, self._singly - 1)
             return tried[0][1]
@@ -278,12 +278,12 @@ class Joins:
 
 
 @define(eq=False)
-class NativeLeader:
+class LeaderProtocol:
     """See the module's description. `handle` takes events; times are milliseconds of any clock that never goes back."""
 
     name: str
     epoch: int
-    namespace: NativeNamespace
+    namespace: HostNamespace
     started_ms: int
     limits: LeaderLimits = field(factory=LeaderLimits)
     trace: TraceSink | None = None
@@ -315,15 +315,15 @@ class NativeLeader:
         self._hosts = self._liveness.hosts
         self._joins = Joins(self.limits.batch_items_max)
         self._releases = Releases(SlotIndex(self.namespace), self._hosts)
-        self._feed = TableFeed(self.limits.steps_kept, view_of(self.namespace))
+        self._feed = TableFeed(self.limits.steps_kept, build_view(self.namespace))
         self.views = OperatorViews(self._releases, self._liveness)
         self._follow_members()
         self.views.note_waits(self._now_ms)
-        self._traced("NewLeader", version=self.namespace.version.wire)
+        self._trace_step("NewLeader", version=self.namespace.version.wire)
         self._trace_steps(())
 
-    def _traced(self, action: str, **fields: object) -> None:
-        """Trace a step of the specification that returns no effect; `leader_step` traces the others."""
+    def _trace_step(self, action: str, **fields: object) -> None:
+        """Trace a step of the specification that returns no effect; `to_leader_step` traces the others."""
         if self.trace is not None:
             self._noted.append((len(self._effects), (action, fields)))
 
@@ -331,7 +331,7 @@ class NativeLeader:
         if self.trace is not None:
             noted, self._noted = self._noted, []
             common = {"namespace": self.name, "epoch": self.epoch, "now_ms": self._now_ms}
-            for action, fields in steps_of(noted, effects, leader_step):
+            for action, fields in iter_steps(noted, effects, to_leader_step):
                 self.trace(action, {**common, **fields})
 
     def handle(self, event: LeaderEvent, now_ms: int) -> list[LeaderEffect]:
@@ -343,23 +343,23 @@ class NativeLeader:
             return []
         match event:
             case RenewalReceived(stream_id, renewal):
-                self._renewal(stream_id, renewal)
+                self._on_renewal(stream_id, renewal)
             case RenewalsReceived(renewals):
-                self._renewals(renewals)
+                self._on_renewals(renewals)
             case HelloReceived(stream_id, hello):
-                self._hello(stream_id, hello)
+                self._on_hello(stream_id, hello)
             case StateChanged(namespace):
-                self._state_changed(namespace)
-            case LeadershipConfirmed(check_id):
-                self._leadership_confirmed(check_id)
-            case LeadershipNotConfirmed(check_id):
-                self._leadership_not_confirmed(check_id)
+                self._on_state_changed(namespace)
+            case QuorumConfirmed(check_id):
+                self._on_quorum_confirmed(check_id)
+            case QuorumCheckFailed(check_id):
+                self._on_quorum_check_failed(check_id)
             case ProposalDone() | ProposalFailed():
-                self._proposal_ended(event)
-            case FarewellReceived(stream_id, farewell):
-                self._farewell(stream_id, farewell)
+                self._on_proposal_ended(event)
+            case DeregistrationReceived(stream_id, deregistration):
+                self._on_deregistration(stream_id, deregistration)
             case TableRequested(stream_id, request):
-                self._table_requested(stream_id, request)
+                self._on_table_requested(stream_id, request)
             case StreamEnded(stream_id):
                 self._forget_stream(stream_id)
             case Tick():
@@ -375,14 +375,14 @@ class NativeLeader:
 
     def was_late(self, now_ms: int) -> None:
         """Restart all timeouts for silent hosts: this process was frozen or overloaded until now."""
-        self._liveness.leader_was_late(now_ms)
+        self._liveness.reset_silence(now_ms)
         self._removes_overdue_from_ms = now_ms + self.namespace.settings.failure_timeout_ms
 
     def close(self) -> None:
         """End this leader's work: it returns no more effects. Idempotent."""
         if not self._over:
             self._over = True
-            self._traced("StepDown")
+            self._trace_step("StepDown")
             self._trace_steps(())
 
     def next_deadline_ms(self) -> int | None:
@@ -392,7 +392,7 @@ class NativeLeader:
         due = self._liveness.timeouts_ms()
         due += self._releases.overdue_times_ms(self._liveness.removals)
         due.append(self._removes_overdue_from_ms)
-        if self._liveness.most_lag():
+        if self._liveness.is_majority_lagging():
             due.append(self._installed_by_ms)
         tombstone_ms = self._liveness.tombstone_due_ms
         check_ms = self._checks.begin_at_ms(asked=self._streams.any_deferred)
@@ -411,18 +411,18 @@ class NativeLeader:
 
     # ---- hellos and streams
 
-    def _hello(self, stream_id: int, hello: Hello) -> None:
-        problem = hello_problem(hello, self._streams.get(stream_id), self.name)
+    def _on_hello(self, stream_id: int, hello: Hello) -> None:
+        problem = find_hello_problem(hello, self._streams.get(stream_id), self.name)
         if problem is not None:
             self._close(stream_id, "INVALID_ARGUMENT", problem)
         elif stream_id not in self._streams and len(self._streams) >= self.limits.streams_max:
             text = f"namespace {self.name} has {len(self._streams)} streams, the most allowed"
             self._close(stream_id, "RESOURCE_EXHAUSTED", text)
         else:
-            self._streams.opened(stream_id, hello)
-            self._answer_hello(stream_id, hello, leads=False)
+            self._streams.record_hello(stream_id, hello)
+            self._reply_to_hello(stream_id, hello, leads=False)
 
-    def _answer_hello(self, stream_id: int, hello: Hello, *, leads: bool) -> None:
+    def _reply_to_hello(self, stream_id: int, hello: Hello, *, leads: bool) -> None:
         """Welcome the host, let it join, or refuse it. `leads`: a leadership check has succeeded since the hello came.
 
         A host takes a refusal as final, but a later leader might admit it; so the leader checks its leadership first.
@@ -430,15 +430,15 @@ class NativeLeader:
         later leader gives that one out again.
         """
         member = self.namespace.members.get(hello.host.name)
-        refusal = admission_problem(hello, self.name, self.namespace)
-        if refusal is None and not self.limits.stores_may_change:
-            refusal = changed_store_problem(self.name, self.namespace, hello.host)
-        if refusal is not None or self._joins.is_gone(hello, member):
-            is_certain = refusal is None and NO_INCARNATION < hello.incarnation <= self._liveness.newest
+        rejection = find_admission_problem(hello, self.name, self.namespace)
+        if rejection is None and not self.limits.stores_may_change:
+            rejection = find_changed_store_problem(self.name, self.namespace, hello.host)
+        if rejection is not None or self._joins.is_gone(hello, member):
+            is_certain = rejection is None and NO_INCARNATION < hello.incarnation <= self._liveness.newest
             if not leads and not is_certain:
-                self._streams.defer_refusal(stream_id, self._checks.check_id + 1)
-            elif refusal is not None:
-                self._close(stream_id, "FAILED_PRECONDITION", refusal)
+                self._streams.defer_rejection(stream_id, self._checks.check_id + 1)
+            elif rejection is not None:
+                self._close(stream_id, "FAILED_PRECONDITION", rejection)
             else:
                 self._send_gone(stream_id, hello.incarnation)
         elif member is None or not is_of(hello, member):
@@ -446,9 +446,9 @@ class NativeLeader:
             if not hello.by_relay and self._may_have_name(member, stream_id):
                 self._join(hello, stream_id)
         else:
-            self._welcome(stream_id, hello, member)
+            self._send_welcome(stream_id, hello, member)
 
-    def _welcome(self, stream_id: int, hello: Hello, member: NativeMember) -> None:
+    def _send_welcome(self, stream_id: int, hello: Hello, member: HostMember) -> None:
         changed = hello.incarnation != NO_INCARNATION and member.host != hello.host
         if changed and (not hello.by_relay or only_adds(member.host, hello.host)):
             self._join(hello, stream_id)
@@ -459,7 +459,7 @@ class NativeLeader:
             return
         self._attach(known, stream_id, hello)
 
-    def _may_have_name(self, member: NativeMember | None, stream_id: int) -> bool:
+    def _may_have_name(self, member: HostMember | None, stream_id: int) -> bool:
         """Whether the stream's process may join under the name of `member`: that name is free, its member is not
         connected, or the process has asked for it long enough."""
         is_free = member is None or self._hosts[member.incarnation].stream_id in {None, stream_id}
@@ -479,7 +479,7 @@ class NativeLeader:
         if known.stream_id is not None and not repeated:
             self._close(known.stream_id, "ABORTED", f"a newer connection of host {known.name} took over")
         self._streams.attach(stream_id, known.incarnation)
-        known.connected(stream_id, hello.connection)
+        known.on_connected(stream_id, hello.connection)
         if not hello.by_relay:
             self._liveness.note_heard(known, self._now_ms)
         namespace = self.namespace
@@ -489,12 +489,12 @@ class NativeLeader:
             namespace.policy,
             namespace.slot_bits,
             namespace.settings,
-            floor_of(namespace, namespace.members[known.name].host),
+            find_ownership(namespace, namespace.members[known.name].host),
         )
         self._effects.append(SendWelcome(stream_id, welcome))
         if not repeated:
-            self._traced("RecvReport", by="hello", incarnation=known.incarnation, version=hello.have_version)
-            self._send_tables(known, stream_id, self._feed.path(hello.have_version, hello.have_digest))
+            self._trace_step("RecvReport", by="hello", incarnation=known.incarnation, version=hello.have_version)
+            self._send_tables(known, stream_id, self._feed.find_deltas(hello.have_version, hello.have_digest))
 
     def _send_tables(self, known: KnownHost, stream_id: int, path: list[TableDelta]) -> None:
         known.sent_version = self._feed.view.version
@@ -502,23 +502,23 @@ class NativeLeader:
             return
         self._effects += [SendTable(stream_id, delta) for delta in path]
         versions = ((delta.from_version, delta.to_version) for delta in path)
-        self._traced("SendTable", incarnation=known.incarnation, path=versions)
+        self._trace_step("SendTable", incarnation=known.incarnation, path=versions)
         self._liveness.note_tables_sent(known, self._now_ms)
 
-    def _table_requested(self, stream_id: int, request: TableRequest) -> None:
+    def _on_table_requested(self, stream_id: int, request: TableRequest) -> None:
         known = self._hosts.get(request.incarnation)
         if known is None or known.stream_id != stream_id:
             return
         if known.may_request_snapshot(self._now_ms, self.namespace.settings.tick_ms):
-            self._traced("RecvReport", by="request", incarnation=known.incarnation, version=request.have_version)
+            self._trace_step("RecvReport", by="request", incarnation=known.incarnation, version=request.have_version)
             self._send_tables(known, stream_id, [self._feed.snapshot()])
 
     def _send_gone(self, stream_id: int, incarnation: int) -> None:
-        self._traced("RefuseGone", incarnation=incarnation)
-        refusal = final_refusal(self._streams[stream_id], incarnation, self.namespace)
+        self._trace_step("RejectGone", incarnation=incarnation)
+        rejection = build_final_rejection(self._streams[stream_id], incarnation, self.namespace)
         known = self._hosts.get(incarnation)
-        awaits_farewell = known is not None and not known.farewell
-        self._effects.append(SendGone(stream_id, evolve(refusal, awaits_farewell=awaits_farewell)))
+        awaits_deregistration = known is not None and not known.deregistration
+        self._effects.append(SendGone(stream_id, evolve(rejection, awaits_deregistration=awaits_deregistration)))
 
     def _close(self, stream_id: int, status: str, text: str) -> None:
         self._effects.append(CloseStream(stream_id, status, text))
@@ -532,11 +532,11 @@ class NativeLeader:
 
     # ---- renewals
 
-    def _renewals(self, renewals: Iterable[RenewalReceived]) -> None:
+    def _on_renewals(self, renewals: Iterable[RenewalReceived]) -> None:
         for each in renewals:
-            self._renewal(each.stream_id, each.renewal)
+            self._on_renewal(each.stream_id, each.renewal)
 
-    def _renewal(self, stream_id: int, renewal: Renewal) -> None:
+    def _on_renewal(self, stream_id: int, renewal: Renewal) -> None:
         if stream_id not in self._streams:
             self._close(stream_id, "FAILED_PRECONDITION", "a renewal came before the hello")
             return
@@ -555,15 +555,15 @@ class NativeLeader:
         stale = known.stream_id != stream_id or renewal.connection != known.connection
         if stale or renewal.number <= known.last_number:
             return
-        problem = renewal_problem(renewal, self.namespace)
+        problem = find_renewal_problem(renewal, self.namespace)
         if problem is not None:
             self._close(stream_id, "INVALID_ARGUMENT", f"renewal {renewal.number} of host {known.name}: {problem}")
             return
         self._liveness.note_heard(known, self._now_ms)
         who, number = renewal.incarnation, renewal.number
-        self._traced("RecvReport", by="renewal", incarnation=who, version=renewal.version, number=number)
+        self._trace_step("RecvReport", by="renewal", incarnation=who, version=renewal.version, number=number)
         if known.take_in(renewal):
-            for owner in sorted(self._releases.examine(known, self._now_ms)):
+            for owner in sorted(self._releases.find_clear_slots(known, self._now_ms)):
                 self._push_grants(self._hosts.get(owner))
         self._liveness.note_installed(known, self._now_ms)
         if renewal.requests and self.exclusive:
@@ -573,39 +573,41 @@ class NativeLeader:
         if not known.removed_as_overdue:
             self._checks.collect(known.incarnation, renewal.number)
 
-    def _farewell(self, stream_id: int, farewell: Farewell) -> None:
+    def _on_deregistration(self, stream_id: int, deregistration: Deregistration) -> None:
         """The incarnation holds nothing any more: let other hosts have its slots at once. A forged farewell would give
         one slot to two hosts, so the leader checks the sender first."""
-        known = self._hosts.get(farewell.incarnation)
-        if farewell.incarnation > self._liveness.newest:
+        known = self._hosts.get(deregistration.incarnation)
+        if deregistration.incarnation > self._liveness.newest:
             # Another cluster's incarnation, or one that joined under a later leader, which has to hear the farewell.
             hello = self._streams.get(stream_id)
-            if hello is not None and hello.incarnation == farewell.incarnation:
-                self._streams.defer_refusal(stream_id, self._checks.check_id + 1)
+            if hello is not None and hello.incarnation == deregistration.incarnation:
+                self._streams.defer_rejection(stream_id, self._checks.check_id + 1)
             return
         if known is None or not known.process:  # no tombstone any more, or one without a token: the lease decides
-            self._answer_farewell(stream_id, farewell)
+            self._confirm_deregistration(stream_id, deregistration)
             return
-        problem = farewell_problem(farewell, self._streams.get(stream_id), known)
+        problem = find_deregistration_problem(deregistration, self._streams.get(stream_id), known)
         if problem is not None:
             self._close(stream_id, "PERMISSION_DENIED", problem)
             return
-        self._traced("HearFarewell", incarnation=farewell.incarnation)
-        known.farewell = True
+        self._trace_step("RecvDeregistration", incarnation=deregistration.incarnation)
+        known.deregistration = True
         self._liveness.schedule_tombstones(self._now_ms)
         self._checks.forget(known.incarnation)
-        if self._liveness.is_member(farewell.incarnation):
-            cause = Cause.CRASHED if farewell.has_crashed else Cause.LEFT
+        if self._liveness.is_member(deregistration.incarnation):
+            cause = Cause.CRASHED if deregistration.has_crashed else Cause.LEFT
             self._liveness.removals[known.incarnation] = (cause, f"{known.name} left")
         else:
-            self._answer_farewell(stream_id, farewell)
+            self._confirm_deregistration(stream_id, deregistration)
 
-    def _answer_farewell(self, stream_id: int, farewell: Farewell) -> None:
+    def _confirm_deregistration(self, stream_id: int, deregistration: Deregistration) -> None:
         """Confirm the farewell of an incarnation that was removed before. (The leader sends GONE to a member once its
         removal has committed.)"""
         hello = self._streams.get(stream_id)
         if hello is not None:
-            self._effects.append(SendGone(stream_id, final_refusal(hello, farewell.incarnation, self.namespace)))
+            self._effects.append(
+                SendGone(stream_id, build_final_rejection(hello, deregistration.incarnation, self.namespace))
+            )
 
     # ---- leadership checks
 
@@ -613,43 +615,43 @@ class NativeLeader:
         tick_ms = self.namespace.settings.tick_ms
         renewals = self._checks.begin(self._now_ms, tick_ms, asked=self._streams.any_deferred)
         if renewals is not None:
-            self._effects.append(RequestLeadershipCheck(self._checks.check_id, renewals))
+            self._effects.append(RequestQuorumCheck(self._checks.check_id, renewals))
 
-    def _leadership_confirmed(self, check_id: int) -> None:
+    def _on_quorum_confirmed(self, check_id: int) -> None:
         """Answer the renewals, and refuse the hellos, that came before the check. An answer extends a lease, so only
         present members get one: no other host has a `stream_id`. The wait for that lease counts from now."""
-        renewals = self._checks.confirmed(check_id)
+        renewals = self._checks.on_confirmed(check_id)
         if renewals is None:
             return
         for incarnation, number in renewals.items():
             known = self._hosts.get(incarnation)
-            if known is None or known.stream_id is None or known.farewell or known.removed_as_overdue:
+            if known is None or known.stream_id is None or known.deregistration or known.removed_as_overdue:
                 continue
             known.answered_ms = self._now_ms
-            grants = self._grants_for(known)
+            grants = self._collect_grants(known)
             version = self._feed.view.version
             leaves = self.namespace.members[known.name].host.leaving
-            answer = RenewalAnswer(number, incarnation, self.epoch, version, known.holding_known, grants, leaves=leaves)
-            self._effects.append(SendAnswer(known.stream_id, answer))
+            reply = RenewalReply(number, incarnation, self.epoch, version, known.holding_known, grants, leaves=leaves)
+            self._effects.append(SendReply(known.stream_id, reply))
         for stream_id in self._streams.take_deferred(check_id):
             hello = self._streams.get(stream_id)
             if hello is not None:  # the refusal of another stream may have closed this one
-                self._answer_hello(stream_id, hello, leads=True)
+                self._reply_to_hello(stream_id, hello, leads=True)
 
-    def _leadership_not_confirmed(self, check_id: int) -> None:
-        if self._checks.failed(check_id):
-            self._traced("EndRound", round=check_id)
+    def _on_quorum_check_failed(self, check_id: int) -> None:
+        if self._checks.on_failed(check_id):
+            self._trace_step("EndRound", round=check_id)
 
-    def _grants_for(self, known: KnownHost) -> tuple[Held, ...]:
-        return self._releases.grants(known)[: self.limits.grants_max] if self.exclusive else ()
+    def _collect_grants(self, known: KnownHost) -> tuple[HeldSpan, ...]:
+        return self._releases.list_due_grants(known)[: self.limits.grants_max] if self.exclusive else ()
 
     # ---- the replicated namespace
 
-    def _state_changed(self, namespace: NativeNamespace) -> None:
+    def _on_state_changed(self, namespace: HostNamespace) -> None:
         before, self.namespace = self.namespace, namespace
         if namespace.version != before.version:
             members = (member.incarnation for member in namespace.members.values())
-            self._traced("FollowLog", version=namespace.version.wire, members=members)
+            self._trace_step("FollowLog", version=namespace.version.wire, members=members)
         affected = self._releases.update(namespace, self._now_ms)
         for incarnation in affected:
             if incarnation in self._hosts:
@@ -657,7 +659,7 @@ class NativeLeader:
         if namespace.members is not before.members or namespace.tombstones is not before.tombstones:
             self._joins.follow(before.members, namespace.members)
             self._follow_members()
-        if namespace.rights is not before.rights:
+        if namespace.grants is not before.grants:
             self.views.note_waits(self._now_ms)
         if namespace.version != before.version:
             self._follow_version()
@@ -672,7 +674,7 @@ class NativeLeader:
     def _push_grants(self, known: KnownHost | None) -> None:
         if known is None or known.stream_id is None:
             return
-        grants = self._grants_for(known)
+        grants = self._collect_grants(known)
         if grants:
             self._effects.append(SendGrants(known.stream_id, Grants(known.incarnation, self.epoch, grants)))
 
@@ -689,7 +691,7 @@ class NativeLeader:
         self._feed.follow(self.namespace)
         for known in self._hosts.values():
             if known.stream_id is not None:
-                self._send_tables(known, known.stream_id, self._feed.path(known.sent_version))
+                self._send_tables(known, known.stream_id, self._feed.find_deltas(known.sent_version))
 
     # ---- time and proposals
 
@@ -701,11 +703,11 @@ class NativeLeader:
         """
         if self._now_ms < self._removes_overdue_from_ms:
             return
-        owing = self._releases.owing_too_long(self._now_ms)
+        owing = self._releases.find_overdue(self._now_ms)
         late_ms = {
             each: by_ms
-            for each in (*owing, *self._liveness.lagging(self._now_ms))
-            if self._liveness.stays(each)
+            for each in (*owing, *self._liveness.find_lagging(self._now_ms))
+            if self._liveness.is_staying(each)
             and (by_ms := self._releases.overdue_ms(self._hosts[each], self._now_ms)) is not None
         }
         if not late_ms:
@@ -721,24 +723,26 @@ class NativeLeader:
 
     def _propose(self) -> None:
         for kind, work in (
-            ("batch", self._batch),
-            ("tombstones", self._removable_tombstones),
-            ("confirm", self._confirmation),
-            ("fence", self._raised_fences),
+            ("batch", self._build_batch),
+            ("tombstones", self._build_remove_tombstones),
+            ("confirm", self._build_confirmation),
+            ("fence", self._build_raise_fences),
         ):
             command = work() if self._proposals.may_begin(kind, self._now_ms) else None
             if command is not None:
                 self._effects.append(Propose(self._proposals.begin(kind), command))
 
-    def _batch(self) -> Command | None:
+    def _build_batch(self) -> Command | None:
         reasons = self._liveness.to_remove(self._now_ms, self.limits.batch_items_max)
         if not len(self._joins) and not reasons:
             return None
-        if self._now_ms < self._installed_by_ms and self._liveness.most_lag():
+        if self._now_ms < self._installed_by_ms and self._liveness.is_majority_lagging():
             return None
         reason = "; ".join(text for _, text in reasons.values())[:REASON_LENGTH_MAX]
         batch = CommitNativeBatch(self.epoch, self.name, reason=reason)
-        room = Room.beside(evolve(batch, at_s=LATEST_S), self.limits.command_bytes_max)  # the driver adds the time
+        room = EntryBudget.for_command(
+            evolve(batch, at_s=LATEST_S), self.limits.command_bytes_max
+        )  # the driver adds the time
         removals = room.take(Removal(self._hosts[each].name, each, cause) for each, (cause, _) in reasons.items())
         # Batches that follow each other are a tick apart, so that many hosts that start together need few versions.
         tick_ms = self.namespace.settings.tick_ms
@@ -749,37 +753,39 @@ class NativeLeader:
         )
         return evolve(batch, upserts=upserts, removals=removals)
 
-    def _removable_tombstones(self) -> Command | None:
-        command = self._liveness.removable_tombstones(self.name, self._now_ms, self.limits.command_bytes_max)
+    def _build_remove_tombstones(self) -> Command | None:
+        command = self._liveness.find_removable_tombstones(self.name, self._now_ms, self.limits.command_bytes_max)
         for each in command.incarnations if command is not None else ():
-            self._traced("Gone", incarnation=each, by="farewell" if self._hosts[each].farewell else "wait")
+            self._trace_step(
+                "Gone", incarnation=each, by="deregistration" if self._hosts[each].deregistration else "wait"
+            )
         return command
 
-    def _confirmation(self) -> Command | None:
-        return self._releases.confirmation(self.name, self.limits.command_bytes_max) if self.exclusive else None
+    def _build_confirmation(self) -> Command | None:
+        return self._releases.build_confirmation(self.name, self.limits.command_bytes_max) if self.exclusive else None
 
-    def _raised_fences(self) -> Command | None:
-        return self._releases.raised_fences(self.name, self.limits.command_bytes_max) if self.exclusive else None
+    def _build_raise_fences(self) -> Command | None:
+        return self._releases.build_raise_fences(self.name, self.limits.command_bytes_max) if self.exclusive else None
 
-    def _proposal_ended(self, event: ProposalDone | ProposalFailed) -> None:
+    def _on_proposal_ended(self, event: ProposalDone | ProposalFailed) -> None:
         kind = self._proposals.end(event.proposal_id)
         if kind is None:
             return
-        if isinstance(event, ProposalFailed) or event.answer.code is not AnswerCode.OK:
+        if isinstance(event, ProposalFailed) or event.reply.code is not ResultCode.OK:
             self._proposals.pause(kind, self._now_ms + self.namespace.settings.tick_ms)
         if isinstance(event, ProposalFailed) or kind != "batch":
             return
-        if event.answer.succeeded:
-            self._joins.done()
-        elif event.answer.code in {AnswerCode.INVALID, AnswerCode.LIMIT, AnswerCode.CONFLICT}:
-            culprit = self._joins.refused()
+        if event.reply.succeeded:
+            self._joins.on_committed()
+        elif event.reply.code in {ResultCode.INVALID, ResultCode.LIMIT, ResultCode.CONFLICT}:
+            culprit = self._joins.on_rejected()
             if culprit is not None and culprit in self._streams:
-                is_conflict = event.answer.code is AnswerCode.CONFLICT
+                is_conflict = event.reply.code is ResultCode.CONFLICT
                 status = "FAILED_PRECONDITION" if is_conflict else "RESOURCE_EXHAUSTED"
-                self._close(culprit, status, event.answer.detail)
+                self._close(culprit, status, event.reply.detail)
 
 
-def is_of(hello: Hello, member: NativeMember) -> bool:
+def is_of(hello: Hello, member: HostMember) -> bool:
     """Whether the hello comes from `member`: it has that process's token, and names no other incarnation.
 
     An incarnation number proves nothing, since every table has it.
@@ -787,32 +793,32 @@ def is_of(hello: Hello, member: NativeMember) -> bool:
     return hello.host.process == member.host.process and hello.incarnation in {NO_INCARNATION, member.incarnation}
 
 
-def farewell_problem(farewell: Farewell, hello: Hello | None, known: KnownHost) -> str | None:
+def find_deregistration_problem(deregistration: Deregistration, hello: Hello | None, known: KnownHost) -> str | None:
     """Why the farewell does not come from `known`, the incarnation that it names, as one line; None if it does.
 
     `hello`: the newest on the stream. Servers compare its host name with the peer's certificate, so that both the name
     and the token must fit.
     """
     if hello is None:
-        return f"a farewell of incarnation {farewell.incarnation} came before the hello"
+        return f"a farewell of incarnation {deregistration.incarnation} came before the hello"
     if hello.host.name != known.name:
-        return f"incarnation {farewell.incarnation} is of host {known.name}, not of {hello.host.name}"
-    if (farewell.process or hello.host.process) != known.process:
-        return f"no proof that the farewell comes from incarnation {farewell.incarnation} of host {known.name}"
+        return f"incarnation {deregistration.incarnation} is of host {known.name}, not of {hello.host.name}"
+    if (deregistration.process or hello.host.process) != known.process:
+        return f"no proof that the farewell comes from incarnation {deregistration.incarnation} of host {known.name}"
     return None
 
 
-def hello_problem(hello: Hello, earlier: Hello | None, namespace_name: str) -> str | None:
+def find_hello_problem(hello: Hello, earlier: Hello | None, namespace_name: str) -> str | None:
     """Why any leader refuses this hello, as one line, or None. `earlier`: the stream's hello before; all hellos of a
     stream name one host."""
     if hello.namespace != namespace_name:
         return f"host {hello.host.name} is of namespace {hello.namespace}, not {namespace_name}"
     if earlier is not None and hello.host.name != earlier.host.name:
         return f"host name changed from {earlier.host.name} to {hello.host.name} on one stream"
-    return native_host_problem(hello.host) or floor_problem(hello.host.store_floor)
+    return find_host_problem(hello.host) or find_ownership_problem(hello.host.store_floor)
 
 
-def admission_problem(hello: Hello, namespace_name: str, namespace: NativeNamespace) -> str | None:
+def find_admission_problem(hello: Hello, namespace_name: str, namespace: HostNamespace) -> str | None:
     """Why the host cannot be a member of the namespace as it is now, as one line, or None.
 
     A host with an incarnation of a former placement cluster read its store's floor long ago, so the leader does not
@@ -822,19 +828,19 @@ def admission_problem(hello: Hello, namespace_name: str, namespace: NativeNamesp
         problem = f"host {hello.host.name} has policy {hello.policy}, but namespace {namespace_name} {namespace.policy}"
         other = f"delete the namespace if nobody uses it, and create it with --policy {hello.policy}"
         return f"{problem}: set Host(policy=Policy.{namespace.policy.name}), or {other}"
-    other_store = store_problem(namespace.policy, namespace.members, hello.host)
+    other_store = find_store_problem(namespace.policy, namespace.members, hello.host)
     if other_store is not None or hello.incarnation != NO_INCARNATION:
         return other_store
-    return lost_store_problem(namespace_name, namespace, hello.host)
+    return find_lost_store_problem(namespace_name, namespace, hello.host)
 
 
-def only_adds(known: NativeHostRecord, said: NativeHostRecord) -> bool:
+def only_adds(known: HostRecord, said: HostRecord) -> bool:
     """Whether `said` differs from the member's record `known` only in that the host leaves. Hosts never take that back,
     so the leader accepts it even from an old hello that a relay repeats."""
     return evolve(known, leaving=True) == said
 
 
-def final_refusal(hello: Hello, incarnation: int, namespace: NativeNamespace) -> Gone:
+def build_final_rejection(hello: Hello, incarnation: int, namespace: HostNamespace) -> Gone:
     """The GONE message for a removed process. `incarnation`: NO_INCARNATION if it never learned that it was a
     member."""
     name = hello.host.name

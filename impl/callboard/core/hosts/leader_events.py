@@ -7,20 +7,20 @@ from collections.abc import Mapping, Sequence
 from attrs import field, frozen
 
 from callboard.core.hosts.messages import (
-    Farewell,
+    Deregistration,
     Gone,
     Grants,
     Hello,
     Renewal,
-    RenewalAnswer,
+    RenewalReply,
     TableRequest,
     Tick,
     Welcome,
 )
 from callboard.core.hosts.tables import TableDelta
 from callboard.core.state.commands import Command
-from callboard.core.state.records import Answer
-from callboard.core.state.slot_records import NativeNamespace
+from callboard.core.state.records import CommandResult
+from callboard.core.state.slot_records import HostNamespace
 
 
 @frozen
@@ -50,7 +50,7 @@ class StateChanged:
     `epoch` is that of the replicated state: a leader of an earlier epoch does nothing any more.
     """
 
-    namespace: NativeNamespace
+    namespace: HostNamespace
     epoch: int
 
 
@@ -78,11 +78,11 @@ class RenewalsReceived:
 
 
 @frozen
-class FarewellReceived:
+class DeregistrationReceived:
     """A farewell came by a stream."""
 
     stream_id: int
-    farewell: Farewell
+    deregistration: Deregistration
 
 
 @frozen
@@ -101,14 +101,14 @@ class StreamEnded:
 
 
 @frozen
-class LeadershipConfirmed:
-    """The check succeeded: its entry, proposed after `RequestLeadershipCheck`, was applied in this leader's epoch."""
+class QuorumConfirmed:
+    """The check succeeded: its entry, proposed after `RequestQuorumCheck`, was applied in this leader's epoch."""
 
     check_id: int
 
 
 @frozen
-class LeadershipNotConfirmed:
+class QuorumCheckFailed:
     """The check's entry did not commit, or its outcome is unknown."""
 
     check_id: int
@@ -119,7 +119,7 @@ class ProposalDone:
     """The command was applied, with this answer. `StateChanged` with its effect came before."""
 
     proposal_id: int
-    answer: Answer
+    reply: CommandResult
 
 
 @frozen
@@ -129,14 +129,14 @@ class ProposalFailed:
     proposal_id: int
 
 
-MessageFromHost = HelloReceived | RenewalReceived | FarewellReceived | TableRequested
+MessageFromHost = HelloReceived | RenewalReceived | DeregistrationReceived | TableRequested
 LeaderEvent = (
     StateChanged
     | MessageFromHost
     | RenewalsReceived
     | StreamEnded
-    | LeadershipConfirmed
-    | LeadershipNotConfirmed
+    | QuorumConfirmed
+    | QuorumCheckFailed
     | ProposalDone
     | ProposalFailed
     | Tick
@@ -163,11 +163,11 @@ class SendTable:
 
 
 @frozen
-class SendAnswer:
+class SendReply:
     """Write an answer to a stream."""
 
     stream_id: int
-    answer: RenewalAnswer
+    reply: RenewalReply
 
 
 @frozen
@@ -196,7 +196,7 @@ class CloseStream:
 
 
 @frozen
-class RequestLeadershipCheck:
+class RequestQuorumCheck:
     """Ask a quorum whether this leader still leads: propose `ConfirmEpoch(epoch)` after this effect, and report the
     outcome. One entry may serve several namespaces that asked before it was proposed.
 
@@ -215,5 +215,5 @@ class Propose:
     command: Command
 
 
-MessageToHost = SendWelcome | SendAnswer | SendGrants | SendGone
-LeaderEffect = MessageToHost | SendTable | CloseStream | RequestLeadershipCheck | Propose
+MessageToHost = SendWelcome | SendReply | SendGrants | SendGone
+LeaderEffect = MessageToHost | SendTable | CloseStream | RequestQuorumCheck | Propose

@@ -14,8 +14,8 @@ from callboard.core.state.versions import Policy
 NEVER_MS = 1 << 62
 """A time that no clock reaches."""
 
-SIGN_OF_LIFE_MIN_MS = 2000
-PATIENCE_MIN_MS = 1000
+HEARTBEAT_MIN_MS = 2000
+REPLY_TIMEOUT_MIN_MS = 1000
 """The least patience, also under leases of less than three seconds, so that a host does not leave a busy replica."""
 BLOCKED_MS = 1000
 """A process whose timers fire so late was frozen, or something blocked its event loop."""
@@ -26,19 +26,19 @@ class Deadlines:
     """When a host stops, on its clock; each applies from that reading on.
 
     `admit_until_ms`: no turn is admitted, for it might need its whole drain time. `cancel_at_ms`: running turns are
-    cancelled. `gate_until_ms`: no effect or reply passes.
+    cancelled. `serve_until_ms`: no effect or reply passes.
     """
 
     admit_until_ms: int
     cancel_at_ms: int
-    gate_until_ms: int
+    serve_until_ms: int
 
 
 NO_LEASE = Deadlines(-NEVER_MS, -NEVER_MS, -NEVER_MS)
 UNLIMITED = Deadlines(NEVER_MS, NEVER_MS, NEVER_MS)
 
 
-def deadlines(policy: Policy, settings: HandoffSettings, base_ms: int | None) -> Deadlines:
+def compute_deadlines(policy: Policy, settings: HandoffSettings, base_ms: int | None) -> Deadlines:
     """The deadlines of a host whose newest answered renewal was sent at `base_ms` (None: none was).
 
     Under policy `eventual` the longest isolation takes the lease's place; without one a host never stops.
@@ -47,9 +47,9 @@ def deadlines(policy: Policy, settings: HandoffSettings, base_ms: int | None) ->
         return UNLIMITED
     if base_ms is None:
         return NO_LEASE
-    gate_ms = base_ms + (settings.lease_ms if policy is Policy.EXCLUSIVE else settings.max_isolation_ms)
-    cancel_ms = gate_ms - settings.margin_ms
-    return Deadlines(cancel_ms - settings.drain_ms, cancel_ms, gate_ms)
+    expiry_ms = base_ms + (settings.lease_ms if policy is Policy.EXCLUSIVE else settings.max_isolation_ms)
+    cancel_ms = expiry_ms - settings.margin_ms
+    return Deadlines(cancel_ms - settings.drain_ms, cancel_ms, expiry_ms)
 
 
 def renew_every_ms(policy: Policy, settings: HandoffSettings) -> int:
@@ -64,20 +64,20 @@ def renew_every_ms(policy: Policy, settings: HandoffSettings) -> int:
     return max(1, min(max(settings.tick_ms, serving_ms // 3), serving_ms - settings.tick_ms))
 
 
-def stood_still(due_ms: int, now_ms: int) -> bool:
+def was_stalled(due_ms: int, now_ms: int) -> bool:
     """Whether this process was frozen or blocked until now, and so did not act at `due_ms`. Then it must not give up
     others for their silence: their messages may wait to be read."""
     return now_ms - due_ms >= BLOCKED_MS
 
 
-def patience_ms(policy: Policy, settings: HandoffSettings) -> int:
+def reply_timeout_ms(policy: Policy, settings: HandoffSettings) -> int:
     """How long a member waits for an answer before it goes to another replica: a third of the time after which it stops
     serving (its lease, its longest isolation) or is removed. Two thirds are left to be answered elsewhere."""
     if policy is Policy.EXCLUSIVE:
         limit_ms = settings.lease_ms
     else:
         limit_ms = min(settings.failure_timeout_ms, settings.max_isolation_ms or settings.failure_timeout_ms)
-    return max(limit_ms // 3, PATIENCE_MIN_MS)
+    return max(limit_ms // 3, REPLY_TIMEOUT_MIN_MS)
 
 
 def sign_of_life_ms(policy: Policy, settings: HandoffSettings) -> int:
@@ -86,10 +86,10 @@ def sign_of_life_ms(policy: Policy, settings: HandoffSettings) -> int:
     Not more often than hosts renew their leases: the actors of a silent host move only when its lease is over, and
     after planned moves hosts redirect their callers.
     """
-    return max(SIGN_OF_LIFE_MIN_MS, renew_every_ms(policy, settings))
+    return max(HEARTBEAT_MIN_MS, renew_every_ms(policy, settings))
 
 
-def silence_ms(policy: Policy, settings: HandoffSettings) -> int:
+def watch_timeout_ms(policy: Policy, settings: HandoffSettings) -> int:
     """After so many milliseconds without a message, a router leaves its replica."""
     return 3 * sign_of_life_ms(policy, settings) + 1000
 

@@ -44,7 +44,7 @@ class RenewalChecks:
         self._in_check, self._collected = self._collected, {}
         return self._in_check
 
-    def confirmed(self, check_id: int) -> dict[int, int] | None:
+    def on_confirmed(self, check_id: int) -> dict[int, int] | None:
         """The check succeeded. Returns the renewals to answer: those collected before it began. None for another
         check."""
         if check_id != self.check_id or not self.running:
@@ -52,7 +52,7 @@ class RenewalChecks:
         answered, self._in_check, self.running = self._in_check, {}, False
         return answered
 
-    def failed(self, check_id: int) -> bool:
+    def on_failed(self, check_id: int) -> bool:
         """The check failed: its renewals wait for the next one. Returns whether it was the one that ran."""
         if check_id != self.check_id or not self.running:
             return False

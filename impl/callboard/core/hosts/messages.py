@@ -1,7 +1,7 @@
 """Messages between native hosts and the leader of their namespace.
 
-`NativeLeader` (leader.py) follows rules L1 to L5 of tla/handoff in one leader epoch, `NativeHost` (host.py) rules H1 to
-H8 in one incarnation of a host. `Connection` (connection.py) lives as long as the host's process.
+`LeaderProtocol` (leader.py) follows rules L1 to L5 of tla/handoff in one leader epoch, `HostProtocol` (host.py) rules
+H1 to H8 in one incarnation of a host. `Connection` (connection.py) lives as long as the host's process.
 
 A host numbers its connections 1, 2, 3 ... over the life of its process, one for each stream that it opens. Messages of
 one connection arrive in order or not at all. Those of different connections may overtake each other, and only the
@@ -15,7 +15,7 @@ from __future__ import annotations
 from attrs import field, frozen
 from attrs.validators import ge
 
-from callboard.core.state.slot_records import HandoffSettings, NativeHostRecord, StoreFloor
+from callboard.core.state.slot_records import HandoffSettings, HostRecord, StoreOwnership
 from callboard.core.state.versions import Policy
 
 NO_INCARNATION = 0
@@ -37,7 +37,7 @@ class SlotRun:
 
 
 @frozen
-class Held:
+class HeldSpan:
     """Consecutive slots of one actor type with the same `since` and fence: held, granted or asked for again.
 
     `without`: actors of a single slot that the right does not cover yet, because an earlier owner retains them. A grant
@@ -75,7 +75,7 @@ class Hello:
 
     namespace: str
     policy: Policy
-    host: NativeHostRecord
+    host: HostRecord
     incarnation: int = NO_INCARNATION
     connection: int = field(default=1, validator=ge(1))
     have_version: int = 0
@@ -100,18 +100,18 @@ class Renewal:
     epoch: int
     version: int
     base_number: int = 0
-    taken: tuple[Held, ...] = ()
+    taken: tuple[HeldSpan, ...] = ()
     dropped: tuple[SlotRun, ...] = ()
-    requests: tuple[Held, ...] = ()
+    requests: tuple[HeldSpan, ...] = ()
     leaving: bool = False
     retained: tuple[RetainedActors, ...] = ()
 
 
 @frozen
-class Farewell:
+class Deregistration:
     """The last message of an incarnation, which holds nothing and will never admit a call again.
 
-    `process` is the incarnation's token (`NativeHostRecord.process`), which proves that the farewell is its own. It may
+    `process` is the incarnation's token (`HostRecord.process`), which proves that the farewell is its own. It may
     be empty on a stream whose hello gave the token. `has_crashed`: the process is dead, and its parent sends this.
     """
 
@@ -141,11 +141,11 @@ class Welcome:
     policy: Policy
     slot_bits: int
     settings: HandoffSettings
-    store_floor: StoreFloor | None = None
+    store_floor: StoreOwnership | None = None
 
 
 @frozen
-class RenewalAnswer:
+class RenewalReply:
     """The lease runs from when renewal `number` was sent. `version` is the newest of the tables.
 
     `holding_known`: the leader knows what the host holds, as of that renewal; else it asks for a full report.
@@ -158,7 +158,7 @@ class RenewalAnswer:
     epoch: int
     version: int
     holding_known: bool
-    grants: tuple[Held, ...] = ()
+    grants: tuple[HeldSpan, ...] = ()
     leaves: bool = field(kw_only=True)
     cancel: tuple[tuple[str, str], ...] = field(default=(), kw_only=True)
 
@@ -169,15 +169,15 @@ class Grants:
 
     incarnation: int
     epoch: int
-    grants: tuple[Held, ...]
+    grants: tuple[HeldSpan, ...]
 
 
 @frozen
 class Gone:
     """The incarnation is no member any more and never will be. `replaced`: another process has its name.
-    `awaits_farewell`: the leader has no farewell of it, so that its slots wait for the end of its lease."""
+    `awaits_deregistration`: the leader has no farewell of it, so that its slots wait for the end of its lease."""
 
     incarnation: int
     text: str
     replaced: bool = False
-    awaits_farewell: bool = False
+    awaits_deregistration: bool = False

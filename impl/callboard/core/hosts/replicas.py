@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from callboard.util.addresses import moved_addresses
+from callboard.util.addresses import parse_redirect
 
 
 class ReplicaAddresses:
@@ -38,7 +38,7 @@ class ReplicaAddresses:
 
     def follow(self, text: str) -> bool:
         """Take the successor's addresses from the text of a replica's status. Returns whether they are new here."""
-        moved = moved_addresses(text)
+        moved = parse_redirect(text)
         if not moved:
             return False
         if self.addresses[: len(moved)] == moved:

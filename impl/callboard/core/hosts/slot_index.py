@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from attrs import define, evolve, field
 
-from callboard.core.hosts.messages import Held, RetainedActors, SlotRun
-from callboard.core.hosts.tables import runs
-from callboard.core.state.slot_records import NOBODY, NativeNamespace, SlotRights, SlotTable
-from callboard.core.state.table_view import changed_between, changed_slots
+from callboard.core.hosts.messages import HeldSpan, RetainedActors, SlotRun
+from callboard.core.hosts.tables import find_runs
+from callboard.core.state.slot_records import NOBODY, HostNamespace, SlotGrants, SlotTable
+from callboard.core.state.table_view import changed_slots, diff_slots
 
 HeldSlot = tuple[str, int, int, int]
 """Actor type, slot, since, fence."""
@@ -31,7 +31,7 @@ ActorsOfSlots = Mapping[Slot, frozenset[str]]
 NO_ACTORS: frozenset[str] = frozenset()
 
 
-def held_runs(slots: Iterable[HeldSlot]) -> tuple[Held, ...]:
+def merge_held_runs(slots: Iterable[HeldSlot]) -> tuple[HeldSpan, ...]:
     """Join slots, ascending within each type, into runs with equal `since` and fence."""
     found: list[tuple[str, int, int, int, int]] = []
     for kind, slot, since, fence in slots:
@@ -41,11 +41,11 @@ def held_runs(slots: Iterable[HeldSlot]) -> tuple[Held, ...]:
                 found[-1] = (kind, first, count + 1, since, fence)
                 continue
         found.append((kind, slot, 1, since, fence))
-    return tuple(Held(*each) for each in found)
+    return tuple(HeldSpan(*each) for each in found)
 
 
-def excepting(spans: Sequence[Held], actors: Mapping[Slot, Iterable[str]]) -> tuple[Held, ...]:
-    """Except these actors from the spans, by `Held.without`: each slot that has some becomes a span of its own."""
+def exclude_actors(spans: Sequence[HeldSpan], actors: Mapping[Slot, Iterable[str]]) -> tuple[HeldSpan, ...]:
+    """Except these actors from the spans, by `HeldSpan.without`: each slot that has some becomes a span of its own."""
     if not actors:
         return tuple(spans)
     slots: dict[str, list[int]] = {}
@@ -65,16 +65,16 @@ def excepting(spans: Sequence[Held], actors: Mapping[Slot, Iterable[str]]) -> tu
     return tuple(found)
 
 
-def slot_runs(slots: Iterable[tuple[str, int]]) -> tuple[SlotRun, ...]:
+def merge_slot_runs(slots: Iterable[tuple[str, int]]) -> tuple[SlotRun, ...]:
     """Join (actor type, slot) pairs into runs, sorted."""
     by_kind: dict[str, list[int]] = {}
     for kind, slot in sorted(slots):
         by_kind.setdefault(kind, []).append(slot)
-    return tuple(SlotRun(kind, first, count) for kind, found in by_kind.items() for first, count in runs(found))
+    return tuple(SlotRun(kind, first, count) for kind, found in by_kind.items() for first, count in find_runs(found))
 
 
 @define(eq=False)
-class Holding:
+class ReportedGrants:
     """The rights that one incarnation reported.
 
     `slots`: by actor type and slot, the right's `since` and fence, and the actors that it does not cover yet.
@@ -84,7 +84,7 @@ class Holding:
     slots: dict[str, dict[int, tuple[int, int, frozenset[str]]]] = field(factory=dict)
     retained: dict[Slot, frozenset[str]] = field(factory=dict)
 
-    def change(self, taken: Iterable[Held], dropped: Iterable[SlotRun]) -> None:
+    def change(self, taken: Iterable[HeldSpan], dropped: Iterable[SlotRun]) -> None:
         """Remove `dropped`, then add `taken`, in place of earlier rights to the same slots.
 
         A short message can name all slots of many types. So the work to drop slots grows only with those that are held.
@@ -95,11 +95,11 @@ class Holding:
                 for slot in range(run.first, end):
                     of_kind.pop(slot, None)
             elif of_kind:
-                kept = {slot: right for slot, right in of_kind.items() if not run.first <= slot < end}
+                kept = {slot: grant for slot, grant in of_kind.items() if not run.first <= slot < end}
                 self.slots[run.actor_type] = kept
         for held in taken:
-            slots, right = range(held.first, held.first + held.count), (held.since, held.fence, frozenset(held.without))
-            self.slots.setdefault(held.actor_type, {}).update(dict.fromkeys(slots, right))
+            slots, grant = range(held.first, held.first + held.count), (held.since, held.fence, frozenset(held.without))
+            self.slots.setdefault(held.actor_type, {}).update(dict.fromkeys(slots, grant))
 
     def retain(self, retained: Iterable[RetainedActors]) -> None:
         """Note the retained actors that a host reports for some slots."""
@@ -111,15 +111,15 @@ class Holding:
 
     def has_before(self, kind: str, slot: int, since: int) -> bool:
         """Whether a right to the whole slot is held that is older than `since`."""
-        right = self.slots.get(kind, {}).get(slot)
-        return right is not None and right[0] < since
+        grant = self.slots.get(kind, {}).get(slot)
+        return grant is not None and grant[0] < since
 
 
 @define(eq=False)
 class SlotIndex:
     """Owners and waits of one namespace; `update` follows its changes."""
 
-    namespace: NativeNamespace
+    namespace: HostNamespace
     waiting: dict[int, dict[str, tuple[int, ...]]] = field(init=False, factory=dict)
     """The slots that wait for each pending incarnation: incarnation -> actor type -> slots, ascending."""
     _owned: dict[int, tuple[SlotTable, dict[int, list[int]]]] = field(init=False, factory=dict)
@@ -128,32 +128,32 @@ class SlotIndex:
         self._index_owners()
         self._index_waiting()
 
-    def update(self, namespace: NativeNamespace) -> set[int]:
+    def update(self, namespace: HostNamespace) -> set[int]:
         """Follow a change of the namespace. Returns the incarnations whose grants may have changed."""
         before, self.namespace = self.namespace, namespace
-        if namespace.rights is before.rights and namespace.tables is before.tables:
+        if namespace.grants is before.grants and namespace.tables is before.tables:
             return set()
         self._index_owners()
         self._index_waiting()
         affected: set[int] = set()
         seen: set[tuple[int, int, int, int]] = set()
         for kind, table in namespace.tables.items():
-            old_table, old_rights = before.tables.get(kind), before.rights.get(kind)
-            rights = namespace.rights.get(kind)
-            key = (id(old_table), id(old_rights), id(table), id(rights))
-            if key not in seen and rights is not None:
+            old_table, old_grants = before.tables.get(kind), before.grants.get(kind)
+            grants = namespace.grants.get(kind)
+            key = (id(old_table), id(old_grants), id(table), id(grants))
+            if key not in seen and grants is not None:
                 seen.add(key)
-                affected.update(_affected(old_table, old_rights, table, rights))
+                affected.update(_find_affected_owners(old_table, old_grants, table, grants))
         affected.discard(NOBODY)
         return affected
 
-    def owned(self, kind: str, incarnation: int) -> list[int]:
+    def list_owned(self, kind: str, incarnation: int) -> list[int]:
         """Slots of a type that the incarnation owns, ascending."""
         table = self.namespace.tables.get(kind)
         return [] if table is None else self._owned[id(table)][1].get(incarnation, [])
 
-    def granted(
-        self, incarnation: int, kinds: Iterable[str], holding: Holding, retained: ActorsOfSlots
+    def iter_granted(
+        self, incarnation: int, kinds: Iterable[str], holding: ReportedGrants, retained: ActorsOfSlots
     ) -> Iterator[HeldSlot]:
         """Yield slots that are granted to the incarnation (rule L3), and that `holding` lacks or has by another right.
 
@@ -161,15 +161,15 @@ class SlotIndex:
         these, and again when `holding` lacks others.
         """
         for kind in kinds:
-            rights = self.namespace.rights.get(kind)
-            if rights is None:
+            grants = self.namespace.grants.get(kind)
+            if grants is None:
                 continue
             table, held = self.namespace.tables[kind], holding.slots.get(kind, {})
-            for slot in self.owned(kind, incarnation):
-                without = retained.get((kind, slot)) if slot in rights.pending else NO_ACTORS
+            for slot in self.list_owned(kind, incarnation):
+                without = retained.get((kind, slot)) if slot in grants.pending else NO_ACTORS
                 if without is None:
                     continue
-                since, fence = table.since[slot], rights.fences[slot]
+                since, fence = table.since[slot], grants.fences[slot]
                 if held.get(slot) != (since, fence, without):
                     yield (kind, slot, since, fence)
 
@@ -178,48 +178,48 @@ class SlotIndex:
         owned: dict[int, tuple[SlotTable, dict[int, list[int]]]] = {}
         for table in self.namespace.tables.values():
             if id(table) not in owned:
-                owned[id(table)] = self._owned.get(id(table)) or (table, _by_owner(table))
+                owned[id(table)] = self._owned.get(id(table)) or (table, _group_by_owner(table))
         self._owned = owned
 
     def _index_waiting(self) -> None:
         by_pending: dict[int, dict[int, tuple[int, ...]]] = {}
         self.waiting = {}
-        for kind, rights in self.namespace.rights.items():
-            if id(rights.pending) not in by_pending:
-                by_pending[id(rights.pending)] = _by_giver(rights)
-            for incarnation, slots in by_pending[id(rights.pending)].items():
+        for kind, grants in self.namespace.grants.items():
+            if id(grants.pending) not in by_pending:
+                by_pending[id(grants.pending)] = _group_by_giver(grants)
+            for incarnation, slots in by_pending[id(grants.pending)].items():
                 self.waiting.setdefault(incarnation, {})[kind] = slots
 
 
-def _by_owner(table: SlotTable) -> dict[int, list[int]]:
+def _group_by_owner(table: SlotTable) -> dict[int, list[int]]:
     found: dict[int, list[int]] = {}
     for slot, owner in enumerate(table.owners):
         found.setdefault(owner, []).append(slot)
     return found
 
 
-def _by_giver(rights: SlotRights) -> dict[int, tuple[int, ...]]:
+def _group_by_giver(grants: SlotGrants) -> dict[int, tuple[int, ...]]:
     found: dict[int, list[int]] = {}
-    for slot, givers in rights.pending.items():
+    for slot, givers in grants.pending.items():
         for incarnation in givers:
             found.setdefault(incarnation, []).append(slot)
     return {incarnation: tuple(sorted(slots)) for incarnation, slots in found.items()}
 
 
-def _affected(
-    old_table: SlotTable | None, old_rights: SlotRights | None, table: SlotTable, rights: SlotRights
+def _find_affected_owners(
+    old_table: SlotTable | None, old_grants: SlotGrants | None, table: SlotTable, grants: SlotGrants
 ) -> Iterator[int]:
     """The owners of all slots whose owner, since, fence or pending changed, and their former owners, whose earlier
     grants the leader must not repeat (rule L3)."""
-    if old_table is None or old_rights is None:
+    if old_table is None or old_grants is None:
         yield from set(table.owners)
         return
-    for slot in changed_between(old_table, table):
+    for slot in diff_slots(old_table, table):
         yield table.owners[slot]
         yield old_table.owners[slot]
-    for slot in changed_slots(old_rights.fences, rights.fences):
+    for slot in changed_slots(old_grants.fences, grants.fences):
         yield table.owners[slot]
-    if old_rights.pending is not rights.pending:
-        for slot, givers in old_rights.pending.items():
-            if rights.pending.get(slot) != givers:
+    if old_grants.pending is not grants.pending:
+        for slot, givers in old_grants.pending.items():
+            if grants.pending.get(slot) != givers:
                 yield table.owners[slot]

@@ -16,15 +16,15 @@ from typing import NamedTuple
 
 from attrs import define, field, frozen
 
-from callboard.core.state.slot_records import NOBODY, NativeNamespace, SlotTable
+from callboard.core.state.slot_records import NOBODY, HostNamespace, SlotTable
 from callboard.core.state.table_view import (
     HostEntry,
     TableError,
     TableView,
-    changed_between,
+    build_view,
+    diff_slots,
     empty_view,
     make_view,
-    view_of,
 )
 
 
@@ -75,12 +75,12 @@ def diff(before: TableView | None, after: TableView) -> TableDelta:
     gone = tuple(key for key in origin.hosts if key not in after.hosts)
     ranges_of: dict[tuple[int, int], tuple[SlotRange, ...]] = {}
     groups: dict[tuple[bool, tuple[SlotRange, ...]], list[str]] = {}
-    blank = _blank(after.slot_bits)
+    blank = _make_blank_table(after.slot_bits)
     for kind, table in after.tables.items():
         old = origin.tables.get(kind, blank)
         key = (id(old), id(table))
         if key not in ranges_of:
-            ranges_of[key] = _ranges(table, changed_between(old, table))
+            ranges_of[key] = _build_ranges(table, diff_slots(old, table))
         if ranges_of[key] or kind not in origin.tables:
             groups.setdefault((kind in origin.tables, ranges_of[key]), []).append(kind)
     return TableDelta(
@@ -111,7 +111,7 @@ def patch(view: TableView, delta: TableDelta) -> TableView:
     for kind in delta.types_gone:
         tables.pop(kind, None)
     hosts.update((entry.incarnation, entry) for entry in delta.hosts)
-    blank = _blank(delta.slot_bits)
+    blank = _make_blank_table(delta.slot_bits)
     for change in delta.changes:
         patched: dict[int, SlotTable] = {}
         for kind in change.actor_types:
@@ -126,7 +126,7 @@ def patch(view: TableView, delta: TableDelta) -> TableView:
     return result
 
 
-def runs(slots: Iterable[int]) -> list[tuple[int, int]]:
+def find_runs(slots: Iterable[int]) -> list[tuple[int, int]]:
     """Ascending slots as (first, count) of consecutive ones."""
     found: list[tuple[int, int]] = []
     for slot in slots:
@@ -137,7 +137,7 @@ def runs(slots: Iterable[int]) -> list[tuple[int, int]]:
     return found
 
 
-def _ranges(table: SlotTable, slots: list[int]) -> tuple[SlotRange, ...]:
+def _build_ranges(table: SlotTable, slots: list[int]) -> tuple[SlotRange, ...]:
     found: list[tuple[int, int, int, int]] = []
     for slot in slots:
         owner, since = table.owners[slot], table.since[slot]
@@ -150,7 +150,7 @@ def _ranges(table: SlotTable, slots: list[int]) -> tuple[SlotRange, ...]:
     return tuple(map(SlotRange._make, found))
 
 
-def _blank(slot_bits: int) -> SlotTable:
+def _make_blank_table(slot_bits: int) -> SlotTable:
     return SlotTable((NOBODY,) * (1 << slot_bits), (0,) * (1 << slot_bits))
 
 
@@ -165,7 +165,7 @@ def _patch_table(before: SlotTable, ranges: tuple[SlotRange, ...]) -> SlotTable:
     return SlotTable(tuple(owners), tuple(since))
 
 
-def former_owners(before: TableView, delta: TableDelta) -> set[int]:
+def find_former_owners(before: TableView, delta: TableDelta) -> set[int]:
     """The owners, before `delta`, of the slots that it changes."""
     found = set[int]()
     for change in delta.changes:
@@ -195,12 +195,12 @@ class TableFeed:
     def __attrs_post_init__(self) -> None:
         self._steps = deque(maxlen=self.steps_kept)
 
-    def follow(self, namespace: NativeNamespace) -> None:
+    def follow(self, namespace: HostNamespace) -> None:
         """Keep the change from the last version to the namespace's present one."""
-        earlier, self.view, self._snapshot = self.view, view_of(namespace), None
+        earlier, self.view, self._snapshot = self.view, build_view(namespace), None
         self._steps.append((earlier.digest, diff(earlier, self.view)))
 
-    def path(self, version: int, digest: bytes | None = None) -> list[TableDelta]:
+    def find_deltas(self, version: int, digest: bytes | None = None) -> list[TableDelta]:
         """The deltas that lead from a table to the newest one; a snapshot if no others do.
 
         `digest`: of the table; None if it is known to be right.

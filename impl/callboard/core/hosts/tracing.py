@@ -14,21 +14,21 @@ from callboard.core.hosts.host_events import (
     SendTableRequest,
     TurnsOf,
 )
-from callboard.core.hosts.leader_events import LeaderEffect, Propose, RequestLeadershipCheck, SendAnswer, SendGrants
-from callboard.core.hosts.messages import Held, Renewal, SlotRun
+from callboard.core.hosts.leader_events import LeaderEffect, Propose, RequestQuorumCheck, SendGrants, SendReply
+from callboard.core.hosts.messages import HeldSpan, Renewal, SlotRun
 from callboard.core.state.commands import ConfirmClear
 from callboard.core.state.tracing import Step
 
 
-def leader_step(effect: LeaderEffect) -> Step | None:
+def to_leader_step(effect: LeaderEffect) -> Step | None:
     """The step of the specification that an effect of the leader stands for, or None."""
     match effect:
-        case SendAnswer(_, answer):
-            told = {"incarnation": answer.incarnation, "number": answer.number, "version": answer.version}
-            return "SendAnswer", {**told, "grants": held_fields(answer.grants)}
+        case SendReply(_, reply):
+            told = {"incarnation": reply.incarnation, "number": reply.number, "version": reply.version}
+            return "SendReply", {**told, "grants": held_fields(reply.grants)}
         case SendGrants(_, grants):
             return "SendGrants", {"incarnation": grants.incarnation, "grants": held_fields(grants.grants)}
-        case RequestLeadershipCheck(check_id, renewals):
+        case RequestQuorumCheck(check_id, renewals):
             return "ProposeRound", {"round": check_id, "items": [list(each) for each in renewals.items()]}
         case Propose(_, ConfirmClear(_, spans)):
             slots = [[each.actor_type, each.first, each.count, each.since] for each in spans]
@@ -36,7 +36,7 @@ def leader_step(effect: LeaderEffect) -> Step | None:
     return None
 
 
-def host_step(effect: HostEffect, epoch: int) -> Step | None:
+def to_host_step(effect: HostEffect, epoch: int) -> Step | None:
     """The step of the specification that an effect of a host stands for, or None. `epoch`: the newest it knows."""
     match effect:
         case SendHello(_, hello) if hello.incarnation:
@@ -46,9 +46,9 @@ def host_step(effect: HostEffect, epoch: int) -> Step | None:
         case SendRenewal(_, renewal):
             return "SendRenewal", _renewal_fields(renewal)
         case Granted(spans, again=False) if spans[0].fence:  # else the policy is `eventual`
-            return "Accept", {"rights": held_fields(spans), "epoch": epoch}
+            return "Accept", {"grants": held_fields(spans), "epoch": epoch}
         case Ended(spans, reason):
-            return "LetGo", {"slots": run_fields(spans), "reason": reason.value}
+            return "Release", {"slots": run_fields(spans), "reason": reason.value}
         case CancelTurns(turns_of=TurnsOf.ALL):
             return "Cancel", {}
     return None
@@ -66,7 +66,7 @@ def _renewal_fields(renewal: Renewal) -> dict[str, object]:
     }
 
 
-def held_fields(spans: Iterable[Held]) -> list[list[object]]:
+def held_fields(spans: Iterable[HeldSpan]) -> list[list[object]]:
     """Rights as [actor type, first slot, count, since, fence]."""
     return [[each.actor_type, each.first, each.count, each.since, each.fence] for each in spans]
 

@@ -34,7 +34,7 @@ THE_LEADER = Giver(NOBODY, "the leader", "gives new fences", None)
 
 
 @frozen
-class Waiting:
+class PendingHandoff:
     """Consecutive slots that are not granted to `owner` yet, and the earlier owners that they wait for, or THE_LEADER.
 
     `waited_ms`: since this leader first saw that change of owner, or first heard the owner ask for new fences.
@@ -83,27 +83,29 @@ class OperatorViews:
         sinces = self._releases.pending_sinces()
         self._waits_from_ms = {since: self._waits_from_ms.get(since, now_ms) for since in sinces}
 
-    def handoffs(self, now_ms: int) -> list[Waiting]:
+    def list_handoffs(self, now_ms: int) -> list[PendingHandoff]:
         """Slots that are not granted to their owner yet: the answer to "why is my actor not served?". As runs with the
         same owner, `since` and givers: by actor type and slot, and then those that wait for new fences."""
-        found: list[Waiting] = []
-        for kind, slot, owner, since, givers in _pending(self._releases, self._giver_at(now_ms)):
+        found: list[PendingHandoff] = []
+        for kind, slot, owner, since, givers in _iter_pending(self._releases, self._giver_at(now_ms)):
             last = found[-1] if found else None
             if (
                 last is not None
                 and (last.actor_type, last.first + last.count, last.owner, last.since) == (kind, slot, owner, since)
                 and last.givers == givers
             ):
-                found[-1] = Waiting(kind, last.first, last.count + 1, owner, since, last.waited_ms, givers)
+                found[-1] = PendingHandoff(kind, last.first, last.count + 1, owner, since, last.waited_ms, givers)
             else:
                 waited_ms = max(0, now_ms - self._waits_from_ms.get(since, now_ms))
-                found.append(Waiting(kind, slot, 1, owner, since, waited_ms, givers))
-        return found + self.without_fence(now_ms)
+                found.append(PendingHandoff(kind, slot, 1, owner, since, waited_ms, givers))
+        return found + self.list_awaiting_fence(now_ms)
 
-    def without_fence(self, now_ms: int) -> list[Waiting]:
+    def list_awaiting_fence(self, now_ms: int) -> list[PendingHandoff]:
         """Slots whose owners lost their leases and wait for THE_LEADER."""
         return [
-            Waiting(each.actor_type, each.first, each.count, owner, each.since, max(0, now_ms - from_ms), (THE_LEADER,))
+            PendingHandoff(
+                each.actor_type, each.first, each.count, owner, each.since, max(0, now_ms - from_ms), (THE_LEADER,)
+            )
             for owner, (from_ms, wished) in self._releases.fence_wishes.items()
             for each in wished
         ]
@@ -119,13 +121,13 @@ class OperatorViews:
                 return Giver(incarnation, tombstone.name, "removed", wait_ms)
             if known is None:
                 return Giver(incarnation, "", "not heard", None)
-            why, remaining_ms = _why(releases, known, (kind, slot, since), now_ms)
+            why, remaining_ms = _explain_wait(releases, known, (kind, slot, since), now_ms)
             retained = tuple(sorted(known.retained(kind, slot))) if why == FINISHES_TURNS else ()
             return Giver(incarnation, known.name, why, remaining_ms, retained)
 
         return giver
 
-    def leases(self, now_ms: int) -> list[LeaseState]:
+    def list_leases(self, now_ms: int) -> list[LeaseState]:
         """Every member as the leader sees it, by incarnation."""
         timeout_ms = self._releases.namespace.settings.failure_timeout_ms
         return [
@@ -136,19 +138,21 @@ class OperatorViews:
                 heard_ms=now_ms - known.heard_ms,
                 margin_ms=max(0, known.heard_ms + timeout_ms - now_ms),
             )
-            for known in _members(self._releases)
+            for known in _list_members(self._releases)
         ]
 
 
-def _pending(releases: Releases, giver: GiverOf) -> Iterator[tuple[str, int, int, int, tuple[Giver, ...]]]:
-    for kind, rights in releases.namespace.rights.items():
+def _iter_pending(releases: Releases, giver: GiverOf) -> Iterator[tuple[str, int, int, int, tuple[Giver, ...]]]:
+    for kind, grants in releases.namespace.grants.items():
         table = releases.namespace.tables[kind]
-        for slot, incarnations in sorted(rights.pending.items()):
+        for slot, incarnations in sorted(grants.pending.items()):
             since = table.since[slot]
             yield kind, slot, table.owners[slot], since, tuple(giver(each, kind, slot, since) for each in incarnations)
 
 
-def _why(releases: Releases, known: KnownHost, of: tuple[str, int, int], now_ms: int) -> tuple[str, int | None]:
+def _explain_wait(
+    releases: Releases, known: KnownHost, of: tuple[str, int, int], now_ms: int
+) -> tuple[str, int | None]:
     kind, slot, since = of
     settings = releases.namespace.settings
     if known.has_released(kind, slot, since):
@@ -161,6 +165,6 @@ def _why(releases: Releases, known: KnownHost, of: tuple[str, int, int], now_ms:
     return "not heard", max(0, known.heard_ms + settings.failure_timeout_ms - now_ms)
 
 
-def _members(releases: Releases) -> list[KnownHost]:
+def _list_members(releases: Releases) -> list[KnownHost]:
     incarnations = sorted(member.incarnation for member in releases.namespace.members.values())
     return [releases.hosts[incarnation] for incarnation in incarnations]

@@ -17,7 +17,7 @@ from attrs import Factory, define, field, frozen
 from attrs.validators import ge
 
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, Cause, HandoffSettings, HostMark, NativeHostRecord
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, Cause, HandoffSettings, HostMark, HostRecord
 from callboard.core.state.versions import Policy
 
 ENCODING_VERSION = 1
@@ -169,7 +169,7 @@ class CommitNativeBatch:
 
     epoch: int
     namespace: str
-    upserts: tuple[NativeHostRecord, ...] = ()
+    upserts: tuple[HostRecord, ...] = ()
     removals: tuple[Removal, ...] = ()
     marks: tuple[HostMark, ...] = ()
     reason: str = ""
@@ -342,18 +342,18 @@ LIST_HEADS_BYTES = 16
 
 
 @define(eq=False)
-class Room:
+class EntryBudget:
     """Measures the items of one command, so that the command fits a log entry. `bytes_max`: for all items together."""
 
     bytes_max: int
     taken: int = field(init=False, default=0)
 
     @classmethod
-    def beside(cls, command: Command, entry_bytes: int) -> Room:
+    def for_command(cls, command: Command, entry_bytes: int) -> EntryBudget:
         """The room that `command`, whose lists are empty, leaves in a log entry of at most `entry_bytes`."""
         return cls(entry_bytes - len(encode_request(Request(command, LAST_ID))) - LIST_HEADS_BYTES)
 
-    def takes(self, item: object) -> bool:
+    def try_take(self, item: object) -> bool:
         """Add the item if it fits beside those before. The first one is always added: if it were too large, nobody
         would notice that the leader leaves it out, but the engine's refusal is an error that operators see."""
         size = encoded_bytes(item)
@@ -364,7 +364,7 @@ class Room:
 
     def take(self, items: Iterable[Item]) -> tuple[Item, ...]:
         """The first items, as many as fit."""
-        return tuple(takewhile(self.takes, items))
+        return tuple(takewhile(self.try_take, items))
 
 
 def decode_request(entry: bytes) -> Request:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from attrs import evolve
 
 from callboard.core.state.commands import CommitNativeBatch
-from callboard.core.state.slot_records import Cause, Departure, HostHistory, NativeNamespace
+from callboard.core.state.slot_records import Cause, Departure, HostHistory, HostNamespace
 
 KEPT_S = 24 * 3600
 DEPARTURES_MAX = 10
@@ -25,7 +25,7 @@ LOSSES = frozenset({Cause.SILENT, Cause.OVERDUE, Cause.CRASHED, Cause.REPLACED})
 """The causes of departures that nobody planned."""
 
 
-def noted(before: NativeNamespace, after: NativeNamespace, command: CommitNativeBatch) -> NativeNamespace:
+def record_history(before: HostNamespace, after: HostNamespace, command: CommitNativeBatch) -> HostNamespace:
     """Add the joins and departures that `command` caused to the history of `after`, and forget what is too old.
 
     An operator's removal of a vanished host acknowledges its loss: the host no longer counts as vanished.
@@ -39,41 +39,41 @@ def noted(before: NativeNamespace, after: NativeNamespace, command: CommitNative
         if present is None or present.incarnation != member.incarnation:
             cause = causes.get((name, member.incarnation), Cause.REMOVED if present is None else Cause.REPLACED)
             known = history.get(name, HostHistory(member.host.address, 0))
-            history[name] = _departed(known, Departure(command.at_s, member.incarnation, cause))
+            history[name] = _add_departure(known, Departure(command.at_s, member.incarnation, cause))
     for (name, incarnation), cause in causes.items():
-        last = vanished(before, name, command.at_s)
+        last = find_recent_loss(before, name, command.at_s)
         if cause is Cause.REMOVED and last is not None and last.incarnation == incarnation:
-            history[name] = _departed(history[name], Departure(command.at_s, incarnation, cause))
+            history[name] = _add_departure(history[name], Departure(command.at_s, incarnation, cause))
     for name, member in after.members.items():
         if name not in before.members or before.members[name].incarnation != member.incarnation:
             departures = history[name].departures if name in history else ()
             history[name] = HostHistory(member.host.address, command.at_s, departures)
     if history == before.history:
         return after
-    return evolve(after, history=_bounded(history, after, command.at_s))
+    return evolve(after, history=_prune(history, after, command.at_s))
 
 
-def _departed(known: HostHistory, departure: Departure) -> HostHistory:
+def _add_departure(known: HostHistory, departure: Departure) -> HostHistory:
     return evolve(known, departures=(*known.departures, departure)[-DEPARTURES_MAX:])
 
 
-def _bounded(history: Mapping[str, HostHistory], namespace: NativeNamespace, now_s: int) -> dict[str, HostHistory]:
+def _prune(history: Mapping[str, HostHistory], namespace: HostNamespace, now_s: int) -> dict[str, HostHistory]:
     former = sorted(
         (known.departures[-1].cause in LOSSES, known.departures[-1].at_s, name)
         for name, known in history.items()
-        if name not in namespace.members and of_last_day(known, now_s)
+        if name not in namespace.members and list_recent_departures(known, now_s)
     )
     kept = namespace.members.keys() | {name for _, _, name in former[-FORMER_HOSTS_MAX:]}
     return {name: known for name, known in sorted(history.items()) if name in kept}
 
 
-def of_last_day(known: HostHistory, now_s: int) -> list[Departure]:
+def list_recent_departures(known: HostHistory, now_s: int) -> list[Departure]:
     """The host's departures within KEPT_S, the oldest first."""
     return [each for each in known.departures if now_s - each.at_s < KEPT_S]
 
 
-def vanished(namespace: NativeNamespace, name: str, now_s: int) -> Departure | None:
+def find_recent_loss(namespace: HostNamespace, name: str, now_s: int) -> Departure | None:
     """The loss, within KEPT_S, of a host that has not come back; None for all other hosts."""
     known = namespace.history.get(name)
-    recent = [] if known is None or name in namespace.members else of_last_day(known, now_s)
+    recent = [] if known is None or name in namespace.members else list_recent_departures(known, now_s)
     return recent[-1] if recent and recent[-1].cause in LOSSES else None

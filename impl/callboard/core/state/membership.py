@@ -34,8 +34,7 @@ from typing import assert_never
 
 from attrs import evolve
 
-from callboard.core.state import sidecar_membership as sidecars
-from callboard.core.state import slot_membership
+from callboard.core.state import sidecar_membership, slot_membership
 from callboard.core.state.commands import (
     NO_SESSION,
     AnnounceService,
@@ -63,19 +62,19 @@ from callboard.core.state.commands import (
     TakeStore,
 )
 from callboard.core.state.feature_levels import require_known_level
-from callboard.core.state.moves import move, refused_for_a_move
+from callboard.core.state.moves import move, reject_during_move
 from callboard.core.state.records import (
     NAME_LENGTH_MAX,
-    Answer,
-    AnswerCode,
+    CommandResult,
     LeaderService,
-    OperatorAnswer,
+    OperatorResult,
     ReplicatedState,
+    ResultCode,
     Session,
 )
 from callboard.core.state.versions import MAX_GENERATION, Policy, Version
 
-OPERATOR_ANSWERS_MAX = 1024
+OPERATOR_RESULTS_MAX = 1024
 """Answers to operators' requests that are kept; then the oldest go."""
 REQUEST_ID_LENGTH_MAX = 64
 REQUEST_DIGEST_BYTES = 16
@@ -86,43 +85,43 @@ SERVICE_ADDRESS_LENGTH_MAX = 300
 SESSIONS_MAX = 1024
 SESSION_IDLE_ENTRIES = 100_000
 """A session that no command used for this many log entries may be expired."""
-ANSWERS_PER_SESSION_MAX = 256
+RESULTS_PER_SESSION_MAX = 256
 NAMESPACES_MAX = 1024
 
 
-def apply(state: ReplicatedState, index: int, request: Request) -> tuple[ReplicatedState, Answer]:
+def apply(state: ReplicatedState, index: int, request: Request) -> tuple[ReplicatedState, CommandResult]:
     """The state after the request at log position `index`, and its answer.
 
     Positions must rise; an entry at or below `state.applied_index` is skipped (it was applied before). Raises
     UnknownFeatureLevelError if the request raises the level beyond `KNOWN_FEATURE_LEVEL`."""
     if index <= state.applied_index:
-        return state, Answer(AnswerCode.STALE_REQUEST, detail=f"position {index} was applied before")
-    state = state.at(index)
+        return state, CommandResult(ResultCode.STALE_REQUEST, detail=f"position {index} was applied before")
+    state = state.advance_to(index)
     identity = request.request_id
     if identity.session == NO_SESSION:
         return _execute_asked(state, request)
-    repeated = _repetition(state, identity)
+    repeated = _check_duplicate(state, identity)
     if repeated is not None:
         return state, repeated
-    state, answer = _execute_asked(state, request)
-    return _remember(state, identity, answer), answer
+    state, result = _execute_asked(state, request)
+    return _remember(state, identity, result), result
 
 
-def operator_answer(state: ReplicatedState, request_id: str) -> OperatorAnswer | None:
+def find_operator_result(state: ReplicatedState, request_id: str) -> OperatorResult | None:
     """Return the answer to the first request with this id, if it is still kept."""
     return next((kept for kept in reversed(state.operator_answers) if kept.request_id == request_id), None)
 
 
-def reused_request_id(request_id: str) -> str:
+def describe_reused_request_id(request_id: str) -> str:
     """Return one line for an operator who used an id twice."""
     return f"request_id {request_id} was used for another request"
 
 
-def _execute_asked(state: ReplicatedState, request: Request) -> tuple[ReplicatedState, Answer]:
+def _execute_asked(state: ReplicatedState, request: Request) -> tuple[ReplicatedState, CommandResult]:
     """An operator's request with a known id gets the first answer. What was refused may be asked for again."""
-    refused = refused_for_a_move(state, request.command)
-    if refused is not None:
-        return state, refused
+    rejected = reject_during_move(state, request.command)
+    if rejected is not None:
+        return state, rejected
     asked = request.operator
     if asked is None:
         return _execute(state, request)
@@ -130,45 +129,45 @@ def _execute_asked(state: ReplicatedState, request: Request) -> tuple[Replicated
         detail = (
             f"request_id must have 1 to {REQUEST_ID_LENGTH_MAX} characters, its digest {REQUEST_DIGEST_BYTES} bytes"
         )
-        return state, Answer(AnswerCode.INVALID, detail=detail)
-    known = operator_answer(state, asked.request_id)
+        return state, CommandResult(ResultCode.INVALID, detail=detail)
+    known = find_operator_result(state, asked.request_id)
     if known is not None:
         if known.digest != asked.digest:
-            return state, Answer(AnswerCode.INVALID, detail=reused_request_id(asked.request_id))
+            return state, CommandResult(ResultCode.INVALID, detail=describe_reused_request_id(asked.request_id))
         return state, known.answer
-    state, answer = _execute(state, request)
-    if not answer.succeeded:
-        return state, answer
-    kept = OperatorAnswer(asked.request_id, asked.digest, state.applied_index, answer)
-    return evolve(state, operator_answers=(*state.operator_answers, kept)[-OPERATOR_ANSWERS_MAX:]), answer
+    state, result = _execute(state, request)
+    if not result.succeeded:
+        return state, result
+    kept = OperatorResult(asked.request_id, asked.digest, state.applied_index, result)
+    return evolve(state, operator_answers=(*state.operator_answers, kept)[-OPERATOR_RESULTS_MAX:]), result
 
 
-def _repetition(state: ReplicatedState, identity: RequestId) -> Answer | None:
+def _check_duplicate(state: ReplicatedState, identity: RequestId) -> CommandResult | None:
     """The answer for a request that must not be executed (again), or None if it is new."""
     session = state.sessions.get(identity.session)
     if session is None:
-        return Answer(AnswerCode.EXPIRED_SESSION, detail=f"session {identity.session} is not open")
+        return CommandResult(ResultCode.EXPIRED_SESSION, detail=f"session {identity.session} is not open")
     if identity.sequence in session.answers:
         return session.answers[identity.sequence]
     if identity.sequence < session.forgotten_below:
-        return Answer(AnswerCode.STALE_REQUEST, detail=f"request {identity.sequence} was answered and forgotten")
+        return CommandResult(ResultCode.STALE_REQUEST, detail=f"request {identity.sequence} was answered and forgotten")
     return None
 
 
-def _remember(state: ReplicatedState, identity: RequestId, answer: Answer) -> ReplicatedState:
+def _remember(state: ReplicatedState, identity: RequestId, result: CommandResult) -> ReplicatedState:
     session = state.sessions[identity.session]
-    answers = {**session.answers, identity.sequence: answer}
+    replies = {**session.answers, identity.sequence: result}
     forgotten_below = max(session.forgotten_below, min(identity.acknowledged_below, identity.sequence))
-    answers = {sequence: kept for sequence, kept in sorted(answers.items()) if sequence >= forgotten_below}
-    while len(answers) > ANSWERS_PER_SESSION_MAX:
-        lowest = next(iter(answers))
-        del answers[lowest]
+    replies = {sequence: kept for sequence, kept in sorted(replies.items()) if sequence >= forgotten_below}
+    while len(replies) > RESULTS_PER_SESSION_MAX:
+        lowest = next(iter(replies))
+        del replies[lowest]
         forgotten_below = lowest + 1
-    session = Session(state.entries_applied, forgotten_below, answers)
+    session = Session(state.entries_applied, forgotten_below, replies)
     return evolve(state, sessions={**state.sessions, identity.session: session})
 
 
-def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState, Answer]:
+def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState, CommandResult]:
     match request.command:
         case OpenSession():
             return _open_session(state)
@@ -179,104 +178,106 @@ def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState,
         case DeleteNamespace() as command:
             return _delete_namespace(state, command)
         case CommitBatch() as command:
-            return _of_sidecars(state, command)
+            return _apply_sidecar_command(state, command)
         case RaiseGeneration() as command:
             return _raise_generation(state, command)
         case BeginRestore() | CompleteRestore() | RecordBackup() as command:
-            return _of_backups(state, command)
+            return _apply_backup_command(state, command)
         case AwaitState() | EndGroup() | TakeState() as command:
             return move(state, command)
         case RaiseFeatureLevel() as command:
             return _raise_feature_level(state, command)
         case CommitNativeBatch() | ConfirmClear() | RemoveTombstones() | RaiseFences() | TakeStore() as command:
-            return _of_native_namespace(state, command)
+            return _apply_host_command(state, command)
         case ConfirmEpoch() as command:
-            return state, _refuse_epoch(state, command.epoch) or Answer(AnswerCode.OK, state.epoch)
+            return state, _reject_epoch(state, command.epoch) or CommandResult(ResultCode.OK, state.epoch)
         case AnnounceService() as command:
             return _announce_service(state, command)
         case unreachable:
             assert_never(unreachable)
 
 
-def _open_session(state: ReplicatedState) -> tuple[ReplicatedState, Answer]:
+def _open_session(state: ReplicatedState) -> tuple[ReplicatedState, CommandResult]:
     number = state.next_session
     oldest_use_kept = state.entries_applied - SESSION_IDLE_ENTRIES
     kept = sorted((s.last_used_entry, k) for k, s in state.sessions.items() if s.last_used_entry >= oldest_use_kept)
     sessions = {key: state.sessions[key] for _, key in sorted(kept[-(SESSIONS_MAX - 1) :], key=lambda pair: pair[1])}
     sessions[number] = Session(state.entries_applied)
-    return evolve(state, sessions=sessions, next_session=number + 1), Answer(AnswerCode.OK, number)
+    return evolve(state, sessions=sessions, next_session=number + 1), CommandResult(ResultCode.OK, number)
 
 
-def _start_epoch(state: ReplicatedState, command: StartEpoch) -> tuple[ReplicatedState, Answer]:
+def _start_epoch(state: ReplicatedState, command: StartEpoch) -> tuple[ReplicatedState, CommandResult]:
     holder = f"{command.replica_id}/{command.nonce}"
     if state.epoch_holder == holder:
-        return state, Answer(AnswerCode.UNCHANGED, state.epoch)
+        return state, CommandResult(ResultCode.UNCHANGED, state.epoch)
     epoch = state.epoch + 1
-    return evolve(state, epoch=epoch, epoch_holder=holder), Answer(AnswerCode.OK, epoch)
+    return evolve(state, epoch=epoch, epoch_holder=holder), CommandResult(ResultCode.OK, epoch)
 
 
-def _announce_service(state: ReplicatedState, command: AnnounceService) -> tuple[ReplicatedState, Answer]:
-    refused = _refuse_epoch(state, command.epoch)
-    if refused is not None:
-        return state, refused
+def _announce_service(state: ReplicatedState, command: AnnounceService) -> tuple[ReplicatedState, CommandResult]:
+    rejected = _reject_epoch(state, command.epoch)
+    if rejected is not None:
+        return state, rejected
     if not 0 < len(command.address) <= SERVICE_ADDRESS_LENGTH_MAX:
         detail = f"address of {command.replica_id} must have 1 to {SERVICE_ADDRESS_LENGTH_MAX} characters"
-        return state, Answer(AnswerCode.INVALID, detail=detail)
+        return state, CommandResult(ResultCode.INVALID, detail=detail)
     service = LeaderService(command.replica_id, command.address)
-    return evolve(state, leader_service=service), Answer(AnswerCode.OK)
+    return evolve(state, leader_service=service), CommandResult(ResultCode.OK)
 
 
 def _create_namespace(
     state: ReplicatedState, command: CreateNamespace | CreateNativeNamespace
-) -> tuple[ReplicatedState, Answer]:
+) -> tuple[ReplicatedState, CommandResult]:
     if not 0 < len(command.namespace) <= NAME_LENGTH_MAX:
-        return state, Answer(AnswerCode.INVALID, detail=f"namespace name must have 1 to {NAME_LENGTH_MAX} characters")
+        return state, CommandResult(
+            ResultCode.INVALID, detail=f"namespace name must have 1 to {NAME_LENGTH_MAX} characters"
+        )
     policy = Policy.BARRIER if isinstance(command, CreateNamespace) else command.policy
-    taken = _name_taken(state, command.namespace, policy)
+    taken = _check_new_namespace(state, command.namespace, policy)
     if taken is not None:
         return state, taken
     if isinstance(command, CreateNamespace):
-        return sidecars.create(state, command)
+        return sidecar_membership.create(state, command)
     if policy is Policy.BARRIER:
-        return state, Answer(AnswerCode.INVALID, detail="native namespaces have policy eventual or exclusive")
+        return state, CommandResult(ResultCode.INVALID, detail="native namespaces have policy eventual or exclusive")
     return slot_membership.create(state, command)
 
 
-def _name_taken(state: ReplicatedState, name: str, policy: Policy) -> Answer | None:
+def _check_new_namespace(state: ReplicatedState, name: str, policy: Policy) -> CommandResult | None:
     """The answer if the namespace exists already, or if there are too many."""
     existing = state.namespaces.get(name) or state.native.get(name)
     if existing is not None:
         if existing.policy is policy:
-            return Answer(AnswerCode.UNCHANGED, existing.version.wire)
-        return Answer(AnswerCode.CONFLICT, detail=f"namespace {name} exists with policy {existing.policy.value}")
+            return CommandResult(ResultCode.UNCHANGED, existing.version.wire)
+        return CommandResult(ResultCode.CONFLICT, detail=f"namespace {name} exists with policy {existing.policy.value}")
     if len({name, *state.namespaces, *state.native, *state.deleted_namespaces, *state.deleted_native}) > NAMESPACES_MAX:
-        return Answer(AnswerCode.LIMIT, detail=f"more than {NAMESPACES_MAX} namespaces, deleted ones included")
+        return CommandResult(ResultCode.LIMIT, detail=f"more than {NAMESPACES_MAX} namespaces, deleted ones included")
     return None
 
 
-def _delete_namespace(state: ReplicatedState, command: DeleteNamespace) -> tuple[ReplicatedState, Answer]:
+def _delete_namespace(state: ReplicatedState, command: DeleteNamespace) -> tuple[ReplicatedState, CommandResult]:
     if command.namespace in state.native:
         return slot_membership.delete(state, command.namespace)
     if command.namespace in state.namespaces:
-        return sidecars.delete(state, command.namespace)
-    return state, Answer(AnswerCode.NOT_FOUND, detail=f"no namespace {command.namespace}")
+        return sidecar_membership.delete(state, command.namespace)
+    return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no namespace {command.namespace}")
 
 
-def _raise_generation(state: ReplicatedState, command: RaiseGeneration) -> tuple[ReplicatedState, Answer]:
+def _raise_generation(state: ReplicatedState, command: RaiseGeneration) -> tuple[ReplicatedState, CommandResult]:
     if not state.generation < command.generation <= MAX_GENERATION:
         detail = f"generation {command.generation} is not above {state.generation} and at most {MAX_GENERATION}"
-        return state, Answer(AnswerCode.INVALID, detail=detail)
+        return state, CommandResult(ResultCode.INVALID, detail=detail)
     first = Version(command.generation, 1)
     namespaces = {name: evolve(namespace, version=first) for name, namespace in state.namespaces.items()}
     # Fences stay in the generation of the state store's floor.
-    native = {name: evolve(kept, version=first) for name, kept in state.native.items()}
-    state = evolve(state, generation=command.generation, namespaces=namespaces, native=native)
-    return state, Answer(AnswerCode.OK, command.generation)
+    host_namespaces = {name: evolve(kept, version=first) for name, kept in state.native.items()}
+    state = evolve(state, generation=command.generation, namespaces=namespaces, native=host_namespaces)
+    return state, CommandResult(ResultCode.OK, command.generation)
 
 
-def _of_backups(
+def _apply_backup_command(
     state: ReplicatedState, command: BeginRestore | CompleteRestore | RecordBackup
-) -> tuple[ReplicatedState, Answer]:
+) -> tuple[ReplicatedState, CommandResult]:
     match command:
         case BeginRestore():
             return _begin_restore(state, command)
@@ -284,19 +285,21 @@ def _of_backups(
             return _complete_restore(state, command)
         case RecordBackup():
             # Not the maximum: after a clock that was ahead, no backup would ever count as old.
-            return evolve(state, last_backup_ms=command.made_ms), Answer(AnswerCode.OK)
+            return evolve(state, last_backup_ms=command.made_ms), CommandResult(ResultCode.OK)
 
 
-def _begin_restore(state: ReplicatedState, command: BeginRestore) -> tuple[ReplicatedState, Answer]:
+def _begin_restore(state: ReplicatedState, command: BeginRestore) -> tuple[ReplicatedState, CommandResult]:
     if state.restored_from == command.source:
-        return state, Answer(AnswerCode.UNCHANGED, state.generation)
+        return state, CommandResult(ResultCode.UNCHANGED, state.generation)
     if state.namespaces or state.native or state.restored_from:
         count = len(state.namespaces) + len(state.native)
         holds = f"{count} namespaces" if count else f"backup {state.restored_from}"
-        return state, Answer(AnswerCode.CONFLICT, detail=f"only an empty cluster can be restored; this one has {holds}")
+        return state, CommandResult(
+            ResultCode.CONFLICT, detail=f"only an empty cluster can be restored; this one has {holds}"
+        )
     if not state.generation < command.generation <= MAX_GENERATION:
         detail = f"generation {command.generation} is not above {state.generation} and at most {MAX_GENERATION}"
-        return state, Answer(AnswerCode.INVALID, detail=detail)
+        return state, CommandResult(ResultCode.INVALID, detail=detail)
     state = evolve(
         state,
         restored_from=command.source,
@@ -308,67 +311,71 @@ def _begin_restore(state: ReplicatedState, command: BeginRestore) -> tuple[Repli
         awaiting="",
         arrived=(),
     )
-    return state, Answer(AnswerCode.OK, command.generation)
+    return state, CommandResult(ResultCode.OK, command.generation)
 
 
-def _complete_restore(state: ReplicatedState, command: CompleteRestore) -> tuple[ReplicatedState, Answer]:
+def _complete_restore(state: ReplicatedState, command: CompleteRestore) -> tuple[ReplicatedState, CommandResult]:
     """Ends the epoch too: the next one begins with all members that were restored."""
     if state.restored_from != command.source:
         holds = f"backup {state.restored_from}" if state.restored_from else "no backup"
-        return state, Answer(AnswerCode.CONFLICT, detail=f"the restore of {command.source} never began: {holds} did")
+        return state, CommandResult(
+            ResultCode.CONFLICT, detail=f"the restore of {command.source} never began: {holds} did"
+        )
     if not state.restoring:
-        return state, Answer(AnswerCode.UNCHANGED, state.generation)
+        return state, CommandResult(ResultCode.UNCHANGED, state.generation)
     state = evolve(state, restoring=False, epoch=state.epoch + 1, epoch_holder="")
-    return state, Answer(AnswerCode.OK, state.generation)
+    return state, CommandResult(ResultCode.OK, state.generation)
 
 
-def _of_sidecars(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, Answer]:
-    refused = _refuse_epoch(state, command.epoch)
-    if refused is not None:
-        return state, refused
+def _apply_sidecar_command(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, CommandResult]:
+    rejected = _reject_epoch(state, command.epoch)
+    if rejected is not None:
+        return state, rejected
     if command.namespace not in state.namespaces:
-        return state, Answer(AnswerCode.NOT_FOUND, detail=f"no namespace {command.namespace}")
-    return sidecars.commit_batch(state, command)
+        return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no namespace {command.namespace}")
+    return sidecar_membership.commit_batch(state, command)
 
 
-def _of_native_namespace(
+def _apply_host_command(
     state: ReplicatedState, command: CommitNativeBatch | ConfirmClear | RemoveTombstones | RaiseFences | TakeStore
-) -> tuple[ReplicatedState, Answer]:
+) -> tuple[ReplicatedState, CommandResult]:
     namespace = state.native.get(command.namespace)
     if isinstance(command, CommitNativeBatch):
-        refused = _refuse_epoch(state, command.epoch)
-        if refused is not None:
-            return state, refused
+        rejected = _reject_epoch(state, command.epoch)
+        if rejected is not None:
+            return state, rejected
     if namespace is None:
-        return state, Answer(AnswerCode.NOT_FOUND, detail=f"no native namespace {command.namespace}")
+        return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no native namespace {command.namespace}")
     match command:
         case CommitNativeBatch():
             return slot_membership.commit_batch(state, command)
         case TakeStore():
             return slot_membership.take_store(state, command)
         case ConfirmClear():
-            after, answer = slot_membership.confirm_clear(namespace, command)
+            after, result = slot_membership.confirm_clear(namespace, command)
         case RemoveTombstones():
-            after, answer = slot_membership.remove_tombstones(namespace, command)
+            after, result = slot_membership.remove_tombstones(namespace, command)
         case RaiseFences():
-            after, answer = slot_membership.raise_fences(namespace, command)
+            after, result = slot_membership.raise_fences(namespace, command)
     if after is namespace:
-        return state, answer
-    return evolve(state, native={**state.native, command.namespace: after}), answer
+        return state, result
+    return evolve(state, native={**state.native, command.namespace: after}), result
 
 
-def _raise_feature_level(state: ReplicatedState, command: RaiseFeatureLevel) -> tuple[ReplicatedState, Answer]:
-    refused = _refuse_epoch(state, command.epoch)
-    if refused is not None:
-        return state, refused
+def _raise_feature_level(state: ReplicatedState, command: RaiseFeatureLevel) -> tuple[ReplicatedState, CommandResult]:
+    rejected = _reject_epoch(state, command.epoch)
+    if rejected is not None:
+        return state, rejected
     if command.level <= state.feature_level:
-        return state, Answer(AnswerCode.UNCHANGED, state.feature_level)
+        return state, CommandResult(ResultCode.UNCHANGED, state.feature_level)
     require_known_level(command.level)
-    return evolve(state, feature_level=command.level), Answer(AnswerCode.OK, command.level)
+    return evolve(state, feature_level=command.level), CommandResult(ResultCode.OK, command.level)
 
 
-def _refuse_epoch(state: ReplicatedState, epoch: int) -> Answer | None:
+def _reject_epoch(state: ReplicatedState, epoch: int) -> CommandResult | None:
     """Commands of a deposed leader have no effect, however late they commit."""
     if epoch == state.epoch:
         return None
-    return Answer(AnswerCode.STALE_EPOCH, state.epoch, f"epoch {epoch} is over; the current one is {state.epoch}")
+    return CommandResult(
+        ResultCode.STALE_EPOCH, state.epoch, f"epoch {epoch} is over; the current one is {state.epoch}"
+    )

@@ -8,7 +8,7 @@ from enum import StrEnum
 from attrs import Factory, evolve, field, frozen
 
 from callboard.core.state.sidecar_records import SidecarNamespace
-from callboard.core.state.slot_records import NativeFloor, NativeNamespace
+from callboard.core.state.slot_records import HighWaterMark, HostNamespace
 from callboard.core.state.versions import Version
 
 NAME_LENGTH_MAX = 255
@@ -30,10 +30,10 @@ class Session:
 
     last_used_entry: int
     forgotten_below: int = 1
-    answers: dict[int, Answer] = Factory(dict)
+    answers: dict[int, CommandResult] = Factory(dict)
 
 
-class AnswerCode(StrEnum):
+class ResultCode(StrEnum):
     """The result of a command. Only `OK` and `UNCHANGED` are success."""
 
     OK = "ok"
@@ -49,28 +49,28 @@ class AnswerCode(StrEnum):
 
 
 @frozen
-class Answer:
+class CommandResult:
     """The result of one applied command. `number` is the issued number or version, if the command has one."""
 
-    code: AnswerCode
+    code: ResultCode
     number: int = 0
     detail: str = ""
 
     @property
     def succeeded(self) -> bool:
         """Whether the command had its effect, now or (for a repetition) before."""
-        return self.code in {AnswerCode.OK, AnswerCode.UNCHANGED}
+        return self.code in {ResultCode.OK, ResultCode.UNCHANGED}
 
 
 @frozen
-class OperatorAnswer:
+class OperatorResult:
     """The answer that the first request with an operator's id got, at which position of the log, and a digest of what
     was asked."""
 
     request_id: str
     digest: bytes
     index: int
-    answer: Answer
+    answer: CommandResult
 
 
 @frozen
@@ -117,9 +117,9 @@ class ReplicatedState:
     sessions: dict[int, Session] = Factory(dict)
     namespaces: dict[str, SidecarNamespace] = Factory(dict)
     deleted_namespaces: dict[str, Version] = Factory(dict)
-    native: dict[str, NativeNamespace] = Factory(dict)
-    deleted_native: dict[str, NativeFloor] = Factory(dict)
-    operator_answers: tuple[OperatorAnswer, ...] = ()
+    native: dict[str, HostNamespace] = Factory(dict)
+    deleted_native: dict[str, HighWaterMark] = Factory(dict)
+    operator_answers: tuple[OperatorResult, ...] = ()
     leader_service: LeaderService | None = None
     awaiting: str = ""
     arrived: tuple[bytes, ...] = field(default=(), repr=False)
@@ -132,6 +132,6 @@ class ReplicatedState:
             self.restored_from or self.namespaces or self.native or self.deleted_namespaces or self.deleted_native
         )
 
-    def at(self, index: int) -> ReplicatedState:
+    def advance_to(self, index: int) -> ReplicatedState:
         """The same state after log position `index`."""
         return evolve(self, applied_index=index, entries_applied=self.entries_applied + 1)

@@ -13,9 +13,9 @@ from callboard.core.state.records import (
     ACTOR_TYPES_PER_HOST_MAX,
     HOST_RECORD_BYTES_MAX,
     NAME_LENGTH_MAX,
-    Answer,
-    AnswerCode,
+    CommandResult,
     ReplicatedState,
+    ResultCode,
 )
 from callboard.core.state.sidecar_records import SidecarMember, SidecarNamespace, SidecarRecord
 from callboard.core.state.versions import Version
@@ -23,35 +23,37 @@ from callboard.core.state.versions import Version
 MEMBERS_MAX = 20_000
 
 
-def create(state: ReplicatedState, command: CreateNamespace) -> tuple[ReplicatedState, Answer]:
+def create(state: ReplicatedState, command: CreateNamespace) -> tuple[ReplicatedState, CommandResult]:
     """Create a namespace. The caller has checked its name and the limits."""
-    floors = dict(state.deleted_namespaces)
-    version = max(floors.pop(command.namespace, Version()), Version(state.generation, 0))
+    watermarks = dict(state.deleted_namespaces)
+    version = max(watermarks.pop(command.namespace, Version()), Version(state.generation, 0))
     if command.namespace in state.deleted_native:
         version = max(version, state.deleted_native[command.namespace].version)
     namespaces = {**state.namespaces, command.namespace: SidecarNamespace(version)}
-    state = evolve(state, namespaces=namespaces, deleted_namespaces=floors)
-    return state, Answer(AnswerCode.OK, version.wire)
+    state = evolve(state, namespaces=namespaces, deleted_namespaces=watermarks)
+    return state, CommandResult(ResultCode.OK, version.wire)
 
 
-def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, Answer]:
+def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandResult]:
     """Delete a namespace without members. The floor of its versions is kept."""
     namespace = state.namespaces[name]
     if namespace.members:
-        return state, Answer(AnswerCode.CONFLICT, detail=f"namespace {name} still has {len(namespace.members)} members")
+        return state, CommandResult(
+            ResultCode.CONFLICT, detail=f"namespace {name} still has {len(namespace.members)} members"
+        )
     namespaces = {key: kept for key, kept in state.namespaces.items() if key != name}
-    floors = {**state.deleted_namespaces, name: namespace.version}
-    state = evolve(state, namespaces=namespaces, deleted_namespaces=floors)
-    return state, Answer(AnswerCode.OK, namespace.version.wire)
+    watermarks = {**state.deleted_namespaces, name: namespace.version}
+    state = evolve(state, namespaces=namespaces, deleted_namespaces=watermarks)
+    return state, CommandResult(ResultCode.OK, namespace.version.wire)
 
 
-def commit_batch(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, Answer]:
+def commit_batch(state: ReplicatedState, command: CommitBatch) -> tuple[ReplicatedState, CommandResult]:
     """Apply the removals of a batch, then its upserts."""
     namespace = state.namespaces[command.namespace]
     for host in command.upserts:
-        problem = host_problem(host)
+        problem = find_sidecar_problem(host)
         if problem is not None:
-            return state, Answer(AnswerCode.INVALID, detail=problem)
+            return state, CommandResult(ResultCode.INVALID, detail=problem)
     members = dict(namespace.members)
     for removal in command.removals:
         member = members.get(removal.name)
@@ -64,14 +66,14 @@ def commit_batch(state: ReplicatedState, command: CommitBatch) -> tuple[Replicat
             members[host.name] = SidecarMember(host, incarnation)
             incarnation += 1
     if len(members) > MEMBERS_MAX:
-        return state, Answer(AnswerCode.LIMIT, detail=f"more than {MEMBERS_MAX} members")
+        return state, CommandResult(ResultCode.LIMIT, detail=f"more than {MEMBERS_MAX} members")
     if members == namespace.members:
-        return state, Answer(AnswerCode.UNCHANGED, namespace.version.wire)
+        return state, CommandResult(ResultCode.UNCHANGED, namespace.version.wire)
     changed = _tables_differ(namespace.members, members)
     version = namespace.version.next() if changed else namespace.version
     namespace = evolve(namespace, version=version, members=dict(sorted(members.items())))
     state = evolve(state, next_incarnation=incarnation, namespaces={**state.namespaces, command.namespace: namespace})
-    return state, Answer(AnswerCode.OK if changed else AnswerCode.UNCHANGED, version.wire)
+    return state, CommandResult(ResultCode.OK if changed else ResultCode.UNCHANGED, version.wire)
 
 
 def _tables_differ(before: dict[str, SidecarMember], after: dict[str, SidecarMember]) -> bool:
@@ -81,7 +83,7 @@ def _tables_differ(before: dict[str, SidecarMember], after: dict[str, SidecarMem
     }
 
 
-def host_problem(host: SidecarRecord) -> str | None:
+def find_sidecar_problem(host: SidecarRecord) -> str | None:
     """Why `host` cannot be a member, as one line naming field and value, or None if it can."""
     if not 0 < len(host.name) <= NAME_LENGTH_MAX:
         return f"host name must have 1 to {NAME_LENGTH_MAX} characters, not {len(host.name)}"

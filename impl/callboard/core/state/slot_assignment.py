@@ -60,16 +60,16 @@ def assign(
         owners = [successors.get(owner, owner) for owner in owners]
     counts = Counter(owners)
     receivers = [candidate for candidate in candidates if candidate.receives]
-    caps = _caps(candidates, receivers, counts, len(owners))
+    caps = _compute_caps(candidates, receivers, counts, len(owners))
     keeps = {incarnation: min(counts[incarnation], cap) for incarnation, cap in caps.items()}
     if joined:
         _make_room(receivers, keeps, len(owners))
     free = _give_up(owners, keeps, counts)
-    _hand_out(owners, free, receivers, caps, keeps)
-    return _table(before, owners, version)
+    _assign_free_slots(owners, free, receivers, caps, keeps)
+    return _build_table(before, owners, version)
 
 
-def _caps(
+def _compute_caps(
     candidates: Sequence[Candidate], receivers: Sequence[Candidate], counts: Mapping[int, int], slots: int
 ) -> dict[int, int]:
     """Return how many slots each candidate may own. The caps of receivers leave room for all that the others do not
@@ -125,7 +125,7 @@ def _give_up(owners: Sequence[int], keeps: Mapping[int, int], counts: Mapping[in
     return free
 
 
-def _hand_out(
+def _assign_free_slots(
     owners: list[int],
     free: Sequence[int],
     receivers: Sequence[Candidate],
@@ -153,7 +153,7 @@ def _hand_out(
             heapq.heappop(queue)
 
 
-def _table(before: SlotTable, owners: list[int], version: int) -> SlotTable:
+def _build_table(before: SlotTable, owners: list[int], version: int) -> SlotTable:
     now = tuple(owners)
     moved = changed_slots(before.owners, now)
     if not moved:

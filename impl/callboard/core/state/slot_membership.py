@@ -23,14 +23,14 @@ from callboard.core.state.commands import (
     TakeStore,
     encoded_bytes,
 )
-from callboard.core.state.host_history import noted
+from callboard.core.state.host_history import record_history
 from callboard.core.state.records import (
     ACTOR_TYPES_PER_HOST_MAX,
     HOST_RECORD_BYTES_MAX,
     NAME_LENGTH_MAX,
-    Answer,
-    AnswerCode,
+    CommandResult,
     ReplicatedState,
+    ResultCode,
 )
 from callboard.core.state.slot_assignment import Candidate, assign, empty_table
 from callboard.core.state.slot_records import (
@@ -39,23 +39,23 @@ from callboard.core.state.slot_records import (
     SLOT_BITS_MAX,
     SLOT_BITS_MIN,
     WEIGHT_MAX,
+    HighWaterMark,
     HostMark,
-    NativeFloor,
-    NativeHostRecord,
-    NativeMember,
-    NativeNamespace,
-    SlotRights,
+    HostMember,
+    HostNamespace,
+    HostRecord,
+    SlotGrants,
     SlotTable,
     Tombstone,
 )
-from callboard.core.state.store_owners import floor_problem, store_problem, with_stores
+from callboard.core.state.store_owners import claim_stores, find_ownership_problem, find_store_problem
 from callboard.core.state.table_view import changed_slots
 from callboard.core.state.versions import Policy, Version
 
 _Span = TypeVar("_Span", SlotSpan, FenceSpan)
 
 
-NATIVE_MEMBERS_MAX = 5_000
+HOST_MEMBERS_MAX = 5_000
 TOMBSTONES_MAX = 5_000
 ACTOR_TYPES_PER_NAMESPACE_MAX = 1_000
 MARKS_MAX = 5_000
@@ -65,23 +65,23 @@ LABELS_MAX = 32
 REASON_LENGTH_MAX = 200
 
 
-def create(state: ReplicatedState, command: CreateNativeNamespace) -> tuple[ReplicatedState, Answer]:
+def create(state: ReplicatedState, command: CreateNativeNamespace) -> tuple[ReplicatedState, CommandResult]:
     """A native namespace under a name that no namespace has. Limits of names and numbers were checked before."""
-    problem = command.settings.problem(command.policy)
+    problem = command.settings.find_problem(command.policy)
     if problem is None and not SLOT_BITS_MIN <= command.slot_bits <= SLOT_BITS_MAX:
         problem = f"slot bits {command.slot_bits} are not between {SLOT_BITS_MIN} and {SLOT_BITS_MAX}"
     if problem is not None:
-        return state, Answer(AnswerCode.INVALID, detail=f"namespace {command.namespace}: {problem}")
+        return state, CommandResult(ResultCode.INVALID, detail=f"namespace {command.namespace}: {problem}")
     first = Version(state.generation, 0)
-    floors = dict(state.deleted_native)
-    floor = floors.pop(command.namespace, NativeFloor(first, first.wire))
+    watermarks = dict(state.deleted_native)
+    watermark = watermarks.pop(command.namespace, HighWaterMark(first, first.wire))
     of_sidecars = state.deleted_namespaces.get(command.namespace, first)
-    namespace = NativeNamespace(
+    namespace = HostNamespace(
         policy=command.policy,
-        version=max(floor.version, first, of_sidecars),
+        version=max(watermark.version, first, of_sidecars),
         slot_bits=command.slot_bits,
         settings=command.settings,
-        fence=max(floor.fence, first.wire),
+        fence=max(watermark.fence, first.wire),
         restored_store_id=command.restored_store_id,
     )
     incarnation = state.next_incarnation
@@ -89,46 +89,50 @@ def create(state: ReplicatedState, command: CreateNativeNamespace) -> tuple[Repl
     if state.generation > 0 and command.policy is Policy.EXCLUSIVE:
         namespace = evolve(namespace, tombstones={incarnation: Tombstone(FORMER_LIFE)})
         incarnation += 1
-    native = dict(sorted({**state.native, command.namespace: namespace}.items()))
-    state = evolve(state, native=native, deleted_native=floors, next_incarnation=incarnation)
-    return state, Answer(AnswerCode.OK, namespace.version.wire)
+    host_namespaces = dict(sorted({**state.native, command.namespace: namespace}.items()))
+    state = evolve(state, native=host_namespaces, deleted_native=watermarks, next_incarnation=incarnation)
+    return state, CommandResult(ResultCode.OK, namespace.version.wire)
 
 
-def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, Answer]:
+def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandResult]:
     """Delete a native namespace that nobody is in any more; version and fence floors are kept."""
     namespace = state.native[name]
     if namespace.members:
-        return state, Answer(AnswerCode.CONFLICT, detail=f"namespace {name} still has {len(namespace.members)} members")
+        return state, CommandResult(
+            ResultCode.CONFLICT, detail=f"namespace {name} still has {len(namespace.members)} members"
+        )
     if namespace.tombstones:
         text = f"namespace {name} waits for the leases of hosts that have left: try again in a few minutes"
-        return state, Answer(AnswerCode.CONFLICT, detail=text)
-    native = {key: kept for key, kept in state.native.items() if key != name}
-    floor = NativeFloor(namespace.version, namespace.fence)
-    floors = dict(sorted({**state.deleted_native, name: floor}.items()))
-    return evolve(state, native=native, deleted_native=floors), Answer(AnswerCode.OK, namespace.version.wire)
+        return state, CommandResult(ResultCode.CONFLICT, detail=text)
+    host_namespaces = {key: kept for key, kept in state.native.items() if key != name}
+    watermark = HighWaterMark(namespace.version, namespace.fence)
+    watermarks = dict(sorted({**state.deleted_native, name: watermark}.items()))
+    return evolve(state, native=host_namespaces, deleted_native=watermarks), CommandResult(
+        ResultCode.OK, namespace.version.wire
+    )
 
 
 # -- batches ---------------------------------------------------------------------------------------------
 
 
-def commit_batch(state: ReplicatedState, command: CommitNativeBatch) -> tuple[ReplicatedState, Answer]:
+def commit_batch(state: ReplicatedState, command: CommitNativeBatch) -> tuple[ReplicatedState, CommandResult]:
     """Marks, removals, upserts; then every table that is concerned (rules S2 and S3)."""
     namespace = state.native[command.namespace]
-    problem = _batch_problem(command)
+    problem = _find_batch_problem(command)
     if problem is not None:
-        return state, Answer(AnswerCode.INVALID, detail=problem)
-    marks = _marked(namespace.marks, command.marks)
+        return state, CommandResult(ResultCode.INVALID, detail=problem)
+    marks = _apply_marks(namespace.marks, command.marks)
     members = dict(namespace.members)
-    left: dict[int, NativeMember] = {}
+    left: dict[int, HostMember] = {}
     for removal in command.removals:
         member = members.get(removal.name)
         if member is not None and member.incarnation == removal.incarnation:
             left[member.incarnation] = member
             del members[removal.name]
-    replaced: dict[int, NativeMember] = {}
+    replaced: dict[int, HostMember] = {}
     incarnation = state.next_incarnation
-    before = with_stores(state, command, members)
-    if isinstance(before, Answer):
+    before = claim_stores(state, command, members)
+    if isinstance(before, CommandResult):
         return state, before
     reason = command.reason
     if incarnation in before.tombstones:  # the namespace begins anew
@@ -137,72 +141,74 @@ def commit_batch(state: ReplicatedState, command: CommitNativeBatch) -> tuple[Re
         members.clear()
         incarnation += 1
     for host in command.upserts:
-        problem = store_problem(namespace.policy, members, host)
+        problem = find_store_problem(namespace.policy, members, host)
         if problem is not None:
-            return state, Answer(AnswerCode.CONFLICT, detail=problem)
+            return state, CommandResult(ResultCode.CONFLICT, detail=problem)
         present = members.get(host.name)
         if present is not None and present.host.process == host.process:
             members[host.name] = evolve(present, host=host)
             continue
         if present is not None:
             replaced[present.incarnation] = present
-        members[host.name] = NativeMember(host, incarnation)
+        members[host.name] = HostMember(host, incarnation)
         incarnation += 1
     removed = left | replaced
     successors = {key: members[gone.name].incarnation for key, gone in removed.items() if gone.name in members}
     next_version = namespace.version.next()
-    tombstones = _with_tombstones(before, removed, reason)
+    tombstones = _add_tombstones(before, removed, reason)
     after = evolve(before, members=dict(sorted(members.items())), marks=marks, tombstones=tombstones)
-    after = _with_room_for_types(before, after)
-    after = noted(namespace, after, command)
-    problem = _limit(after)
+    after = _prune_unused_types(before, after)
+    after = record_history(namespace, after, command)
+    problem = _check_limits(after)
     if problem is not None:
-        return state, Answer(AnswerCode.LIMIT, detail=problem)
+        return state, CommandResult(ResultCode.LIMIT, detail=problem)
     if after == namespace:
-        return state, Answer(AnswerCode.UNCHANGED, namespace.version.wire)
-    after = _with_tables(before, after, next_version.wire, successors)
+        return state, CommandResult(ResultCode.UNCHANGED, namespace.version.wire)
+    after = _update_tables(before, after, next_version.wire, successors)
     changed = after.members != namespace.members or _tables_differ(namespace.tables, after.tables)
     if changed:
         after = evolve(after, version=next_version)
-    native = {**state.native, command.namespace: after}
-    state = evolve(state, native=native, next_incarnation=incarnation)
-    return state, Answer(AnswerCode.OK if changed else AnswerCode.UNCHANGED, after.version.wire)
+    host_namespaces = {**state.native, command.namespace: after}
+    state = evolve(state, native=host_namespaces, next_incarnation=incarnation)
+    return state, CommandResult(ResultCode.OK if changed else ResultCode.UNCHANGED, after.version.wire)
 
 
-def take_store(state: ReplicatedState, command: TakeStore) -> tuple[ReplicatedState, Answer]:
+def take_store(state: ReplicatedState, command: TakeStore) -> tuple[ReplicatedState, CommandResult]:
     """An operator gives the namespace its store back: it forgets that it took any, and its members come again."""
     name = command.namespace
     namespace = evolve(state.native[name], stores=(), restored_store_id="")
     if namespace.policy is not Policy.EXCLUSIVE:
-        return state, Answer(
-            AnswerCode.INVALID, detail=f"namespace {name} has policy {namespace.policy}: it owns no store"
+        return state, CommandResult(
+            ResultCode.INVALID, detail=f"namespace {name} has policy {namespace.policy}: it owns no store"
         )
     removals = tuple(Removal(member.name, member.incarnation) for member in namespace.members.values())
     batch = CommitNativeBatch(state.epoch, name, removals=removals, reason="an operator takes the store back")
-    after, answer = commit_batch(evolve(state, native={**state.native, name: namespace}), batch)
-    return (after, evolve(answer, code=AnswerCode.OK)) if answer.succeeded else (state, answer)
+    after, result = commit_batch(evolve(state, native={**state.native, name: namespace}), batch)
+    return (after, evolve(result, code=ResultCode.OK)) if result.succeeded else (state, result)
 
 
-def _with_room_for_types(before: NativeNamespace, after: NativeNamespace) -> NativeNamespace:
+def _prune_unused_types(before: HostNamespace, after: HostNamespace) -> HostNamespace:
     """`after` without its unused actor types, if it would have too many types with them.
 
     A type is unused if no member hosts it, before or after the batch, and no earlier owner may still serve one of its
     slots. If a host brings the type again, its slots get fences above all earlier ones, as each change of owner does.
     """
-    if len(_hosted(after) | after.tables.keys()) <= ACTOR_TYPES_PER_NAMESPACE_MAX:
+    if len(_list_hosted_types(after) | after.tables.keys()) <= ACTOR_TYPES_PER_NAMESPACE_MAX:
         return after
-    used = _hosted(before) | _hosted(after) | {kind for kind, rights in after.rights.items() if rights.pending}
-    # `_with_tables` drops the rights of types that have no table.
+    used = (
+        _list_hosted_types(before)
+        | _list_hosted_types(after)
+        | {kind for kind, grants in after.grants.items() if grants.pending}
+    )
+    # `_update_tables` drops the rights of types that have no table.
     return evolve(after, tables={kind: table for kind, table in after.tables.items() if kind in used})
 
 
-def _hosted(namespace: NativeNamespace) -> set[str]:
+def _list_hosted_types(namespace: HostNamespace) -> set[str]:
     return {kind for member in namespace.members.values() for kind in member.host.actor_types}
 
 
-def _with_tombstones(
-    namespace: NativeNamespace, removed: Mapping[int, NativeMember], reason: str
-) -> dict[int, Tombstone]:
+def _add_tombstones(namespace: HostNamespace, removed: Mapping[int, HostMember], reason: str) -> dict[int, Tombstone]:
     """Add tombstones for removed incarnations, which only policy `exclusive` has to wait for."""
     if namespace.policy is not Policy.EXCLUSIVE or not removed:
         return namespace.tombstones
@@ -210,7 +216,7 @@ def _with_tombstones(
     return dict(sorted({**namespace.tombstones, **added}.items()))
 
 
-def _marked(marks: Mapping[str, HostMark], changes: Iterable[HostMark]) -> dict[str, HostMark]:
+def _apply_marks(marks: Mapping[str, HostMark], changes: Iterable[HostMark]) -> dict[str, HostMark]:
     merged = {**marks, **{mark.name: mark for mark in changes}}
     return {name: mark for name, mark in sorted(merged.items()) if not mark.is_default}
 
@@ -219,48 +225,48 @@ def _tables_differ(before: Mapping[str, SlotTable], after: Mapping[str, SlotTabl
     return before.keys() != after.keys() or any(after[kind] is not before[kind] for kind in after)
 
 
-def _with_tables(
-    before: NativeNamespace, after: NativeNamespace, version: int, successors: Mapping[int, int]
-) -> NativeNamespace:
+def _update_tables(
+    before: HostNamespace, after: HostNamespace, version: int, successors: Mapping[int, int]
+) -> HostNamespace:
     """`after` with the tables that its members and marks call for.
 
     Types that share a table, and are hosted alike before and after, are worked out once and go on sharing it; also if
     their rights differ, as they do when a handoff takes several commands. Types are never joined because they became
     equal by chance.
     """
-    candidates, earlier = _candidates(after), _candidates(before)
+    candidates, earlier = _list_candidates(after), _list_candidates(before)
     nothing = empty_table(after.slots)
-    no_rights = SlotRights((0,) * after.slots)
+    no_grants = SlotGrants((0,) * after.slots)
     fence = _next_fence(after)
     # Equal candidates of one side are one object, so that identities do for comparing them.
     alike: dict[tuple[int, int], bool] = {}
     assigned: dict[tuple[int, ...], SlotTable] = {}
-    moved: dict[tuple[int, ...], SlotRights] = {}
+    moved: dict[tuple[int, ...], SlotGrants] = {}
     tables: dict[str, SlotTable] = {}
-    rights: dict[str, SlotRights] = {}
+    grants: dict[str, SlotGrants] = {}
     for kind in sorted(after.tables.keys() | candidates.keys()):
         old_table = before.tables.get(kind, nothing)
-        old_rights = before.rights.get(kind, no_rights)
+        old_grants = before.grants.get(kind, no_grants)
         now, then = candidates.get(kind, ()), earlier.get(kind, ())
         hosts = (id(now), id(then))
         if hosts not in alike:
             alike[hosts] = now == then
         if alike[hosts] and kind in before.tables:
-            tables[kind], rights[kind] = old_table, old_rights
+            tables[kind], grants[kind] = old_table, old_grants
             continue
-        of_table, of_rights = (id(old_table), *hosts), (id(old_table), id(old_rights), *hosts)
+        of_table, of_grants = (id(old_table), *hosts), (id(old_table), id(old_grants), *hosts)
         if of_table not in assigned:
-            assigned[of_table] = assign(old_table, now, version, successors, joined=_grew(then, now))
-        if of_rights not in moved:
-            moved[of_rights] = _moved(after, old_table, assigned[of_table], old_rights, fence)
-        tables[kind], rights[kind] = assigned[of_table], moved[of_rights]
+            assigned[of_table] = assign(old_table, now, version, successors, joined=_has_new_capacity(then, now))
+        if of_grants not in moved:
+            moved[of_grants] = _record_moves(after, old_table, assigned[of_table], old_grants, fence)
+        tables[kind], grants[kind] = assigned[of_table], moved[of_grants]
     if after.policy is not Policy.EXCLUSIVE:
         return evolve(after, tables=tables)
-    raised = any(rights[kind] is not before.rights.get(kind) for kind in rights)
-    return evolve(after, tables=tables, rights=rights, fence=fence if raised else after.fence)
+    raised = any(grants[kind] is not before.grants.get(kind) for kind in grants)
+    return evolve(after, tables=tables, grants=grants, fence=fence if raised else after.fence)
 
 
-def _candidates(namespace: NativeNamespace) -> dict[str, tuple[Candidate, ...]]:
+def _list_candidates(namespace: HostNamespace) -> dict[str, tuple[Candidate, ...]]:
     """Hosts of each actor type, ascending by incarnation."""
     found: dict[str, list[Candidate]] = {}
     for member in sorted(namespace.members.values(), key=lambda member: member.incarnation):
@@ -274,7 +280,7 @@ def _candidates(namespace: NativeNamespace) -> dict[str, tuple[Candidate, ...]]:
     return {kind: shared.setdefault(tuple(hosts), tuple(hosts)) for kind, hosts in found.items()}
 
 
-def _grew(then: Iterable[Candidate], now: Iterable[Candidate]) -> bool:
+def _has_new_capacity(then: Iterable[Candidate], now: Iterable[Candidate]) -> bool:
     """Whether a host joined, may receive slots again, or has another weight, which makes some host relatively
     stronger."""
     earlier = {candidate.incarnation: candidate for candidate in then}
@@ -285,14 +291,14 @@ def _grew(then: Iterable[Candidate], now: Iterable[Candidate]) -> bool:
     return False
 
 
-def _moved(
-    namespace: NativeNamespace, before: SlotTable, after: SlotTable, rights: SlotRights, fence: int
-) -> SlotRights:
+def _record_moves(
+    namespace: HostNamespace, before: SlotTable, after: SlotTable, grants: SlotGrants, fence: int
+) -> SlotGrants:
     """Rule S2: where the owner changes, the old one is added to `pending` and the fence rises."""
     if namespace.policy is not Policy.EXCLUSIVE or after is before:
-        return rights
+        return grants
     former_lives = tuple(key for key, tombstone in namespace.tombstones.items() if tombstone.name == FORMER_LIFE)
-    fences, pending = list(rights.fences), dict(rights.pending)
+    fences, pending = list(grants.fences), dict(grants.pending)
     for slot in changed_slots(before.owners, after.owners):
         old = before.owners[slot]
         fences[slot] = fence
@@ -302,45 +308,45 @@ def _moved(
             waits_for |= set(former_lives)
         if waits_for:
             pending[slot] = tuple(sorted(waits_for))
-    return SlotRights(tuple(fences), dict(sorted(pending.items())))
+    return SlotGrants(tuple(fences), dict(sorted(pending.items())))
 
 
-def _next_fence(namespace: NativeNamespace) -> int:
+def _next_fence(namespace: HostNamespace) -> int:
     return namespace.fence + 1
 
 
 # -- handoff ---------------------------------------------------------------------------------------------
 
 
-def confirm_clear(namespace: NativeNamespace, command: ConfirmClear) -> tuple[NativeNamespace, Answer]:
+def confirm_clear(namespace: HostNamespace, command: ConfirmClear) -> tuple[HostNamespace, CommandResult]:
     """Rule S4: `pending` of these slots becomes empty where `since` is still the one that was meant."""
 
-    def cleared(table: SlotTable, rights: SlotRights, spans: tuple[SlotSpan, ...]) -> SlotRights:
+    def cleared(table: SlotTable, grants: SlotGrants, spans: tuple[SlotSpan, ...]) -> SlotGrants:
         slots = {
             slot
             for span in spans
             for slot in range(span.first, span.first + span.count)
             if table.since[slot] == span.since
         }
-        if slots.isdisjoint(rights.pending):
-            return rights
-        return evolve(rights, pending={slot: kept for slot, kept in rights.pending.items() if slot not in slots})
+        if slots.isdisjoint(grants.pending):
+            return grants
+        return evolve(grants, pending={slot: kept for slot, kept in grants.pending.items() if slot not in slots})
 
-    problem = _spans_problem(namespace, command.spans)
+    problem = _find_spans_problem(namespace, command.spans)
     if problem is not None:
-        return namespace, Answer(AnswerCode.INVALID, detail=problem)
-    return _answered(namespace, _each_type(namespace, command.spans, cleared))
+        return namespace, CommandResult(ResultCode.INVALID, detail=problem)
+    return _attach_result(namespace, _update_each_type(namespace, command.spans, cleared))
 
 
-def remove_tombstones(namespace: NativeNamespace, command: RemoveTombstones) -> tuple[NativeNamespace, Answer]:
+def remove_tombstones(namespace: HostNamespace, command: RemoveTombstones) -> tuple[HostNamespace, CommandResult]:
     """Rule S5: these tombstones go, and no slot waits for them any more. Members and strangers are left alone."""
     gone = namespace.tombstones.keys() & set(command.incarnations)
     if not gone:
-        return _answered(namespace, namespace)
+        return _attach_result(namespace, namespace)
     tombstones = {key: kept for key, kept in namespace.tombstones.items() if key not in gone}
-    changed: dict[int, SlotRights] = {}
-    rights: dict[str, SlotRights] = {}
-    for kind, old in namespace.rights.items():
+    changed: dict[int, SlotGrants] = {}
+    grants: dict[str, SlotGrants] = {}
+    for kind, old in namespace.grants.items():
         if id(old) not in changed:
             pending: dict[int, tuple[int, ...]] = {}
             for slot, waits_for in old.pending.items():
@@ -348,75 +354,75 @@ def remove_tombstones(namespace: NativeNamespace, command: RemoveTombstones) -> 
                 if kept:
                     pending[slot] = kept
             changed[id(old)] = old if pending == old.pending else evolve(old, pending=pending)
-        rights[kind] = changed[id(old)]
-    return _answered(namespace, evolve(namespace, tombstones=tombstones, rights=rights))
+        grants[kind] = changed[id(old)]
+    return _attach_result(namespace, evolve(namespace, tombstones=tombstones, grants=grants))
 
 
-def raise_fences(namespace: NativeNamespace, command: RaiseFences) -> tuple[NativeNamespace, Answer]:
+def raise_fences(namespace: HostNamespace, command: RaiseFences) -> tuple[HostNamespace, CommandResult]:
     """Rule S6: a new fence for slots whose `since` and fence are still the ones that were named."""
     fence = _next_fence(namespace)
 
-    def raised(table: SlotTable, rights: SlotRights, spans: tuple[FenceSpan, ...]) -> SlotRights:
-        fences = list(rights.fences)
+    def raised(table: SlotTable, grants: SlotGrants, spans: tuple[FenceSpan, ...]) -> SlotGrants:
+        fences = list(grants.fences)
         for span in spans:
             for slot in range(span.first, span.first + span.count):
-                if table.since[slot] == span.since and rights.fences[slot] == span.fence:
+                if table.since[slot] == span.since and grants.fences[slot] == span.fence:
                     fences[slot] = fence
-        return rights if tuple(fences) == rights.fences else evolve(rights, fences=tuple(fences))
+        return grants if tuple(fences) == grants.fences else evolve(grants, fences=tuple(fences))
 
-    problem = _spans_problem(namespace, command.spans)
+    problem = _find_spans_problem(namespace, command.spans)
     if problem is not None:
-        return namespace, Answer(AnswerCode.INVALID, detail=problem)
-    after = _each_type(namespace, command.spans, raised)
+        return namespace, CommandResult(ResultCode.INVALID, detail=problem)
+    after = _update_each_type(namespace, command.spans, raised)
     if after is not namespace:
         after = evolve(after, fence=fence)
-    return _answered(namespace, after)
+    return _attach_result(namespace, after)
 
 
-def _each_type(
-    namespace: NativeNamespace,
+def _update_each_type(
+    namespace: HostNamespace,
     spans: Iterable[_Span],
-    change: Callable[[SlotTable, SlotRights, tuple[_Span, ...]], SlotRights],
-) -> NativeNamespace:
+    change: Callable[[SlotTable, SlotGrants, tuple[_Span, ...]], SlotGrants],
+) -> HostNamespace:
     """Apply `change` to the rights of each type that `spans` name; types that shared and change alike go on sharing."""
     by_type: dict[str, list[_Span]] = {}
     for span in spans:
         by_type.setdefault(span.actor_type, []).append(span)
-    done: dict[tuple[object, ...], SlotRights] = {}
-    rights = dict(namespace.rights)
+    done: dict[tuple[object, ...], SlotGrants] = {}
+    grants = dict(namespace.grants)
     for kind, named in by_type.items():
-        table, old = namespace.tables[kind], namespace.rights[kind]
+        table, old = namespace.tables[kind], namespace.grants[kind]
         key = (id(table), id(old), tuple(evolve(span, actor_type="") for span in named))
         if key not in done:
             done[key] = change(table, old, tuple(named))
-        rights[kind] = done[key]
-    if all(rights[kind] is namespace.rights[kind] for kind in by_type):
+        grants[kind] = done[key]
+    if all(grants[kind] is namespace.grants[kind] for kind in by_type):
         return namespace
-    return evolve(namespace, rights=rights)
+    return evolve(namespace, grants=grants)
 
 
-def _answered(before: NativeNamespace, after: NativeNamespace) -> tuple[NativeNamespace, Answer]:
-    code = AnswerCode.UNCHANGED if after == before else AnswerCode.OK
-    return (before if code is AnswerCode.UNCHANGED else after), Answer(code, after.version.wire)
+def _attach_result(before: HostNamespace, after: HostNamespace) -> tuple[HostNamespace, CommandResult]:
+    code = ResultCode.UNCHANGED if after == before else ResultCode.OK
+    return (before if code is ResultCode.UNCHANGED else after), CommandResult(code, after.version.wire)
 
 
 # -- limits ----------------------------------------------------------------------------------------------
 
 
-def _spans_problem(namespace: NativeNamespace, spans: tuple[SlotSpan, ...] | tuple[FenceSpan, ...]) -> str | None:
+def _find_spans_problem(namespace: HostNamespace, spans: tuple[SlotSpan, ...] | tuple[FenceSpan, ...]) -> str | None:
     if namespace.policy is not Policy.EXCLUSIVE:
         return f"a namespace of policy {namespace.policy.value} has no handoff"
     if len(spans) > SPANS_MAX:
         return f"{len(spans)} spans; the limit is {SPANS_MAX}"
     for span in spans:
-        if span.actor_type not in namespace.rights:
+        if span.actor_type not in namespace.grants:
             return f"no actor type {span.actor_type[:NAME_LENGTH_MAX]}"
         if span.first < 0 or span.count < 1 or span.first + span.count > namespace.slots:
             return f"slots {span.first} to {span.first + span.count - 1} are not within 0 to {namespace.slots - 1}"
     return None
 
 
-def _batch_problem(command: CommitNativeBatch) -> str | None:
+def _find_batch_problem(command: CommitNativeBatch) -> str | None:
     if len(command.reason) > REASON_LENGTH_MAX:
         return f"reason has {len(command.reason)} characters; the limit is {REASON_LENGTH_MAX}"
     for mark in command.marks:
@@ -425,13 +431,13 @@ def _batch_problem(command: CommitNativeBatch) -> str | None:
         if mark.weight is not None and not 1 <= mark.weight <= WEIGHT_MAX:
             return f"weight {mark.weight} of host {mark.name} is not between 1 and {WEIGHT_MAX}"
     for host in command.upserts:
-        problem = native_host_problem(host) or floor_problem(host.store_floor)
+        problem = find_host_problem(host) or find_ownership_problem(host.store_floor)
         if problem is not None:
             return problem
     return None
 
 
-def native_host_problem(host: NativeHostRecord) -> str | None:
+def find_host_problem(host: HostRecord) -> str | None:
     """Return why `host` cannot be a member, as one line naming field and value, or None if it can."""
     for what, text in (("name", host.name), ("address", host.address), ("process token", host.process)):
         if not 0 < len(text) <= NAME_LENGTH_MAX:
@@ -459,12 +465,12 @@ def native_host_problem(host: NativeHostRecord) -> str | None:
     return None
 
 
-def _limit(namespace: NativeNamespace) -> str | None:
+def _check_limits(namespace: HostNamespace) -> str | None:
     for what, count, limit in (
-        ("members", len(namespace.members), NATIVE_MEMBERS_MAX),
+        ("members", len(namespace.members), HOST_MEMBERS_MAX),
         ("tombstones", len(namespace.tombstones), TOMBSTONES_MAX),
         ("marks", len(namespace.marks), MARKS_MAX),
-        ("actor types", len(_hosted(namespace) | namespace.tables.keys()), ACTOR_TYPES_PER_NAMESPACE_MAX),
+        ("actor types", len(_list_hosted_types(namespace) | namespace.tables.keys()), ACTOR_TYPES_PER_NAMESPACE_MAX),
     ):
         if count > limit:
             return f"more than {limit} {what}"

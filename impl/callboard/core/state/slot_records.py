@@ -62,7 +62,7 @@ _KEYED = _KeyedHashes()
 
 
 @frozen
-class StoreFloor:
+class StoreOwnership:
     """A state store accepts only fences of one generation, that of `fence`, for the actors of one namespace.
 
     `owner`: token of the placement cluster's life that took the store; empty if none has yet, then `fence` is the
@@ -79,12 +79,12 @@ class OwnedStore:
     """A state store that a namespace has taken. Hosts set `floor` there in place of the one of `former_owner`."""
 
     store_id: str
-    floor: StoreFloor
+    floor: StoreOwnership
     former_owner: str = ""
 
 
 @frozen
-class NativeHostRecord:
+class HostRecord:
     """A native host's description of itself, as it stands in the log.
 
     `address` is "host:port" where it answers calls. `actor_types` and `labels` are sorted and distinct. `weight` is
@@ -105,16 +105,16 @@ class NativeHostRecord:
     labels: tuple[tuple[str, str], ...] = ()
     weight: int = WEIGHT_DEFAULT
     store_id: str = ""
-    store_floor: StoreFloor | None = None
+    store_floor: StoreOwnership | None = None
     leaving: bool = False
     carried: bytes = b""
 
 
 @frozen
-class NativeMember:
+class HostMember:
     """A native host in the replicated state. `incarnation` is issued by the state machine and never used twice."""
 
-    host: NativeHostRecord
+    host: HostRecord
     incarnation: int
 
     @property
@@ -203,7 +203,7 @@ class SlotTable:
 
 
 @frozen
-class SlotRights:
+class SlotGrants:
     """Fences and earlier owners of one actor type's slots. Only policy `exclusive` has them.
 
     `fences`: of the right that the present owner may get. `pending`: by slot, earlier owners not yet confirmed clear,
@@ -252,7 +252,7 @@ class HandoffSettings:
         fast, slow = PARTS_PER_MILLION + self.rate_error_ppm, PARTS_PER_MILLION - self.rate_error_ppm
         return -(-max(self.lease_ms, lease_ms) * fast // slow) + 1
 
-    def problem(self, policy: Policy = Policy.EXCLUSIVE) -> str | None:
+    def find_problem(self, policy: Policy = Policy.EXCLUSIVE) -> str | None:
         """Return why these times cannot work together, with the arithmetic, or None."""
         needed = self.drain_ms + self.margin_ms + 2 * self.tick_ms
         if policy is not Policy.EXCLUSIVE:
@@ -284,12 +284,12 @@ class HandoffSettings:
 
 
 @frozen
-class NativeNamespace:
+class HostNamespace:
     """One namespace of native hosts.
 
     `fence` is the newest fence given: every command that raises fences takes the next number for all slots that it
     raises, in the same form as versions (generation in the high 32 bits). `members`, `marks` and `history` are
-    by host name, `tombstones` by incarnation, `tables` and `rights` by actor type; all sorted by key. A type's table
+    by host name, `tombstones` by incarnation, `tables` and `grants` by actor type; all sorted by key. A type's table
     stays when its last host leaves, because its fences must go on rising. `stores`: those that the namespace has taken,
     at the end the one that its hosts use. `restored_store_id`: its store in the backup that it was restored from.
     """
@@ -299,11 +299,11 @@ class NativeNamespace:
     slot_bits: int = SLOT_BITS_DEFAULT
     settings: HandoffSettings = Factory(HandoffSettings)
     fence: int = 0
-    members: dict[str, NativeMember] = Factory(dict)
+    members: dict[str, HostMember] = Factory(dict)
     marks: dict[str, HostMark] = Factory(dict)
     tombstones: dict[int, Tombstone] = Factory(dict)
     tables: dict[str, SlotTable] = Factory(dict)
-    rights: dict[str, SlotRights] = Factory(dict)
+    grants: dict[str, SlotGrants] = Factory(dict)
     stores: tuple[OwnedStore, ...] = ()
     history: dict[str, HostHistory] = Factory(dict)
     restored_store_id: str = ""
@@ -318,7 +318,7 @@ class NativeNamespace:
         """Slots of each actor type."""
         return 1 << self.slot_bits
 
-    def member_of(self, incarnation: int) -> NativeMember | None:
+    def find_member(self, incarnation: int) -> HostMember | None:
         """The member that is this incarnation, if it is one."""
         for member in self.members.values():
             if member.incarnation == incarnation:
@@ -327,7 +327,7 @@ class NativeNamespace:
 
 
 @frozen
-class NativeFloor:
+class HighWaterMark:
     """The highest numbers of a deleted native namespace: one created again under the name starts above them."""
 
     version: Version

@@ -21,10 +21,10 @@ from callboard.core.state.slot_records import (
     HandoffSettings,
     HostHistory,
     HostMark,
-    NativeMember,
-    NativeNamespace,
+    HostMember,
+    HostNamespace,
     OwnedStore,
-    SlotRights,
+    SlotGrants,
     SlotTable,
     Tombstone,
 )
@@ -46,14 +46,14 @@ class StoredTable:
 
 @frozen
 class StoredNamespace:
-    """A `NativeNamespace`; `actor_types` gives each type's position in `tables`."""
+    """A `HostNamespace`; `actor_types` gives each type's position in `tables`."""
 
     policy: Policy
     version: Version
     slot_bits: int
     settings: HandoffSettings
     fence: int
-    members: dict[str, NativeMember]
+    members: dict[str, HostMember]
     marks: dict[str, HostMark]
     tombstones: dict[int, Tombstone]
     actor_types: dict[str, int]
@@ -63,58 +63,58 @@ class StoredNamespace:
     restored_store_id: str = ""
 
 
-KEPT_AS_THEY_ARE = tuple(each for each in fields_dict(StoredNamespace) if each not in {"actor_types", "tables"})
+VERBATIM_FIELDS = tuple(each for each in fields_dict(StoredNamespace) if each not in {"actor_types", "tables"})
 """The fields of a namespace that a snapshot has in the same form."""
 
 
-def stored(namespace: NativeNamespace) -> StoredNamespace:
+def to_stored(namespace: HostNamespace) -> StoredNamespace:
     """Equal namespaces give equal records, whether or not their equal tables are one object in memory."""
     tables: list[StoredTable] = []
     by_identity: dict[tuple[int, int], int] = {}
     actor_types: dict[str, int] = {}
     for kind, table in sorted(namespace.tables.items()):
-        rights = namespace.rights.get(kind)
-        identity = (id(table), id(rights))
+        grants = namespace.grants.get(kind)
+        identity = (id(table), id(grants))
         if identity not in by_identity:
-            content = _stored_table(table, rights)
+            content = _to_stored_table(table, grants)
             if content not in tables:
                 tables.append(content)
             by_identity[identity] = tables.index(content)
         actor_types[kind] = by_identity[identity]
-    kept = {name: getattr(namespace, name) for name in KEPT_AS_THEY_ARE}
+    kept = {name: getattr(namespace, name) for name in VERBATIM_FIELDS}
     kept |= {name: dict(sorted(each.items())) for name, each in kept.items() if isinstance(each, dict)}
     return StoredNamespace(**kept, actor_types=actor_types, tables=tables)
 
 
-def restored(content: StoredNamespace) -> NativeNamespace:
-    """The inverse of `stored`; equal tables are one object. Raises ValueError or IndexError for nonsense."""
+def from_stored(content: StoredNamespace) -> HostNamespace:
+    """The inverse of `to_stored`; equal tables are one object. Raises ValueError or IndexError for nonsense."""
     if content.slot_bits > SLOT_BITS_MAX:
         raise ValueError(f"slot_bits {content.slot_bits} is above {SLOT_BITS_MAX}")
     slots = 1 << content.slot_bits
-    tables = [SlotTable(_numbers(kept.owners, slots), _numbers(kept.since, slots)) for kept in content.tables]
-    rights = [
-        SlotRights(_numbers(kept.fences, slots), kept.pending) if kept.fences else None for kept in content.tables
+    tables = [SlotTable(_decode_runs(kept.owners, slots), _decode_runs(kept.since, slots)) for kept in content.tables]
+    grants = [
+        SlotGrants(_decode_runs(kept.fences, slots), kept.pending) if kept.fences else None for kept in content.tables
     ]
     by_type = content.actor_types.items()
-    return NativeNamespace(
-        **{name: getattr(content, name) for name in KEPT_AS_THEY_ARE},
+    return HostNamespace(
+        **{name: getattr(content, name) for name in VERBATIM_FIELDS},
         tables={kind: tables[position] for kind, position in by_type},
-        rights={kind: kept for kind, position in by_type if (kept := rights[position]) is not None},
+        grants={kind: kept for kind, position in by_type if (kept := grants[position]) is not None},
     )
 
 
-def _stored_table(table: SlotTable, rights: SlotRights | None) -> StoredTable:
-    owners, since = _runs(table.owners), _runs(table.since)
-    if rights is None:
+def _to_stored_table(table: SlotTable, grants: SlotGrants | None) -> StoredTable:
+    owners, since = _encode_runs(table.owners), _encode_runs(table.since)
+    if grants is None:
         return StoredTable(owners, since)
-    return StoredTable(owners, since, _runs(rights.fences), dict(sorted(rights.pending.items())))
+    return StoredTable(owners, since, _encode_runs(grants.fences), dict(sorted(grants.pending.items())))
 
 
-def _runs(numbers: Sequence[int]) -> Runs:
+def _encode_runs(numbers: Sequence[int]) -> Runs:
     return [(sum(1 for _ in run), number) for number, run in groupby(numbers)]
 
 
-def _numbers(runs: Runs, slots: int) -> tuple[int, ...]:
+def _decode_runs(runs: Runs, slots: int) -> tuple[int, ...]:
     counts = [count for count, _ in runs]
     empty = next((count for count in counts if count < 1), None)
     if empty is not None:  # others could make up for it, and be of any length
@@ -139,7 +139,7 @@ class SnapshotError(ValueError):
 
 def encode_state(state: ReplicatedState) -> bytes:
     body = _canonical_bytes(state)
-    return MAGIC + bytes([FORMAT_VERSION]) + _checksum(body) + body
+    return MAGIC + bytes([FORMAT_VERSION]) + _compute_checksum(body) + body
 
 
 def decode_state(snapshot: bytes) -> ReplicatedState:
@@ -156,23 +156,23 @@ def decode_state(snapshot: bytes) -> ReplicatedState:
     if version != FORMAT_VERSION:
         raise SnapshotError(f"snapshot has format version {version}; this callboard knows {FORMAT_VERSION}")
     checksum, body = snapshot[len(MAGIC) + 1 : header_bytes], snapshot[header_bytes:]
-    if _checksum(body) != checksum:
+    if _compute_checksum(body) != checksum:
         raise SnapshotError(f"snapshot of {len(snapshot)} bytes is damaged: its checksum does not match")
-    level = _feature_level(body)
+    level = _read_feature_level(body)
     require_known_level(level)
     try:
-        native = msgspec.msgpack.decode(body, type=_NativePart).native
+        host_namespaces = msgspec.msgpack.decode(body, type=_HostNamespaces).native
         rest = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
         rest.pop("native", None)
         state = msgspec.msgpack.decode(msgspec.msgpack.encode(rest), type=ReplicatedState)
-        return evolve(state, native={name: restored(kept) for name, kept in native.items()})
+        return evolve(state, native={name: from_stored(kept) for name, kept in host_namespaces.items()})
     except (msgspec.DecodeError, ValueError, IndexError) as error:
         raise SnapshotError(f"snapshot holds no state: {error}") from None
 
 
 def digest(state: ReplicatedState) -> str:
     """A hexadecimal name of the state's content: equal exactly for equal states."""
-    return _checksum(_canonical_bytes(state)).hex()
+    return _compute_checksum(_canonical_bytes(state)).hex()
 
 
 def _canonical_bytes(state: ReplicatedState) -> bytes:
@@ -189,7 +189,7 @@ def _canonical_bytes(state: ReplicatedState) -> bytes:
         "sessions": sessions,
         "namespaces": namespaces,
         "deleted_namespaces": dict(sorted(state.deleted_namespaces.items())),
-        "native": {name: stored(namespace) for name, namespace in sorted(state.native.items())},
+        "native": {name: to_stored(namespace) for name, namespace in sorted(state.native.items())},
         "deleted_native": dict(sorted(state.deleted_native.items())),
     }
     names = sorted(field.name for field in fields(ReplicatedState))
@@ -198,17 +198,17 @@ def _canonical_bytes(state: ReplicatedState) -> bytes:
 
 
 @frozen
-class _NativePart:
+class _HostNamespaces:
     """The part of a snapshot that is stored in another form than it has in memory."""
 
     native: dict[str, StoredNamespace] = Factory(dict)
 
 
-def _checksum(body: bytes) -> bytes:
+def _compute_checksum(body: bytes) -> bytes:
     return hashlib.blake2b(body, digest_size=CHECKSUM_BYTES).digest()
 
 
-def _feature_level(body: bytes) -> int:
+def _read_feature_level(body: bytes) -> int:
     try:
         content = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
         return msgspec.msgpack.decode(content.get("feature_level", b"\x01"), type=int)

@@ -20,15 +20,15 @@ from collections.abc import Mapping
 from attrs import evolve
 
 from callboard.core.state.commands import CommitNativeBatch
-from callboard.core.state.records import Answer, AnswerCode, ReplicatedState
+from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode
 from callboard.core.state.slot_records import (
     FORMER_LIFE,
     LEASE_MS_MAX,
-    NativeHostRecord,
-    NativeMember,
-    NativeNamespace,
+    HostMember,
+    HostNamespace,
+    HostRecord,
     OwnedStore,
-    StoreFloor,
+    StoreOwnership,
     Tombstone,
 )
 from callboard.core.state.versions import COUNTER_BITS, MAX_NEW_GENERATION, Policy
@@ -38,7 +38,7 @@ STORES_KEPT = 16
 OWNER_LENGTH_MAX = 255
 FENCE_MAX = (1 << 63) - 1
 """The highest fence that a store can keep."""
-DRAWN_GENERATIONS = range(1 << 29, 1 << 30)
+RANDOM_GENERATIONS = range(1 << 29, 1 << 30)
 """No generation that is counted from 0, or is a time in seconds since 1970, lies here."""
 FAILOVER_STEPS = range(1 << 10, 1 << 14)
 """After a failover of the database, a namespace raises its generation by one of these numbers."""
@@ -49,7 +49,7 @@ IN_MEMORY = "memory-"
 """The ids of stores that end with their process begin so."""
 
 
-def store_problem(policy: Policy, members: Mapping[str, NativeMember], host: NativeHostRecord) -> str | None:
+def find_store_problem(policy: Policy, members: Mapping[str, HostMember], host: HostRecord) -> str | None:
     """Return why the store of `host` keeps it from joining these members, or None. Fences protect state only if all
     hosts keep it in one store: the first that a member committed counts, as long as somebody with it is a member."""
     if policy is not Policy.EXCLUSIVE or not host.store_id:
@@ -65,7 +65,7 @@ def store_problem(policy: Policy, members: Mapping[str, NativeMember], host: Nat
     )
 
 
-def changed_store_problem(name: str, namespace: NativeNamespace, host: NativeHostRecord) -> str | None:
+def find_changed_store_problem(name: str, namespace: HostNamespace, host: HostRecord) -> str | None:
     """One line if the namespace has left its state in another store than the host's, else None. Also when no host runs:
     actors would silently begin anew."""
     last = namespace.store_id
@@ -78,13 +78,13 @@ def changed_store_problem(name: str, namespace: NativeNamespace, host: NativeHos
     )
 
 
-def floor_problem(floor: StoreFloor | None) -> str | None:
+def find_ownership_problem(ownership: StoreOwnership | None) -> str | None:
     """Return why no store can have such a floor, as one line naming field and value, or None."""
-    if floor is None:
+    if ownership is None:
         return None
-    if len(floor.owner) > OWNER_LENGTH_MAX:
-        return f"the owner in a store's floor has {len(floor.owner)} characters; the limit is {OWNER_LENGTH_MAX}"
-    for what, number, limit in (("fence", floor.fence, FENCE_MAX), ("lease_ms", floor.lease_ms, LEASE_MS_MAX)):
+    if len(ownership.owner) > OWNER_LENGTH_MAX:
+        return f"the owner in a store's floor has {len(ownership.owner)} characters; the limit is {OWNER_LENGTH_MAX}"
+    for what, number, limit in (("fence", ownership.fence, FENCE_MAX), ("lease_ms", ownership.lease_ms, LEASE_MS_MAX)):
         if not 0 <= number <= limit:
             return f"{what} {number} in a store's floor is not between 0 and {limit}"
     return None
@@ -101,31 +101,35 @@ def generation_after(found: int, own: int, owner: str, *, has_failed_over: bool 
     Nothing follows the last generation. So a namespace then draws one from its token, and so does each later owner of
     the store: nobody knows any more which generations the store has seen. Only if somebody then writes one of them into
     the store by hand, its hosts may get in again."""
-    drawn = int.from_bytes(hashlib.blake2b(owner.encode(), digest_size=8).digest())
-    following = max(found, own) + (FAILOVER_STEPS[drawn % len(FAILOVER_STEPS)] if has_failed_over else 1)
-    if following <= MAX_NEW_GENERATION and found not in DRAWN_GENERATIONS and own not in DRAWN_GENERATIONS:
+    generated = int.from_bytes(hashlib.blake2b(owner.encode(), digest_size=8).digest())
+    following = max(found, own) + (FAILOVER_STEPS[generated % len(FAILOVER_STEPS)] if has_failed_over else 1)
+    if following <= MAX_NEW_GENERATION and found not in RANDOM_GENERATIONS and own not in RANDOM_GENERATIONS:
         return following
-    return DRAWN_GENERATIONS[drawn % len(DRAWN_GENERATIONS)]
+    return RANDOM_GENERATIONS[generated % len(RANDOM_GENERATIONS)]
 
 
-def floor_of(namespace: NativeNamespace, host: NativeHostRecord) -> StoreFloor | None:
+def find_ownership(namespace: HostNamespace, host: HostRecord) -> StoreOwnership | None:
     """The floor that a member has to find in its store, or to set there, before it serves; None if there is none.
 
     `lease_ms` is the longest lease that anybody may still hold, also hosts of the cluster before.
     """
-    owned = _owned(namespace, host)
+    owned = _find_owned_store(namespace, host)
     if owned is None or host.store_floor is None:
         return None
     leases_ms = [each.lease_ms for each in namespace.tombstones.values()]
     return evolve(owned.floor, lease_ms=max([namespace.settings.lease_ms, *leases_ms]))
 
 
-def lost_store_problem(name: str, namespace: NativeNamespace, host: NativeHostRecord) -> str | None:
+def find_lost_store_problem(name: str, namespace: HostNamespace, host: HostRecord) -> str | None:
     """One line if another cluster has taken the host's store after this namespace, or at the same time; else None."""
-    owned, floor = _owned(namespace, host), host.store_floor
-    if owned is None or floor is None or _token(floor.owner) in {owned.floor.owner, _token(owned.former_owner)}:
+    owned, ownership = _find_owned_store(namespace, host), host.store_floor
+    if (
+        owned is None
+        or ownership is None
+        or _parse_token(ownership.owner) in {owned.floor.owner, _parse_token(owned.former_owner)}
+    ):
         return None
-    theirs, ours = floor.fence >> COUNTER_BITS, owned.floor.fence >> COUNTER_BITS
+    theirs, ours = ownership.fence >> COUNTER_BITS, owned.floor.fence >> COUNTER_BITS
     return (
         f"store {host.store_id} of host {host.name} belongs to another placement cluster since generation {theirs}; "
         f"this cluster took it in generation {ours}. Start the host there. Or, while the replicas of this cluster run, "
@@ -133,9 +137,9 @@ def lost_store_problem(name: str, namespace: NativeNamespace, host: NativeHostRe
     )
 
 
-def with_stores(
-    state: ReplicatedState, command: CommitNativeBatch, members: Mapping[str, NativeMember]
-) -> NativeNamespace | Answer:
+def claim_stores(
+    state: ReplicatedState, command: CommitNativeBatch, members: Mapping[str, HostMember]
+) -> HostNamespace | CommandResult:
     """The namespace of a batch after it has taken the stores of the hosts that come, or why it may not.
 
     If the namespace has to begin anew, it has no tables, and a tombstone `state.next_incarnation` that stands for the
@@ -147,10 +151,10 @@ def with_stores(
     for host in command.upserts:
         if host.store_floor is None or not host.store_id:
             continue
-        problem = store_problem(namespace.policy, members, host)
-        problem = problem or lost_store_problem(command.namespace, namespace, host)
+        problem = find_store_problem(namespace.policy, members, host)
+        problem = problem or find_lost_store_problem(command.namespace, namespace, host)
         if problem is not None:
-            return Answer(AnswerCode.CONFLICT, detail=problem)
+            return CommandResult(ResultCode.CONFLICT, detail=problem)
         last, found = namespace.stores[-1] if namespace.stores else None, host.store_floor.owner
         if (
             last is not None
@@ -159,13 +163,13 @@ def with_stores(
         ):
             continue
         owner = f"{state.epoch_holder}/{state.applied_index}"
-        namespace = _taking(namespace, host.store_id, host.store_floor, owner, state.next_incarnation)
+        namespace = _claim_store(namespace, host.store_id, host.store_floor, owner, state.next_incarnation)
     return namespace
 
 
-def _taking(
-    namespace: NativeNamespace, store_id: str, found: StoreFloor, owner: str, incarnation: int
-) -> NativeNamespace:
+def _claim_store(
+    namespace: HostNamespace, store_id: str, found: StoreOwnership, owner: str, incarnation: int
+) -> HostNamespace:
     """The namespace as the owner of a store. It begins anew if the store was another cluster's, or has seen higher
     fences than the namespace gave."""
     settings, present = namespace.settings, (store_id, found.owner)
@@ -182,20 +186,20 @@ def _taking(
             namespace,
             fence=generation << COUNTER_BITS,
             tables={},
-            rights={},
+            grants={},
             tombstones={**namespace.tombstones, incarnation: tombstone},
         )
     least_fence = namespace.fence >> COUNTER_BITS << COUNTER_BITS
     if owned is None or owned.floor.fence != least_fence:
-        owned = OwnedStore(store_id, StoreFloor(owner, least_fence, settings.lease_ms), found.owner)
+        owned = OwnedStore(store_id, StoreOwnership(owner, least_fence, settings.lease_ms), found.owner)
     others = tuple(each for each in namespace.stores if each.store_id != store_id)
     return evolve(namespace, stores=(*others, owned)[-STORES_KEPT:])
 
 
-def _token(owner: str) -> str:
+def _parse_token(owner: str) -> str:
     """The cluster's token in the owner of a floor."""
     return owner.partition(FAILOVER)[0]
 
 
-def _owned(namespace: NativeNamespace, host: NativeHostRecord) -> OwnedStore | None:
+def _find_owned_store(namespace: HostNamespace, host: HostRecord) -> OwnedStore | None:
     return next((owned for owned in namespace.stores if owned.store_id == host.store_id), None)

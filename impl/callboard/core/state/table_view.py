@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 from attrs import field, frozen
 
-from callboard.core.state.slot_records import NativeNamespace, SlotTable
+from callboard.core.state.slot_records import HostNamespace, SlotTable
 
 DIGEST_BYTES = 16
 
@@ -48,10 +48,10 @@ class TableView:
 def make_view(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> TableView:
     """A view with its digest. Both mappings are taken over, sorted by key."""
     hosts, tables = dict(sorted(hosts.items())), dict(sorted(tables.items()))
-    return TableView(version, slot_bits, hosts, tables, _digest(version, slot_bits, hosts, tables))
+    return TableView(version, slot_bits, hosts, tables, _compute_digest(version, slot_bits, hosts, tables))
 
 
-def view_of(namespace: NativeNamespace) -> TableView:
+def build_view(namespace: HostNamespace) -> TableView:
     """Return a namespace as its hosts see it."""
     hosts = {
         member.incarnation: HostEntry(member.incarnation, member.name, member.host.address, member.host.labels)
@@ -77,7 +77,7 @@ def changed_slots(before: Sequence[int], after: Sequence[int]) -> list[int]:
     return changed
 
 
-def changed_between(before: SlotTable, after: SlotTable) -> list[int]:
+def diff_slots(before: SlotTable, after: SlotTable) -> list[int]:
     """Ascending slots whose owner or `since` differ."""
     if before is after:
         return []
@@ -86,7 +86,7 @@ def changed_between(before: SlotTable, after: SlotTable) -> list[int]:
     return moved if moved == other else sorted({*moved, *other})
 
 
-def _digest(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> bytes:
+def _compute_digest(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> bytes:
     """BLAKE2b over version, hosts and each type's table, every part with its length or in a self-delimiting form."""
     entries = [(entry.incarnation, entry.name, entry.address, entry.labels) for entry in hosts.values()]
     of_table: dict[int, bytes] = {}

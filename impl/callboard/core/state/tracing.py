@@ -2,7 +2,7 @@
 
 A protocol that was given a sink calls it once for each action that it takes, with the action's name and the fields that
 make the step of the specification a definite one: who acts, arguments, and what is so afterwards. It does so at the end
-of `handle`. Most actions are effects, and are translated from these; the protocol notes the others (`_traced`).
+of `handle`. Most actions are effects, and are translated from these; the protocol notes the others (`_trace_step`).
 The package `harness.conformance` collects the events, projects them to single slots and has TLC decide whether the
 specification allows them. Its README.md has the table of events.
 
@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from callboard.core.state.commands import CommitBatch, ConfirmEpoch, Request
-from callboard.core.state.records import Answer, ReplicatedState
+from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace
-from callboard.core.state.slot_records import NativeNamespace, SlotRights, SlotTable
-from callboard.core.state.table_view import view_of
+from callboard.core.state.slot_records import HostNamespace, SlotGrants, SlotTable
+from callboard.core.state.table_view import build_view
 
 Fields = dict[str, object]
 
@@ -31,7 +31,7 @@ Step = tuple[str, Fields]
 Effect = TypeVar("Effect")
 
 
-def steps_of(
+def iter_steps(
     noted: Sequence[tuple[int, Step]], effects: Sequence[Effect], step_of: Callable[[Effect], Step | None]
 ) -> Iterator[Step]:
     """Yield the steps of a protocol in one `handle`, in order: the steps that it noted, each after so many effects, and
@@ -62,7 +62,7 @@ def table_fields(tables: Mapping[str, SlotTable]) -> Iterator[list[object]]:
 
 
 def trace_applied(
-    sink: TraceSink, request: Request, before: ReplicatedState, after: ReplicatedState, answer: Answer
+    sink: TraceSink, request: Request, before: ReplicatedState, after: ReplicatedState, result: CommandResult
 ) -> None:
     """Tell the sink what one entry of the log did: called by whoever applies, on every replica alike.
 
@@ -74,17 +74,17 @@ def trace_applied(
     """
     common: Fields = {"index": after.applied_index, "epoch": after.epoch}
     _trace_sessions(sink, common, before, after)
-    _trace_batch(sink, {**common, "code": answer.code.name}, request, before, after)
-    if isinstance(request.command, ConfirmEpoch) and answer.succeeded:
+    _trace_batch(sink, {**common, "code": result.code.name}, request, before, after)
+    if isinstance(request.command, ConfirmEpoch) and result.succeeded:
         sink("ConfirmRound", {**common, "of_epoch": request.command.epoch})
     if after.epoch != before.epoch:
         sink("StartEpoch", {**common, "holder": after.epoch_holder})
     for name, namespace in after.native.items():
         old = before.native.get(name)
         if old is None:
-            sink("CreateNamespace", {**common, "namespace": name, **_created(namespace)})
+            sink("CreateNamespace", {**common, "namespace": name, **_describe_created(namespace)})
         elif old is not namespace:
-            _trace_native(sink, {**common, "namespace": name}, old, namespace)
+            _trace_host_namespace(sink, {**common, "namespace": name}, old, namespace)
 
 
 def _trace_sessions(sink: TraceSink, common: Fields, before: ReplicatedState, after: ReplicatedState) -> None:
@@ -107,17 +107,17 @@ def _trace_batch(
         "joins": [host.name for host in command.upserts],
         "leaves": [[each.name, each.incarnation] for each in command.removals],
     }
-    has = {"namespace": command.namespace, **table_of_sidecars(after.namespaces[command.namespace])}
+    has = {"namespace": command.namespace, **describe_sidecar_table(after.namespaces[command.namespace])}
     sink("Apply", {**common, "session": identity.session, "sequence": identity.sequence, **asked, **has})
 
 
-def table_of_sidecars(namespace: SidecarNamespace) -> Fields:
+def describe_sidecar_table(namespace: SidecarNamespace) -> Fields:
     """Version and members of a namespace of policy `barrier`."""
     members = [[member.name, member.incarnation] for member in namespace.members.values()]
     return {"version": namespace.version.wire, "members": members}
 
 
-def _created(namespace: NativeNamespace) -> Fields:
+def _describe_created(namespace: HostNamespace) -> Fields:
     settings = namespace.settings
     return {
         "policy": namespace.policy.value,
@@ -132,7 +132,7 @@ def _created(namespace: NativeNamespace) -> Fields:
     }
 
 
-def _trace_native(sink: TraceSink, common: Fields, before: NativeNamespace, after: NativeNamespace) -> None:
+def _trace_host_namespace(sink: TraceSink, common: Fields, before: HostNamespace, after: HostNamespace) -> None:
     changes: Fields = {**common, "version": after.version.wire, "slots": _changed_slots(before, after)}
     if after.version != before.version or after.members != before.members:
         was = {member.incarnation for member in before.members.values()}
@@ -142,31 +142,31 @@ def _trace_native(sink: TraceSink, common: Fields, before: NativeNamespace, afte
         hosting = [[each.incarnation, *each.host.actor_types] for each in members]
         tombstones = sorted(after.tombstones)
         changes = {**changes, "joined": joined, "left": sorted(was - now), "tombstones": tombstones}
-        sink("Commit", {**changes, "hosting": hosting, "digest": view_of(after).digest.hex()})
+        sink("Commit", {**changes, "hosting": hosting, "digest": build_view(after).digest.hex()})
     elif after.tombstones != before.tombstones:
         gone = sorted(before.tombstones.keys() - after.tombstones.keys())
         sink("RemoveTombstone", {**changes, "incarnations": gone, "tombstones": sorted(after.tombstones)})
     elif after.fence != before.fence:
         sink("RaiseFence", changes)
-    elif after.rights is not before.rights:
+    elif after.grants is not before.grants:
         sink("ApplyConfirm", changes)
 
 
-def _changed_slots(before: NativeNamespace, after: NativeNamespace) -> list[list[object]]:
+def _changed_slots(before: HostNamespace, after: HostNamespace) -> list[list[object]]:
     """As [actor type, slot, owner, since, fence, pending incarnations], for slots of which anything changed."""
     found: list[list[object]] = []
     for kind, table in after.tables.items():
-        rights, old = after.rights.get(kind), before.tables.get(kind)
-        old_rights = before.rights.get(kind)
-        if table is old and rights is old_rights:
+        grants, old = after.grants.get(kind), before.tables.get(kind)
+        old_grants = before.grants.get(kind)
+        if table is old and grants is old_grants:
             continue
         for slot in range(len(table.owners)):
-            now = _slot(table, rights, slot)
-            if old is None or now != _slot(old, old_rights, slot):
+            now = _describe_slot(table, grants, slot)
+            if old is None or now != _describe_slot(old, old_grants, slot):
                 found.append([kind, slot, *now])
     return found
 
 
-def _slot(table: SlotTable, rights: SlotRights | None, slot: int) -> list[object]:
-    fence, pending = (0, ()) if rights is None else (rights.fences[slot], rights.pending.get(slot, ()))
+def _describe_slot(table: SlotTable, grants: SlotGrants | None, slot: int) -> list[object]:
+    fence, pending = (0, ()) if grants is None else (grants.fences[slot], grants.pending.get(slot, ()))
     return [table.owners[slot], table.since[slot], fence, list(pending)]

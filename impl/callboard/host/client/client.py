@@ -15,7 +15,7 @@ from callboard.core.state.table_view import HostEntry, TableView
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import ActorType, get_type_name
 from callboard.host.actor.turn import get_current_turn
-from callboard.host.client import tracing as spans
+from callboard.host.client import tracing
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.client.proxy import ActorProxy
 from callboard.host.client.settings import CallSettings
@@ -24,12 +24,12 @@ from callboard.host.common.invocation import NO_CHAIN, CallOptions, Invocation, 
 from callboard.host.common.limits import compute_reply_margin_ms
 from callboard.host.common.logs import get_logger
 from callboard.host.common.results import Results
-from callboard.host.common.stats import CallFigures
+from callboard.host.common.stats import CallStats
 from callboard.host.stores.base import ActorKey, check_key
 from callboard.system import System
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.util.forks import check_not_forked
-from callboard.util.log_throttle import Refusals
+from callboard.util.log_throttle import RejectionThrottle
 
 log = get_logger(__name__)
 
@@ -63,7 +63,7 @@ class TableSource(Protocol):
         """The number of the host in this process; 0 if there is none."""
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """Why there is no table, as far as it is known."""
 
     async def changed(self, timeout_s: float) -> None:
@@ -86,18 +86,18 @@ class Client:
     tables: TableSource
     system: System = field(factory=System)
     settings: CallSettings = field(factory=CallSettings)
-    certificates: RenewedCertificates | None = None
+    certificates: CertificateReloader | None = None
     local_call: Callable[[Invocation], Awaitable[bytes]] | None = None
-    figures: CallFigures = field(factory=CallFigures)
+    stats: CallStats = field(factory=CallStats)
     loop: asyncio.AbstractEventLoop | None = field(init=False, default=None)
     """The event loop of the host or router; None before its start."""
     is_debugged: bool = field(init=False, default=False)
     """Whether this is the client of a host under `callboard dev`. A breakpoint may move a turn's deadline there, so
     the turn's calls do not inherit that deadline; they are cancelled with the turn."""
-    _traced: bool = field(init=False, factory=spans.is_enabled)
+    _traced: bool = field(init=False, factory=tracing.is_enabled)
     other_loop: str = field(init=False, default=OTHER_LOOP)
     """The error for a call in another event loop. A test cluster has other advice."""
-    _warned: Refusals = field(init=False, factory=Refusals)
+    _warned: RejectionThrottle = field(init=False, factory=RejectionThrottle)
     _closed: bool = field(init=False, default=False)
     _references: dict[type[Actor], type[ActorProxy]] = field(factory=dict)
     _hints: dict[tuple[str, int], _Hint] = field(factory=dict)
@@ -111,7 +111,7 @@ class Client:
             system=self.system,
             settings=self.settings,
             certificates=self.certificates,
-            figures=self.figures,
+            stats=self.stats,
         )
 
     def bind_loop(self) -> None:
@@ -195,12 +195,12 @@ class Client:
         deadline_ms = now_ms + (self.settings.timeout_ms if timeout_ms is None else timeout_ms)
         turn, chain = get_current_turn(), NO_CHAIN
         if turn is not None and not (turn.over or turn.is_saving or turn.handled):  # a task may outlive its method
-            chain = turn.extend_chain(self.system.token)
+            chain = turn.extend_chain(self.system.generate_token)
             if turn.began and turn.deadline_ms is not None and not self.is_debugged:  # not in `on_activate`
                 deadline_ms = min(deadline_ms, turn.deadline_ms)
         call = Invocation(actor_type, actor_id, method, arguments, deadline_ms, chain, limit, results, options)
         if self._traced:
-            return spans.trace_call(call, functools.partial(self._call, call, now_ms))
+            return tracing.trace_call(call, functools.partial(self._call, call, now_ms))
         return self._call(call, now_ms)
 
     def check_loop(self) -> None:
@@ -240,7 +240,7 @@ class Client:
                     self._warn(call, last, now_ms)
             except (NotOwnerError, NotServedError) as error:
                 last = str(error)
-                self.figures.retried += 1
+                self.stats.retried += 1
                 if isinstance(error, NotOwnerError):
                     at_turn = error.owner if error.at_turn and at_turn is None else None
                     redirected = at_turn is not None or self._record_redirect(error, owner, call)
@@ -252,14 +252,14 @@ class Client:
                     await self.tables.changed(min(pause_ms, until_ms - now_ms) / 1000)
                     now_ms = self.system.clock.now_ms()
                 pause_ms = min(2 * pause_ms, self.settings.pause_max_ms)
-        self.figures.unanswered += 1
+        self.stats.unanswered += 1
         raise NotServedError(last)
 
     def _explain_missing_owner(self, actor_type: str) -> str:
         """Why the actor has no owner."""
         view = self.tables.view
         if view is None:
-            return f"no placement server has said yet where actors are: {self.tables.trouble}"
+            return f"no placement server has said yet where actors are: {self.tables.last_error}"
         if actor_type in view.tables and not view.hosts.keys().isdisjoint(view.tables[actor_type].owners):
             return f"no host owns the actor's slot: the hosts of {actor_type} are cordoned or draining"
         # The client builds this text at each retry, so it checks only the first slot of the other types.
@@ -297,15 +297,15 @@ class Client:
         if len(self._hints) >= HINTS_MAX:
             self._hints.clear()
         self._hints[key] = _Hint(error.owner, error.version)
-        self.figures.healed += 1
+        self.stats.healed += 1
         return True
 
     def _attempt(self, owner: HostEntry, call: Invocation) -> Awaitable[bytes]:
         """Have the owner run the call: by the runtime of this process, or by the owner's stream."""
         if self.local_call is not None and owner.incarnation == self.tables.incarnation:
-            self.figures.local += 1
+            self.stats.local += 1
             return self.local_call(call)
-        self.figures.remote += 1
+        self.stats.remote += 1
         return self.pool.send(owner, call)
 
     def follow(self, view: TableView, leave_ms: int, *, is_debugged: bool = False) -> None:

@@ -7,24 +7,24 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import cast
 
-from callboard.core.hosts.leases import stood_still
+from callboard.core.hosts.leases import was_stalled
 from callboard.core.state.table_view import HostEntry
 from callboard.host.client.settings import CallSettings
 from callboard.host.client.stream import CallStream, compute_message_limit
 from callboard.host.common.errors import BadCallError, CallError, NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import Invocation, decode_failure
 from callboard.host.common.results import Results
-from callboard.host.common.stats import CallFigures
+from callboard.host.common.stats import CallStats
 from callboard.system import System
 from callboard.transport import Code, StatusError
 from callboard.transport.identity import HostIdentity
-from callboard.transport.tls import RenewedCertificates
-from callboard.util.log_throttle import LastingTrouble
+from callboard.transport.tls import CertificateReloader
+from callboard.util.log_throttle import LogThrottle
 
 UNREACHED_S = 3.0
 GONE_MS = 500
 """After a host has left, a call waits this much longer for its answer; then the call fails as "may have run"."""
-REFUSALS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED})
+REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED})
 """The codes with which a host refuses a call before it looks for the actor."""
 
 _identify = attrgetter("incarnation", "name")
@@ -40,20 +40,20 @@ class ConnectionPool:
         namespace: str,
         system: System,
         settings: CallSettings,
-        certificates: RenewedCertificates | None,
-        figures: CallFigures,
+        certificates: CertificateReloader | None,
+        stats: CallStats,
     ) -> None:
         self._namespace = namespace
         self._system = system
         self._settings = settings
         self._certificates = certificates
-        self._figures = figures
+        self._stats = stats
         self._streams: dict[HostEntry, CallStream] = {}
         """For each host the stream that takes new calls."""
         self._open: dict[CallStream, HostEntry] = {}
         """All streams, also those that only wait for the replies of their last calls."""
         self._gone: dict[HostEntry, asyncio.TimerHandle] = {}
-        self._unreached: dict[HostEntry, tuple[LastingTrouble, str]] = {}
+        self._unreached: dict[HostEntry, tuple[LogThrottle, str]] = {}
 
     async def send(self, owner: HostEntry, call: Invocation) -> bytes:
         """Make one attempt to run a call on `owner`, and return the encoded result. Raises CallError."""
@@ -63,8 +63,8 @@ class ConnectionPool:
                 call.to_request(), timeout_ms, cast("Results | None", call.results)
             )
         except StatusError as error:
-            self._figures.unanswered += error.sent
-            if not error.sent and error.code not in REFUSALS:
+            self._stats.unanswered += error.sent
+            if not error.sent and error.code not in REJECTIONS:
                 self._record_unreachable(owner, error.text)
             raise _convert_status(error, owner) from None
         if self._unreached:
@@ -74,14 +74,16 @@ class ConnectionPool:
         return reply.result
 
     def _record_unreachable(self, owner: HostEntry, reason: str) -> None:
-        trouble, _ = self._unreached.get(owner) or (LastingTrouble(UNREACHED_S), "")
-        trouble.failed(self._system.clock.now_ms() / 1000)
-        self._unreached[owner] = trouble, reason
+        problem, _ = self._unreached.get(owner) or (LogThrottle(UNREACHED_S), "")
+        problem.record_failure(self._system.clock.now_ms() / 1000)
+        self._unreached[owner] = problem, reason
 
     def list_unreachable(self) -> dict[str, str]:
         """By name, the hosts that calls have not reached for UNREACHED_S, and why."""
         now_s = self._system.clock.now_ms() / 1000
-        return {owner.name: reason for owner, (trouble, reason) in self._unreached.items() if trouble.lasts(now_s)}
+        return {
+            owner.name: reason for owner, (problem, reason) in self._unreached.items() if problem.is_persistent(now_s)
+        }
 
     def _get_stream(self, owner: HostEntry) -> CallStream:
         """The stream for new calls to a host; another one after the last has ended or the TLS files were renewed."""
@@ -92,7 +94,7 @@ class ConnectionPool:
         if stream is not None:
             stream.retire()
         limit = self._settings.payload_bytes_max
-        channel = self._system.wire.dial(
+        channel = self._system.transport.dial(
             self._settings.dial.get(owner.address, owner.address),
             message_bytes=compute_message_limit(limit),
             certificates=self._certificates,
@@ -116,12 +118,12 @@ class ConnectionPool:
             if _identify(owner) not in stay and owner not in self._gone:
                 self._schedule_abort(leave_ms + GONE_MS, owner)
 
-    def _schedule_abort(self, patience_ms: int, owner: HostEntry) -> None:
-        due_ms = self._system.clock.now_ms() + patience_ms
-        self._gone[owner] = asyncio.get_running_loop().call_later(patience_ms / 1000, self._abort, owner, due_ms)
+    def _schedule_abort(self, timeout_ms: int, owner: HostEntry) -> None:
+        due_ms = self._system.clock.now_ms() + timeout_ms
+        self._gone[owner] = asyncio.get_running_loop().call_later(timeout_ms / 1000, self._abort, owner, due_ms)
 
     def _abort(self, owner: HostEntry, due_ms: int) -> None:
-        if stood_still(due_ms, self._system.clock.now_ms()):
+        if was_stalled(due_ms, self._system.clock.now_ms()):
             self._schedule_abort(GONE_MS, owner)
             return
         self._gone.pop(owner, None)
@@ -139,7 +141,7 @@ class ConnectionPool:
 def _convert_status(error: StatusError, owner: HostEntry) -> CallError:
     """Return the error for a call that ended with a gRPC status instead of the host's reply."""
     host = f"host {owner.name} at {owner.address}"
-    if error.code in REFUSALS:
+    if error.code in REJECTIONS:
         return BadCallError(f"{host} refuses the call: {error.text}")
     if error.sent:
         lost = f"the connection to {host} broke" if error.code is Code.UNAVAILABLE else f"{host}: {error.text}"

@@ -231,15 +231,15 @@ class CallStream:
                 async with TimeLimit(OPEN_MS / 1000):
                     stream = self._channel.stream(EXCHANGE)
                     await stream.write(self._opening.SerializeToString())
-                    answer = await stream.read()
-                if answer is None:
+                    reply = await stream.read()
+                if reply is None:
                     raise StatusError(Code.UNAVAILABLE, "the host takes no calls")
             except TimeoutError:
                 raise StatusError(Code.UNAVAILABLE, "the server accepts no connection") from None
             except StatusError as error:
                 fail(self._opened, StatusError(error.code, error.text, sent=False))
                 raise
-            self.payload_bytes_max = HostMessage.FromString(answer).payload_bytes_max
+            self.payload_bytes_max = HostMessage.FromString(reply).payload_bytes_max
             writer = asyncio.ensure_future(self._write(stream))
             self._opened.set_result(None)
             while (payload := await stream.read()) is not None:
@@ -298,7 +298,7 @@ def _make_unsent_error(text: str) -> StatusError:
 
 # -- the host's end ------------------------------------------------------------------------------------------------
 
-Answer = Callable[[InvokeRequest, int, Sink | None], Awaitable[InvokeReply]]
+Reply = Callable[[InvokeRequest, int, Sink | None], Awaitable[InvokeReply]]
 """Runs a call. Its arguments: the request, the size of the largest result that the caller accepts, and what takes
 streamed results."""
 
@@ -351,7 +351,7 @@ entries than the host's actor classes have methods."""
 
 
 class ServerCallStream:
-    """The host's end. `answer` runs each call; it is cancelled if the caller gives the call up, or is gone.
+    """The host's end. `reply` runs each call; it is cancelled if the caller gives the call up, or is gone.
 
     A call takes room for its reply before it begins, as much as the last replies of its method took (`sizes`, which all
     streams of a host share), and waits if there is none: so a caller that does not read fills little memory. A call
@@ -359,10 +359,10 @@ class ServerCallStream:
     """
 
     def __init__(
-        self, stream: ServerCall, answer: Answer, payload_bytes_max: int, caller_bytes_max: int, sizes: ReplySizes
+        self, stream: ServerCall, result: Reply, payload_bytes_max: int, caller_bytes_max: int, sizes: ReplySizes
     ) -> None:
         self._stream = stream
-        self._answer = answer
+        self._reply = result
         self._caller_bytes_max = caller_bytes_max
         self._sizes = sizes
         self._replies = [ByteWindow(REPLY_BYTES_MAX) for _ in range(DEPTHS_MAX)]
@@ -485,7 +485,7 @@ class ServerCallStream:
             else:
                 if room.is_guess:
                     first = asyncio.get_running_loop().call_later(FIRST_CALLS_MS / 1000, room.release)
-                reply = await self._answer(request, self._caller_bytes_max, sink)
+                reply = await self._reply(request, self._caller_bytes_max, sink)
             reply.number = number
             payload = reply.SerializeToString()
             if not reply.HasField("failure") or reply.failure.kind == Failure.ACTOR_FAILED:

@@ -74,7 +74,7 @@ class OutcomeUnknownError(CallError):
     """The method may have run: the connection or the time ran out, or its host lost the right to answer."""
 
 
-class RightLostError(OutcomeUnknownError):
+class GrantLostError(OutcomeUnknownError):
     """A turn went on after its host had lost the right to the actor, for example because the host was frozen."""
 
 

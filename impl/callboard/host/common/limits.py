@@ -17,7 +17,7 @@ from callboard.host.common.errors import (
     ReentrancyError,
     StoreUnavailableError,
 )
-from callboard.host.common.stats import TypeFigures
+from callboard.host.common.stats import TypeStats
 from callboard.host.common.validation import check_numbers
 
 FAILURES: dict[type[Exception], str] = {
@@ -30,7 +30,7 @@ FAILURES: dict[type[Exception], str] = {
     ReentrancyError: "bad_call",
 }
 """The reasons by which a host counts failed calls."""
-ANSWER_MS = 50
+REPLY_MS = 50
 LOST_MAX_MS = 3_600_000
 """The longest pause after lost attempts."""
 
@@ -38,7 +38,7 @@ LOST_MAX_MS = 3_600_000
 def compute_reply_margin_ms(timeout_ms: int) -> int:
     """How long before a call's deadline the host answers, whatever the outcome, and the caller stops retrying: a later
     attempt could only end with an unknown outcome."""
-    return ANSWER_MS if timeout_ms > 10 * ANSWER_MS else timeout_ms // 10
+    return REPLY_MS if timeout_ms > 10 * REPLY_MS else timeout_ms // 10
 
 
 def shorten_for_drift(duration_ms: int, rate_error_ppm: int) -> int:
@@ -98,19 +98,19 @@ class RuntimeLimits:
 
 
 @define
-class Figures:
+class Stats:
     """Counts of one host since its start. `types`: all actor types of the host, by name."""
 
-    types: dict[str, TypeFigures] = field(factory=dict)
+    types: dict[str, TypeStats] = field(factory=dict)
     deactivations: dict[str, int] = field(factory=dict)
-    gate_shut: int = 0
-    stale_refused: int = 0
+    failed_lease_checks: int = 0
+    stale_rejected: int = 0
     cancelled: int = 0
     failed_calls: Counter[str] = field(factory=lambda: Counter(dict.fromkeys(FAILURES.values(), 0)))
     """Calls that this host answered with an error, by reason."""
     last_failed: dict[str, tuple[str, str]] = field(factory=dict)
     """For each reason: method and error class of the last such call."""
-    store_trouble: tuple[int, str] = (0, "")
+    store_error: tuple[int, str] = (0, "")
     """When an access to the state store last failed, and why."""
     store_taken: bool = False
     """Whether that access failed because another cluster owns the store."""

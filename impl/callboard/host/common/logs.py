@@ -10,9 +10,9 @@ from typing import Any
 
 from attrs import define, field
 
-from callboard.host.common.errors import RightLostError, StaleFenceError, StoreUnavailableError
+from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError
 from callboard.host.common.remote_errors import format_traceback
-from callboard.util.log_throttle import Refusals
+from callboard.util.log_throttle import RejectionThrottle
 
 WARNINGS_PER_MINUTE = 60
 
@@ -58,7 +58,7 @@ class TurnWarnings:
 
     _count: int = field(init=False, default=0)
     _minute: asyncio.TimerHandle | None = field(init=False, default=None)
-    _outages: Refusals = field(init=False, factory=Refusals)
+    _outages: RejectionThrottle = field(init=False, factory=RejectionThrottle)
 
     def log_failure(self, turn: str, error: BaseException) -> None:
         """Log the exception that ended a turn. A lost right and an unavailable store are no bugs of the actor: their
@@ -66,7 +66,7 @@ class TurnWarnings:
         if isinstance(error, StoreUnavailableError):
             if self._outages.is_due("store", str(error), asyncio.get_running_loop().time()):
                 self.warn("turns fail because the state store is unavailable", turn=turn, error=str(error))
-        elif isinstance(error, RightLostError | StaleFenceError):
+        elif isinstance(error, GrantLostError | StaleFenceError):
             self.warn("a turn went on after its host had lost the actor", turn=turn, error=str(error))
         else:
             self.warn("an actor raised an exception", turn=turn, traceback_of=error)

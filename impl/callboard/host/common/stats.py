@@ -29,7 +29,7 @@ class Histogram:
 
 
 @define
-class MethodFigures:
+class MethodStats:
     """Turns of one method: how long they ran, and how many raised."""
 
     runs: Histogram = field(factory=Histogram)
@@ -37,7 +37,7 @@ class MethodFigures:
 
 
 @define
-class TypeFigures:
+class TypeStats:
     """Actors of one type. `active`: now. `waiting`: calls, timers and reminders that wait for their turn now. `waits`:
     how long those that had to wait did. `methods`: by name; those of timers and reminders are "timer" and "reminder".
     """
@@ -45,11 +45,11 @@ class TypeFigures:
     active: int = 0
     waiting: int = 0
     waits: Histogram = field(factory=Histogram)
-    methods: defaultdict[str, MethodFigures] = field(factory=lambda: defaultdict(MethodFigures))
+    methods: defaultdict[str, MethodStats] = field(factory=lambda: defaultdict(MethodStats))
 
 
 @define
-class CallFigures:
+class CallStats:
     """Counts of one client since its start. `healed`: calls that a host redirected to the owner, because the table here
     was older."""
 

@@ -9,14 +9,14 @@ from typing import TypeAlias, TypeVar
 
 from attrs import define, field
 
-from callboard.core.hosts.host_events import Right
+from callboard.core.hosts.host_events import HeldGrant
 from callboard.host.actor.base import Actor, DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import BusyError, NotOwnerError, NotServedError, ReentrancyError
 from callboard.host.common.invocation import Chain
-from callboard.host.common.stats import TypeFigures
+from callboard.host.common.stats import TypeStats
 from callboard.host.stores.base import ActorKey, Reminder
 from callboard.util.futures import fail
 
@@ -60,14 +60,14 @@ class Delivery:
 
 @define(eq=False)
 class Activation:
-    """One instance of an actor, with at most one turn `running` (`TurnBased`). `figures`: those of its actor type."""
+    """One instance of an actor, with at most one turn `running` (`TurnBased`). `stats`: those of its actor type."""
 
     key: ActorKey
     slot: int
-    right: Right
+    grant: HeldGrant
     kind: ActorType
     actor: Actor
-    figures: TypeFigures
+    stats: TypeStats
     last_used_ms: int
     variables: contextvars.Context
     """The context variables with which each turn begins: the host's, and what `__init__` and `on_activate` have set."""
@@ -207,7 +207,7 @@ class Activation:
                 raise BusyError(f"{len(self.waiting)} calls wait for {self.name}")
             turn.timer = self.loop.call_later(timeout_s, self._expire, turn)
         self.waiting[turn] = body, self.loop.time()
-        self.figures.waiting += 1
+        self.stats.waiting += 1
 
     def _expire(self, turn: Turn) -> None:
         text = f"{self.name} had other calls to run until the deadline, last {self.turn_name}"
@@ -220,8 +220,8 @@ class Activation:
         """Take a turn out of the mailbox. Returns what it runs."""
         body, since_s = self.waiting.pop(turn)
         turn.stop_timer()
-        self.figures.waiting -= 1
-        self.figures.waits.add(self.loop.time() - since_s)
+        self.stats.waiting -= 1
+        self.stats.waits.add(self.loop.time() - since_s)
         return body
 
     def wrap_with_save(self, turn: Turn, work: Awaitable[Result]) -> Awaitable[Result]:
@@ -231,7 +231,7 @@ class Activation:
             return work
         return self.attribute.save_after(work, turn.received, follows=self.beside.get(turn, False))
 
-    def refuse_waiting(self, error: Exception) -> None:
+    def reject_waiting(self, error: Exception) -> None:
         """Fail all calls that wait for a turn."""
         for turn in tuple(self.waiting):
             self.dequeue(turn)

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from callboard.core.hosts.connection import ConnectionEvent
-from callboard.core.hosts.host import NativeHost
-from callboard.core.hosts.host_events import NotAdmitted, Right
-from callboard.core.hosts.messages import Held, SlotRun
+from callboard.core.hosts.host import HostProtocol
+from callboard.core.hosts.host_events import HeldGrant, NotAdmitted
+from callboard.core.hosts.messages import HeldSpan, SlotRun
 from callboard.core.state.table_view import HostEntry
-from callboard.host.common.errors import RightLostError
-from callboard.host.common.limits import Figures
+from callboard.host.common.errors import GrantLostError
+from callboard.host.common.limits import Stats
 from callboard.host.runtime.activation import Activation
 from callboard.system import Clock
 
@@ -25,7 +25,7 @@ class Placement(Protocol):
     """Whether the host runs under `callboard dev`, where a breakpoint extends deadlines."""
 
     @property
-    def protocol(self) -> NativeHost:
+    def protocol(self) -> HostProtocol:
         """The state machine of the current incarnation. Do not cache it: a rejoin replaces it."""
 
     def handle(self, event: ConnectionEvent) -> None:
@@ -35,18 +35,18 @@ class Placement(Protocol):
 class Admission:
     """Checks grants and the lease, always against the host's current incarnation."""
 
-    def __init__(self, placement: Placement, clock: Clock, figures: Figures) -> None:
+    def __init__(self, placement: Placement, clock: Clock, stats: Stats) -> None:
         self._placement = placement
         self._clock = clock
-        self._figures = figures
+        self._stats = stats
 
-    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str) -> Right | NotAdmitted:
+    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str) -> HeldGrant | NotAdmitted:
         """Return the grant under which the actor may begin a turn, or why it may not."""
         return self._placement.protocol.admit(actor_type, slot, now_ms, actor_id)
 
     def admits_within(self, activation: Activation, now_ms: int) -> bool:
         """Whether a reentrant or interleaving call may join a running turn of an actor that has moved."""
-        return self._placement.protocol.admits_within(activation.right, now_ms)
+        return self._placement.protocol.admits_within(activation.grant, now_ms)
 
     def find_retaining_host(self, actor_type: str, slot: int, actor_id: str) -> HostEntry | None:
         """Return the former owner that still runs the actor's last turn, if any."""
@@ -55,17 +55,17 @@ class Admission:
     def may_begin(self, activation: Activation) -> bool:
         """Whether this activation may begin a turn now: its host still has the right under which it was made."""
         admitted = self._placement.protocol.admit(activation.key.actor_type, activation.slot, self._clock.now_ms())
-        return admitted is activation.right and activation.closing is None
+        return admitted is activation.grant and activation.closing is None
 
-    def gate_open(self, activation: Activation, now_ms: int) -> bool:
+    def passes_lease_check(self, activation: Activation, now_ms: int) -> bool:
         """Whether the activation's grant and the host's lease are still valid."""
-        return self._placement.protocol.gate_open(activation.right, now_ms)
+        return self._placement.protocol.passes_lease_check(activation.grant, now_ms)
 
-    def pass_gate(self, activation: Activation, now_ms: int) -> None:
-        """Raise RightLostError unless the activation's grant and the host's lease are still valid."""
-        if not self.gate_open(activation, now_ms):
-            self._figures.gate_shut += 1
-            raise RightLostError(
+    def check_lease(self, activation: Activation, now_ms: int) -> None:
+        """Raise GrantLostError unless the activation's grant and the host's lease are still valid."""
+        if not self.passes_lease_check(activation, now_ms):
+            self._stats.failed_lease_checks += 1
+            raise GrantLostError(
                 f"{activation.name} ran, but its host had lost the actor meanwhile: perhaps its changes are not saved"
             )
 
@@ -74,6 +74,6 @@ class Admission:
         return self._placement.protocol.lease_remaining_ms(self._clock.now_ms())
 
 
-def iter_slots(spans: Iterable[SlotRun | Held]) -> Iterable[tuple[str, int]]:
+def iter_slots(spans: Iterable[SlotRun | HeldSpan]) -> Iterable[tuple[str, int]]:
     """Yield the actor type and number of each slot in these ranges."""
     return ((span.actor_type, slot) for span in spans for slot in range(span.first, span.first + span.count))

@@ -73,7 +73,7 @@ class ActivationContext(ActorContext):
 
     @property
     def fence(self) -> int:
-        return self._activation.right.fence
+        return self._activation.grant.fence
 
     @property
     def due(self) -> datetime:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from callboard.core.hosts.host_events import NotAdmitted, Right
+from callboard.core.hosts.host_events import HeldGrant, NotAdmitted
 from callboard.core.state.slot_records import slot_of
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
@@ -19,7 +19,7 @@ from callboard.host.common.errors import (
     ReentrancyError,
 )
 from callboard.host.common.invocation import Invocation
-from callboard.host.common.limits import Figures, RuntimeLimits
+from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.runtime.activation import Activation, ActivationEndedError
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.early_calls import EarlyCalls
@@ -42,7 +42,7 @@ class Dispatcher:
         clock: Clock,
         kinds: Mapping[str, ActorType],
         limits: RuntimeLimits,
-        figures: Figures,
+        stats: Stats,
         placement: Placement,
         admission: Admission,
         table: ActivationTable,
@@ -52,7 +52,7 @@ class Dispatcher:
         self._clock = clock
         self._kinds = kinds
         self._limits = limits
-        self._figures = figures
+        self._stats = stats
         self._placement = placement
         self._admission = admission
         self._table = table
@@ -80,7 +80,7 @@ class Dispatcher:
                 except ActivationEndedError:
                     continue
         except CallError as error:
-            self._figures.record_failed_call(f"{call.actor_type}.{call.method}", error)
+            self._stats.record_failed_call(f"{call.actor_type}.{call.method}", error)
             raise
 
     def _resolve_method(self, call: Invocation) -> Method:
@@ -114,8 +114,8 @@ class Dispatcher:
             raise ReentrancyError(f"{present.name} is called by a chain of calls that its on_deactivate waits for")
         slot = slot_of(kind, actor_id, self._placement.slot_bits) if present is None else present.slot
         admitted = self._admission.admit(kind, slot, now_ms, actor_id)
-        if isinstance(admitted, Right):
-            if present is not None and present.right is admitted:
+        if isinstance(admitted, HeldGrant):
+            if present is not None and present.grant is admitted:
                 return present
             return self._table.get_or_create(self._kinds[kind], actor_id, slot, admitted)
         within = present is not None and present.accepts_during_turn(called, call.chain)
@@ -169,7 +169,7 @@ class Dispatcher:
     def activate(self, actor_type: str, actor_id: str) -> Activation:
         """Return the actor's activation, for a reminder. Raises CallError if this host may not serve the actor now."""
         now, slot = self._clock.now_ms(), slot_of(actor_type, actor_id, self._placement.slot_bits)
-        right = self._admission.admit(actor_type, slot, now, actor_id)
-        if not isinstance(right, Right):
-            raise NotOwnerError(f"{actor_type}/{actor_id} {right.value}")
-        return self._table.get_or_create(self._kinds[actor_type], actor_id, slot, right)
+        grant = self._admission.admit(actor_type, slot, now, actor_id)
+        if not isinstance(grant, HeldGrant):
+            raise NotOwnerError(f"{actor_type}/{actor_id} {grant.value}")
+        return self._table.get_or_create(self._kinds[actor_type], actor_id, slot, grant)

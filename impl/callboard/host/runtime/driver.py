@@ -29,7 +29,7 @@ from callboard.core.hosts.connection import (
     StoreAwaited,
     Welcomed,
 )
-from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host import HostProtocol
 from callboard.core.hosts.host_events import (
     CancelTurns,
     Connected,
@@ -37,14 +37,14 @@ from callboard.core.hosts.host_events import (
     GoneReceived,
     LeaveRequested,
     MessageToLeader,
-    SendFarewell,
+    SendDeregistration,
     SendRenewal,
     Stopped,
     WelcomeReceived,
 )
 from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick
 from callboard.core.hosts.replicas import ReplicaAddresses
-from callboard.core.state.slot_records import NativeHostRecord
+from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
@@ -52,15 +52,15 @@ from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.stalls import StallDetector
 from callboard.host.stores.base import StateStore
-from callboard.host.stores.ownership import check_floor, find_floor, set_floor
+from callboard.host.stores.ownership import check_ownership, find_ownership, set_ownership
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport import Code, StatusError, StreamCall
-from callboard.transport.tls import RenewedCertificates
-from callboard.util.addresses import with_advice
+from callboard.transport.tls import CertificateReloader
+from callboard.util.addresses import add_advice
 from callboard.util.futures import TimeLimit
-from callboard.util.log_throttle import LastingTrouble
+from callboard.util.log_throttle import LogThrottle
 from callboard.util.tick_timer import TickTimer
 
 log = get_logger(__name__)
@@ -71,7 +71,7 @@ HOST_STREAM = "/callboard.host.v1.Placement/Session"
 OUTGOING_MAX = 1024
 CUT_OFF_MS = 2000
 """How long a host that leaves waits for the turns that it has cancelled."""
-FAREWELL_MS = 5000
+DEREGISTER_TIMEOUT_MS = 5000
 """How long a host that leaves waits for the answer to its farewell: longer than an election takes."""
 FAILOVER_CHECK_S = 2
 """How often a host asks its state store whether the database has failed over."""
@@ -92,27 +92,28 @@ class HostRunner:
         cluster: Sequence[str],
         namespace: str,
         policy: Policy,
-        record: NativeHostRecord,
-        carry_out: Callable[[ConnectionEffect], None],
+        record: HostRecord,
+        apply_effect: Callable[[ConnectionEffect], None],
         load: Callable[[], host_pb2.Load] = host_pb2.Load,
         store: StateStore | None = None,
-        certificates: RenewedCertificates | None = None,
+        certificates: CertificateReloader | None = None,
         system: System | None = None,
         trace: TraceSink | None = None,
-        farewell_of: Hello | None = None,
+        build_deregistration: Hello | None = None,
     ) -> None:
-        """`carry_out` gets all effects except those on streams, in their order; it may call `handle` with new events.
-        `load` returns the host's load, which replicas show to operators. `farewell_of`: see `Connection`."""
-        self._carry_out_in_host = carry_out
+        """`apply_effect` gets all effects except those on streams, in their order; it may call `handle` with new
+        events. `load` returns the host's load, which replicas show to operators. `build_deregistration`: see
+        `Connection`."""
+        self._carry_out_in_host = apply_effect
         self._load = load
         self._store = store
         self._certificates = certificates
         self._system = system or System()
         # Hosts begin at different replicas, so that one that is frozen takes a share of them at most.
         replicas = ReplicaAddresses(cluster, zlib.crc32(record.name.encode("utf-8", "surrogatepass")))
-        token, random = self._system.token, self._system.random.random
-        self.connection = Connection(namespace, policy, record, replicas, token, random, trace, farewell_of)
-        self.farewell_confirmed = False
+        token, random = self._system.generate_token, self._system.random.random
+        self.connection = Connection(namespace, policy, record, replicas, token, random, trace, build_deregistration)
+        self.deregistration_confirmed = False
         """Whether a leader has confirmed that this host is no member any more."""
         self.for_development = False
         """Whether the last welcome came from `callboard dev`."""
@@ -121,10 +122,10 @@ class HostRunner:
         self._changes = ChangeNotifier()
         self._timer = TickTimer(self._tick)
         self._late_timers = StallDetector(self._system)
-        self._speaks_for_dead = farewell_of is not None
+        self._speaks_for_dead = build_deregistration is not None
         self.no_contact = ""
         """Why the last stream ended, as long as no replica has welcomed this host since."""
-        self.store_trouble = ""
+        self.store_error = ""
         """Why this host's own last access to the state store failed; empty if it succeeded."""
         self._talking: asyncio.Task[Disconnected] | None = None
         """Runs the newest stream to a replica, which may have ended."""
@@ -133,13 +134,13 @@ class HostRunner:
         self._ending = ""
         """Why this host last ended a stream itself."""
         self._has_joined = self._is_hurried = self._is_stopped = False
-        self._unheard = LastingTrouble(after_s=0)
-        self._older_leader = LastingTrouble(after_s=0)
-        self._store_trouble = LastingTrouble(after_s=0)
+        self._unheard = LogThrottle(after_s=0)
+        self._older_leader = LogThrottle(after_s=0)
+        self._store_throttle = LogThrottle(after_s=0)
         self._watching_store: asyncio.Task[None] | None = None
 
     @property
-    def protocol(self) -> NativeHost:
+    def protocol(self) -> HostProtocol:
         """The protocol of the present incarnation."""
         return self.connection.host
 
@@ -164,7 +165,7 @@ class HostRunner:
         """Let turns finish, release all slots, send the farewell, and wait until a leader confirms it.
 
         Cancels the turns that still run after `timeout_ms` or at `hurry`, and returns whether there were none. Waits
-        FAREWELL_MS at most for the leader, and not at all if every replica refuses connections.
+        DEREGISTER_TIMEOUT_MS at most for the leader, and not at all if every replica refuses connections.
         """
         self.handle(LeaveRequested("the application stops"))
         await self._wait_until(lambda: self._is_hurried or self._is_over(), timeout_ms)
@@ -174,11 +175,11 @@ class HostRunner:
             self._carry_out_in_host(CancelTurns(self.protocol.live_runs(), shuts_ms))
             await self._wait_until(self._is_over, CUT_OFF_MS)
         if self._is_over():
-            await self.say_farewell(min(timeout_ms, FAREWELL_MS))
+            await self.deregister(min(timeout_ms, DEREGISTER_TIMEOUT_MS))
         await self.stop()
         return done
 
-    async def say_farewell(self, timeout_ms: int) -> None:
+    async def deregister(self, timeout_ms: int) -> None:
         """Wait until a leader has confirmed this host's farewell, or every replica refuses connections."""
         await self._wait_until(lambda: self.connection.has_left, timeout_ms)
         if not self.connection.has_left:
@@ -227,7 +228,7 @@ class HostRunner:
         try:
             while self._events:
                 for effect in self.connection.handle(self._events[0], self._system.clock.now_ms()):
-                    self._carry_out(effect)
+                    self._apply_effect(effect)
                 self._events.popleft()
         finally:
             self._events.clear()
@@ -237,7 +238,7 @@ class HostRunner:
         self._late_timers.record_tick(self._timer.due_ms, self.connection.record.name)
         self.handle(Tick())
 
-    def _carry_out(self, effect: ConnectionEffect) -> None:
+    def _apply_effect(self, effect: ConnectionEffect) -> None:
         name = self.connection.record.name
         match effect:
             case _ if isinstance(effect, MessageToLeader):
@@ -253,7 +254,7 @@ class HostRunner:
                 return
             case Welcomed():
                 self._has_joined, self.no_contact = True, ""
-                if self._unheard.succeeded():
+                if self._unheard.record_success():
                     log.warning("a replica takes this host now", host=name, replica=self.connection.address)
             case Stopped(reason, returns=True):
                 log.warning("this host is no member any more, and joins again", host=name, reason=reason)
@@ -262,7 +263,7 @@ class HostRunner:
                 text = "this host is out until its name is free" if replaced else "this host is out"
                 say(text, host=name, reason=reason)
             case Left(is_heard):
-                self.farewell_confirmed = is_heard
+                self.deregistration_confirmed = is_heard
         self._changes.notify()
         self._carry_out_in_host(effect)
 
@@ -271,11 +272,11 @@ class HostRunner:
     def _send(self, effect: MessageToLeader) -> None:
         if self._outgoing is None:
             return
-        message = convert.host_message(effect)
+        message = convert.encode_host_message(effect)
         if isinstance(effect, SendRenewal):
             message.renewal.load.CopyFrom(self._load())
-        elif isinstance(effect, SendFarewell):
-            message.farewell.has_crashed = self._speaks_for_dead
+        elif isinstance(effect, SendDeregistration):
+            message.deregistration.has_crashed = self._speaks_for_dead
         try:
             self._outgoing.put_nowait(message)
         except asyncio.QueueFull:
@@ -288,30 +289,30 @@ class HostRunner:
 
     async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
         """Open a stream to a replica, and take in messages until the replica ends it. Returns its reason."""
-        floor = None
+        ownership = None
         if self._store is not None and self.connection.joins:
-            floor = await self._retry_store(
-                partial(find_floor, self._store, self.protocol, self._system.clock.wall_ms())
+            ownership = await self._retry_store(
+                partial(find_ownership, self._store, self.protocol, self._system.clock.wall_ms())
             )
-        channel = self._system.wire.dial(
+        channel = self._system.transport.dial(
             dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
         call = channel.stream(HOST_STREAM)
         writing = asyncio.ensure_future(self._write(dial, call, outgoing))
         try:
-            self.handle(Connected(dial.connection, floor))
+            self.handle(Connected(dial.connection, ownership))
             while (payload := await call.read()) is not None:
                 try:
                     message = _decode_message(payload)
-                    event = convert.host_event(dial.connection, message)
+                    event = convert.decode_host_event(dial.connection, message)
                     if isinstance(event, WelcomeReceived):
-                        check_floor(event.welcome, self._system.clock.wall_ms())
+                        check_ownership(event.welcome, self._system.clock.wall_ms())
                 except ValueError as error:
                     return Disconnected(dial.connection, f"the replica sent what no replica sends: {error}")
                 if isinstance(event, WelcomeReceived):
                     self.for_development = message.welcome.for_development
                     self._warn_of_older_leader(event.welcome.epoch)
-                    event = await self._take_floor(event)
+                    event = await self._take_ownership(event)
                 if event is not None:
                     self.handle(event)
             return Disconnected(dial.connection, "the replica ended the stream")
@@ -326,7 +327,7 @@ class HostRunner:
 
     def _warn_of_older_leader(self, epoch: int) -> None:
         """The protocol ignores a leader of an older epoch. Without this warning, the lease would end in silence."""
-        if epoch < self.protocol.epoch and self._older_leader.failed(self._system.clock.now_ms() / 1000):
+        if epoch < self.protocol.epoch and self._older_leader.record_failure(self._system.clock.now_ms() / 1000):
             log.warning(
                 "this host ignores a leader of an older epoch",
                 host=self.connection.record.name,
@@ -360,18 +361,20 @@ class HostRunner:
             talking.cancelled() and is_member and self.protocol.lease_remaining_ms(self._system.clock.now_ms()) == 0
         )
         waits = (self.connection.is_unwelcome or is_cut_off) and not self.connection.has_left
-        is_cause = end.is_refusal or not self.connection.is_refused  # a replica that is down is not, if others refuse
-        if waits and is_cause and self._unheard.failed(self._system.clock.now_ms() / 1000):
-            reason = with_advice(end.reason)
+        is_cause = (
+            end.is_rejection or not self.connection.is_rejected
+        )  # a replica that is down is not, if others refuse
+        if waits and is_cause and self._unheard.record_failure(self._system.clock.now_ms() / 1000):
+            reason = add_advice(end.reason)
             log.warning("no replica takes this host", host=name, replica=dial.address, reason=reason)
 
     # -- the state store ---------------------------------------------------------------------------------
 
-    async def _take_floor(self, event: WelcomeReceived) -> WelcomeReceived | GoneReceived:
+    async def _take_ownership(self, event: WelcomeReceived) -> WelcomeReceived | GoneReceived:
         """Before a joining host takes in its welcome, set the floor that this names in the state store."""
         if self._store is not None and self.connection.joins:
             self.handle(StoreAwaited(event.connection))
-            if not await self._retry_store(partial(set_floor, self._store, self.protocol, event.welcome)):
+            if not await self._retry_store(partial(set_ownership, self._store, self.protocol, event.welcome)):
                 text = "another placement cluster took the state store"
                 return GoneReceived(event.connection, Gone(NO_INCARNATION, text))
         return event
@@ -384,9 +387,9 @@ class HostRunner:
             incarnation = self.protocol.incarnation
             if incarnation == NO_INCARNATION:
                 continue
-            read = partial(store.floor, self.protocol.namespace)
-            floor = await self._try_store(read, "the state store of this host does not answer")
-            if not isinstance(floor, Exception) and FAILOVER in floor.owner:
+            read = partial(store.get_ownership, self.protocol.namespace)
+            ownership = await self._try_store(read, "the state store of this host does not answer")
+            if not isinstance(ownership, Exception) and FAILOVER in ownership.owner:
                 gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
                 self.handle(GoneReceived(self.connection.streams_ended + 1, gone))
 
@@ -403,18 +406,18 @@ class HostRunner:
         try:
             result = await access()
         except Exception as error:  # noqa: BLE001  # a store of the application may raise what it likes
-            self.store_trouble = repr(error)
-            if self._store_trouble.failed(self._system.clock.now_ms() / 1000):
+            self.store_error = repr(error)
+            if self._store_throttle.record_failure(self._system.clock.now_ms() / 1000):
                 log.warning(warning, host=self.connection.record.name, reason=repr(error))
             return error
-        self.store_trouble = ""
-        if self._store_trouble.succeeded():
+        self.store_error = ""
+        if self._store_throttle.record_success():
             log.warning("the state store of this host answers now", host=self.connection.record.name)
         return result
 
 
-async def say_farewell(
-    hello: Hello, *, cluster: Sequence[str], certificates: RenewedCertificates | None, timeout_ms: int
+async def deregister(
+    hello: Hello, *, cluster: Sequence[str], certificates: CertificateReloader | None, timeout_ms: int
 ) -> bool:
     """Send the farewell of a host that is dead, and return whether a leader confirmed it in time.
 
@@ -426,14 +429,14 @@ async def say_farewell(
         namespace=hello.namespace,
         policy=hello.policy,
         record=hello.host,
-        carry_out=lambda _effect: None,
+        apply_effect=lambda _effect: None,
         certificates=certificates,
-        farewell_of=hello,
+        build_deregistration=hello,
     )
     runner.handle(LeaveRequested("the process is dead"))
-    await runner.say_farewell(timeout_ms)
+    await runner.deregister(timeout_ms)
     await runner.stop()
-    return runner.farewell_confirmed
+    return runner.deregistration_confirmed
 
 
 def _decode_message(payload: bytes) -> host_pb2.ServerMessage:

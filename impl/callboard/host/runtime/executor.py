@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.turn import Turn, enter_turn
-from callboard.host.client import tracing as spans
+from callboard.host.client import tracing
 from callboard.host.common.errors import (
     ActivationFailedError,
     ActorFailedError,
@@ -75,7 +75,7 @@ class TurnExecutor:
         self._warnings = warnings
         self._call_timeout_ms = call_timeout_ms
         self._loading = asyncio.Semaphore(LOADS_MAX)
-        self._traced = spans.is_enabled()
+        self._traced = tracing.is_enabled()
         self.is_leaving = False
 
     @types.coroutine
@@ -154,7 +154,7 @@ class TurnExecutor:
                     await attribute.save()
                     if attribute.undone != undone:
                         raise OutcomeUnknownError(f"a turn of {activation.key} failed, and its changes were undone")
-                self._admission.pass_gate(activation, self._clock.now_ms())
+                self._admission.check_lease(activation, self._clock.now_ms())
                 await results.put(result, changed=changed)
                 renew_deadline()
         turn.handled = True
@@ -186,7 +186,7 @@ class TurnExecutor:
             if activation.deactivates:
                 await self._deactivate(activation, turn)
             elif self._traced:
-                await spans.trace_turn(turn, self._run_body(activation, turn, body, began_ms))
+                await tracing.trace_turn(turn, self._run_body(activation, turn, body, began_ms))
             else:
                 await self._run_body(activation, turn, body, began_ms)
         except asyncio.CancelledError:
@@ -217,7 +217,7 @@ class TurnExecutor:
             raise self._make_deadline_error(
                 turn
             )  # the event loop or `on_activate` took too long since the turn was admitted
-        if not self._admission.gate_open(activation, began_ms):
+        if not self._admission.passes_lease_check(activation, began_ms):
             raise self._make_moved_error(turn)
         turn.began = True
         failed = None
@@ -228,8 +228,8 @@ class TurnExecutor:
         except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the turn was ended from outside
             failed = self._failures.convert(ActorFailedError, turn, error)
         finally:
-            activation.figures.methods[turn.method].runs.add((turn.stepped_ms - began_ms) / 1000)
-        self._admission.pass_gate(activation, turn.stepped_ms)
+            activation.stats.methods[turn.method].runs.add((turn.stepped_ms - began_ms) / 1000)
+        self._admission.check_lease(activation, turn.stepped_ms)
         if failed is not None:
             raise failed
 
@@ -270,7 +270,7 @@ class TurnExecutor:
         turn.abandon()
 
     async def _activate(self, activation: Activation, turn: Turn) -> None:
-        if activation.closing is not None or not self._admission.gate_open(activation, self._clock.now_ms()):
+        if activation.closing is not None or not self._admission.passes_lease_check(activation, self._clock.now_ms()):
             raise self._make_moved_error(turn)
         self._arm_deadline(turn)
         failed, before = None, copy_context()
@@ -289,7 +289,9 @@ class TurnExecutor:
             failed = self._failures.convert(ActivationFailedError, turn, error)
         if failed is not None:
             raise (
-                failed if self._admission.gate_open(activation, self._clock.now_ms()) else self._make_moved_error(turn)
+                failed
+                if self._admission.passes_lease_check(activation, self._clock.now_ms())
+                else self._make_moved_error(turn)
             )
         for variable, value in copy_context().items():  # without those of this turn, such as its span
             if variable not in before or before[variable] is not value:
@@ -344,12 +346,12 @@ class TurnExecutor:
             turn = next(iter(activation.waiting))
             self._start(activation, turn, activation.dequeue(turn))
         elif activation.waiting:
-            activation.refuse_waiting(NotOwnerError(f"{activation.name} moved away before its turn"))
+            activation.reject_waiting(NotOwnerError(f"{activation.name} moved away before its turn"))
 
     def begin_closing(self, activation: Activation, reason: DeactivationReason) -> None:
         """Begin no more turns of this activation, and end it after the one that runs."""
         if reason not in STAYING:
-            self._table.refuse_waiting(activation)
+            self._table.reject_waiting(activation)
         if activation.closing is not None:
             return
         activation.closing = reason
@@ -376,7 +378,7 @@ class TurnExecutor:
         if (
             not activation.activated
             or activation.closing is None
-            or not self._admission.gate_open(activation, self._clock.now_ms())
+            or not self._admission.passes_lease_check(activation, self._clock.now_ms())
         ):
             return
         ends_ms = activation.last_turn_ends_ms

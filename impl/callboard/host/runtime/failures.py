@@ -6,7 +6,7 @@ import asyncio
 
 from callboard.host.actor.turn import Turn
 from callboard.host.common.errors import ActorFailedError
-from callboard.host.common.limits import Figures
+from callboard.host.common.limits import Stats
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.remote_errors import format_message, serialize_exception
 
@@ -14,8 +14,8 @@ from callboard.host.common.remote_errors import format_message, serialize_except
 class TurnFailures:
     """Handles exceptions from an actor's constructor, hooks and methods."""
 
-    def __init__(self, figures: Figures, warnings: TurnWarnings) -> None:
-        self._figures = figures
+    def __init__(self, stats: Stats, warnings: TurnWarnings) -> None:
+        self._stats = stats
         self._warnings = warnings
 
     def convert(self, kind: type[ActorFailedError], turn: Turn, error: BaseException) -> ActorFailedError:
@@ -34,7 +34,7 @@ class TurnFailures:
             raise error
         if isinstance(error, GeneratorExit) and (task is None or asyncio.current_task(task.get_loop()) is not task):
             raise error
-        self._figures.types[turn.key.actor_type].methods[turn.method].failed += 1
+        self._stats.types[turn.key.actor_type].methods[turn.method].failed += 1
         self._warnings.log_failure(turn.name, error)
         if isinstance(error, asyncio.CancelledError):
             return (

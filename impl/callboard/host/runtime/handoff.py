@@ -16,16 +16,16 @@ from callboard.core.hosts.host_events import (
     Ended,
     EndReason,
     Granted,
+    HeldGrant,
     ReportTurns,
     Retained,
-    Right,
     StopAdmitting,
     TurnsLeft,
     TurnsOf,
 )
 from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import DeactivationReason
-from callboard.host.common.limits import Figures, RuntimeLimits
+from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import NAMED_MAX, Activation, describe_turns
 from callboard.host.runtime.admission import Placement, iter_slots
@@ -39,7 +39,7 @@ log = get_logger(__name__)
 
 MOVED_NAMED_MAX = 100
 """The most turns of moved actors that a host reports to operators."""
-CANCEL_AGAIN_MS = 60_000
+CANCEL_RETRY_MS = 60_000
 """How long after its cancellation the turn of a retained actor is cancelled again."""
 
 
@@ -51,7 +51,7 @@ class Handoff:
         *,
         clock: Clock,
         limits: RuntimeLimits,
-        figures: Figures,
+        stats: Stats,
         placement: Placement,
         table: ActivationTable,
         executor: TurnExecutor,
@@ -60,14 +60,14 @@ class Handoff:
     ) -> None:
         self._clock = clock
         self._limits = limits
-        self._figures = figures
+        self._stats = stats
         self._placement = placement
         self._table = table
         self._executor = executor
         self._early = early
         self._scanner = scanner
         self._draining: set[tuple[str, int]] = set()
-        self._retained: dict[Right, asyncio.TimerHandle] = {}
+        self._retained: dict[HeldGrant, asyncio.TimerHandle] = {}
         """Former rights to slots, each kept alive only by actors whose last turn still runs here, with the timer that
         cancels these turns."""
 
@@ -95,30 +95,30 @@ class Handoff:
 
     def report_turns(self, effect: ReportTurns) -> None:
         """Report to the host's protocol which actors in these slots are still busy."""
-        for right in dict.fromkeys(each.right for each in self._select_activations(effect.spans, TurnsOf.DRAINING)):
-            self._report(right)
+        for grant in dict.fromkeys(each.grant for each in self._select_activations(effect.spans, TurnsOf.DRAINING)):
+            self._report(grant)
 
-    def _report(self, right: Right) -> None:
-        self._placement.handle(TurnsLeft(right, tuple(each.key.actor_id for each in self._table.list_under(right))))
+    def _report(self, grant: HeldGrant) -> None:
+        self._placement.handle(TurnsLeft(grant, tuple(each.key.actor_id for each in self._table.list_under(grant))))
 
     def retain(self, effect: Retained) -> None:
         """This host has released a slot except for its busy actors: cancel their turns after `retain_ms`."""
-        right = effect.right
-        self._draining.discard((right.actor_type, right.slot))
-        self._schedule_cancellation(right, self._limits.retain_ms)
-        turns = ", ".join(each.turn_name for each in self._table.list_under(right)[:NAMED_MAX])
+        grant = effect.grant
+        self._draining.discard((grant.actor_type, grant.slot))
+        self._schedule_cancellation(grant, self._limits.retain_ms)
+        turns = ", ".join(each.turn_name for each in self._table.list_under(grant)[:NAMED_MAX])
         log.info("actors move when their turns are over, and the others of their slot now", turns=turns)
 
-    def _schedule_cancellation(self, right: Right, delay_ms: int) -> None:
-        self._retained[right] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._cancel_retained, right)
+    def _schedule_cancellation(self, grant: HeldGrant, delay_ms: int) -> None:
+        self._retained[grant] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._cancel_retained, grant)
 
-    def _cancel_retained(self, right: Right) -> None:
+    def _cancel_retained(self, grant: HeldGrant) -> None:
         """These actors have moved to other hosts, but their last turns here have run too long: cancel them, and again
         later if they resist."""
-        for activation in self._table.list_under(right):
+        for activation in self._table.list_under(grant):
             log.warning("an actor has moved, and its turn is cancelled: it took too long", turn=activation.turn_name)
-            self._figures.cancelled += activation.cancel()
-        self._schedule_cancellation(right, CANCEL_AGAIN_MS)
+            self._stats.cancelled += activation.cancel()
+        self._schedule_cancellation(grant, CANCEL_RETRY_MS)
 
     def list_moved_turns(self) -> list[tuple[str, str, str, int]]:
         """Turns that still run here although their actors have moved, the longest first: actor type and id, method, and
@@ -126,8 +126,8 @@ class Handoff:
         now_ms = self._clock.now_ms()
         moved = [
             (now_ms - turn.since_ms, each)
-            for right in self._retained
-            for each in self._table.list_under(right)
+            for grant in self._retained
+            for each in self._table.list_under(grant)
             if (turn := each.busy_with) is not None and turn.task is not None
         ]
         moved.sort(key=lambda each: each[0], reverse=True)
@@ -138,12 +138,12 @@ class Handoff:
         """Cancel the turn of an actor that has moved, because an operator asks for it. A turn that resists is cancelled
         again."""
         activation, now = self._table.get(actor_type, actor_id), self._clock.now_ms()
-        if activation is None or activation.right not in self._retained:
+        if activation is None or activation.grant not in self._retained:
             return
-        if activation.cancelled_ms is None or now >= activation.cancelled_ms + CANCEL_AGAIN_MS:
+        if activation.cancelled_ms is None or now >= activation.cancelled_ms + CANCEL_RETRY_MS:
             activation.cancelled_ms = now
             log.warning("an operator cancels the turn of an actor that has moved", turn=activation.turn_name)
-            self._figures.cancelled += activation.cancel()
+            self._stats.cancelled += activation.cancel()
 
     def cancel(self, effect: CancelTurns) -> None:
         """Cancel the turns that still run in these slots. In activations that are ending, `on_deactivate` then has half
@@ -152,10 +152,10 @@ class Handoff:
         turns = describe_turns(activations)
         for activation in activations:
             if activation.closing is not None:  # the others live on if the lease is renewed after all
-                activation.last_turn_ends_ms = now + (effect.gate_shuts_at_ms - now) // 2
+                activation.last_turn_ends_ms = now + (effect.lease_expires_at_ms - now) // 2
             for turn in (*activation.turns, *activation.beside):
                 turn.lease_ends = effect.turns_of is TurnsOf.ALL
-            self._figures.cancelled += activation.cancel()
+            self._stats.cancelled += activation.cancel()
         if turns:
             log.warning("turns are cancelled: their time in this host is over", turns=turns)
 
@@ -173,15 +173,15 @@ class Handoff:
 
     def _select_activations(self, spans: Iterable[SlotRun], turns_of: TurnsOf) -> list[Activation]:
         here = self._table.list_in(spans)
-        return [each for each in here if turns_of is TurnsOf.ALL or each.right not in self._retained]
+        return [each for each in here if turns_of is TurnsOf.ALL or each.grant not in self._retained]
 
     def handle_removal(self, activation: Activation) -> None:
         """Report an ended activation, if the handoff of its slot or actor was waiting for it."""
         key, place = activation.key, (activation.key.actor_type, activation.slot)
-        if activation.right in self._retained:
-            if not self._table.list_under(activation.right):
-                self._retained.pop(activation.right).cancel()
-            self._report(activation.right)
-        elif place in self._draining and not self._table.list_under(activation.right):
+        if activation.grant in self._retained:
+            if not self._table.list_under(activation.grant):
+                self._retained.pop(activation.grant).cancel()
+            self._report(activation.grant)
+        elif place in self._draining and not self._table.list_under(activation.grant):
             self._draining.discard(place)
             self._placement.handle(Drained(key.actor_type, (activation.slot,)))

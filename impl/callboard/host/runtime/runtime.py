@@ -19,9 +19,9 @@ from callboard.core.hosts.host_events import (
 from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.definition import ActorType
 from callboard.host.client.client import Client
-from callboard.host.common.limits import Figures, RuntimeLimits
+from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.logs import TurnWarnings
-from callboard.host.common.stats import TypeFigures
+from callboard.host.common.stats import TypeStats
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.context import ActivationContext, ContextServices
@@ -53,16 +53,16 @@ class Runtime:
         client: Client,
     ) -> None:
         clock = system.clock
-        self.figures = Figures({name: TypeFigures() for name in kinds})
+        self.stats = Stats({name: TypeStats() for name in kinds})
         self._warnings = TurnWarnings()
-        failures = TurnFailures(self.figures, self._warnings)
-        self.admission = Admission(placement, clock, self.figures)
+        failures = TurnFailures(self.stats, self._warnings)
+        self.admission = Admission(placement, clock, self.stats)
         self.early = EarlyCalls(limits.early_calls_max)
         self.table = ActivationTable(
             namespace=namespace,
             clock=clock,
             limits=limits,
-            figures=self.figures,
+            stats=self.stats,
             failures=failures,
             create_context=self._create_context,
             on_idle=self._on_idle,
@@ -82,7 +82,7 @@ class Runtime:
             clock=clock,
             kinds=kinds,
             limits=limits,
-            figures=self.figures,
+            stats=self.stats,
             placement=placement,
             admission=self.admission,
             table=self.table,
@@ -90,7 +90,7 @@ class Runtime:
             early=self.early,
         )
         self._access = StoreAccess(
-            store=store, clock=clock, figures=self.figures, admission=self.admission, executor=self.executor
+            store=store, clock=clock, stats=self.stats, admission=self.admission, executor=self.executor
         )
         self._timers = Timers(self.executor.run_internal_turn, limits.timers_per_actor_max)
         self.reminders = Reminders(
@@ -108,7 +108,7 @@ class Runtime:
         self.handoff = Handoff(
             clock=clock,
             limits=limits,
-            figures=self.figures,
+            stats=self.stats,
             placement=placement,
             table=self.table,
             executor=self.executor,
@@ -128,7 +128,7 @@ class Runtime:
     def _on_removed(self, activation: Activation) -> None:
         self.handoff.handle_removal(activation)
 
-    def carry_out(self, effect: ConnectionEffect) -> None:
+    def apply_effect(self, effect: ConnectionEffect) -> None:
         """Apply an effect of the placement protocol, if it concerns actors."""
         match effect:
             case Granted():

@@ -36,13 +36,13 @@ CAUSES = {
 @frozen
 class Stall:
     """An event loop stood still for `ms`, until `ended_ms`. `method`: TYPE.METHOD, if the cause is a turn. Else
-    `processor_ms` is the processor time that the loop used meanwhile."""
+    `cpu_ms` is the processor time that the loop used meanwhile."""
 
     ended_ms: int
     ms: int
     cause: str
     method: str = ""
-    processor_ms: int = 0
+    cpu_ms: int = 0
 
 
 @define
@@ -82,7 +82,7 @@ class StallDetector:
 
     def record_tick(self, due_ms: int, host: str) -> None:
         """Log and remember a stall if the timer fired BLOCKED_MS late or later, and no turn was the cause."""
-        now_ms, total_ms = self._system.clock.now_ms(), 1000 * self._system.processor_s()
+        now_ms, total_ms = self._system.clock.now_ms(), 1000 * self._system.cpu_s()
         before_ms, used_ms = self._fired_ms, total_ms - self._used_ms
         self._fired_ms, self._used_ms = now_ms, total_ms
         if before_ms is None:
@@ -96,12 +96,12 @@ class StallDetector:
             return
         used_ms = min(late_ms, max(0.0, used_ms - self._usual_share * (due_ms - before_ms)))
         cause = "computing" if used_ms >= COMPUTING_SHARE * late_ms else "paused"
-        stalls.add(Stall(now_ms, late_ms, cause, processor_ms=round(used_ms)))
+        stalls.add(Stall(now_ms, late_ms, cause, cpu_ms=round(used_ms)))
         log.warning(
             "the event loop stood still",
             host=host,
             at_least_seconds=round(late_ms / 1000, 1),  # the stall may have begun before the timer was due
-            processor_seconds=round(used_ms / 1000, 1),
+            cpu_seconds=round(used_ms / 1000, 1),
             times_in_10_minutes=len(list_recent_stalls(now_ms)),
             cause=CAUSES[cause],
         )

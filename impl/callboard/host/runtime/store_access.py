@@ -9,7 +9,7 @@ from callboard.core.hosts.host_events import Granted
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, StoreUnavailableError
-from callboard.host.common.limits import Figures
+from callboard.host.common.limits import Stats
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
@@ -26,20 +26,20 @@ class StoreAccess:
     """Checks the lease before each store operation, and ends activations whose memory may differ from the store."""
 
     def __init__(
-        self, *, store: StateStore, clock: Clock, figures: Figures, admission: Admission, executor: TurnExecutor
+        self, *, store: StateStore, clock: Clock, stats: Stats, admission: Admission, executor: TurnExecutor
     ) -> None:
         self._store = store
         self._clock = clock
-        self._figures = figures
+        self._stats = stats
         self._admission = admission
         self._executor = executor
-        self._refused_generation: int | None = None
+        self._rejected_generation: int | None = None
         """The generation whose fences the store refuses, because another cluster has taken the store."""
 
     def get_checked_store(self, activation: Activation) -> StateStore:
         """Return the store, for one access now. Raises OutcomeUnknownError if the gate is shut, StoreError if the
         activation has ended or the actor has deleted its state."""
-        self._admission.pass_gate(activation, self._clock.now_ms())
+        self._admission.check_lease(activation, self._clock.now_ms())
         if activation.closed.is_set():
             raise StoreError(f"{activation.key}: this activation has ended, so that its tasks cannot use the store")
         if activation.outdated:
@@ -66,19 +66,19 @@ class StoreAccess:
         """An access to the store failed: end the activation after its turn, as its memory may differ from the store. If
         only the store's answer is missing, a persistent attribute goes on: its next save writes it again."""
         if isinstance(error, StaleFenceError):
-            self._figures.stale_refused += 1
-        if isinstance(error, StoreTakenError) and self._refused_generation is None:
-            self._refused_generation = activation.right.fence >> COUNTER_BITS
+            self._stats.stale_rejected += 1
+        if isinstance(error, StoreTakenError) and self._rejected_generation is None:
+            self._rejected_generation = activation.grant.fence >> COUNTER_BITS
             log.error(str(error))
         answered = isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError)
         if isinstance(error, StoreTakenError) or (not answered and isinstance(error, Exception)):
-            self._figures.store_trouble = (self._clock.now_ms(), f"{type(error).__name__}: {error!s:.300}")
-            self._figures.store_taken = isinstance(error, StoreTakenError)
-        if answered or activation.attribute is None or not activation.right.fence:
+            self._stats.store_error = (self._clock.now_ms(), f"{type(error).__name__}: {error!s:.300}")
+            self._stats.store_taken = isinstance(error, StoreTakenError)
+        if answered or activation.attribute is None or not activation.grant.fence:
             self._executor.begin_closing(activation, DeactivationReason.STORE)
 
     def handle_grant(self, effect: Granted) -> None:
         """Clear the error about a taken store once a grant has a newer generation."""
-        refused = self._refused_generation
-        if refused is not None and any(span.fence >> COUNTER_BITS > refused for span in effect.spans):
-            self._refused_generation, self._figures.store_trouble = None, (0, "")  # the cluster has its store back
+        rejected = self._rejected_generation
+        if rejected is not None and any(span.fence >> COUNTER_BITS > rejected for span in effect.spans):
+            self._rejected_generation, self._stats.store_error = None, (0, "")  # the cluster has its store back

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import copy_context
 
-from callboard.core.hosts.host_events import Right
+from callboard.core.hosts.host_events import HeldGrant
 from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import ActorContext
 from callboard.host.actor.definition import ActorType
 from callboard.host.actor.state import check_declared_in_class
 from callboard.host.actor.turn import Turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, NotOwnerError
-from callboard.host.common.limits import Figures, RuntimeLimits
+from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.runtime.activation import STAYING, Activation, ActivationEndedError
 from callboard.host.runtime.admission import iter_slots
 from callboard.host.runtime.failures import TurnFailures
@@ -36,7 +36,7 @@ class ActivationTable:
         namespace: str,
         clock: Clock,
         limits: RuntimeLimits,
-        figures: Figures,
+        stats: Stats,
         failures: TurnFailures,
         create_context: Callable[[Activation], ActorContext],
         on_idle: Callable[[Activation], None],
@@ -45,7 +45,7 @@ class ActivationTable:
         self._namespace = namespace
         self._clock = clock
         self._limits = limits
-        self._figures = figures
+        self._stats = stats
         self._failures = failures
         self._create_context = create_context
         self._on_idle = on_idle
@@ -78,9 +78,9 @@ class ActivationTable:
         """Return the activations in these slots."""
         return [activation for key in iter_slots(runs) for activation in self._by_slot.get(key, ())]
 
-    def list_under(self, right: Right) -> list[Activation]:
+    def list_under(self, grant: HeldGrant) -> list[Activation]:
         """Return the activations that were created under this grant."""
-        return [each for each in self._by_slot.get((right.actor_type, right.slot), ()) if each.right is right]
+        return [each for each in self._by_slot.get((grant.actor_type, grant.slot), ()) if each.grant is grant]
 
     def has_late_write(self, key: ActorKey) -> bool:
         """Whether a save by the actor's previous activation may still reach the store."""
@@ -90,16 +90,16 @@ class ActivationTable:
         """Record that a new activation has superseded such a save."""
         self._late_writers.pop(key, None)
 
-    def get_or_create(self, kind: ActorType, actor_id: str, slot: int, right: Right) -> Activation:
+    def get_or_create(self, kind: ActorType, actor_id: str, slot: int, grant: HeldGrant) -> Activation:
         """The actor's activation under this right, made if there is none. It may be about to end."""
         activation = self._activations.get((kind.name, actor_id))
         if activation is None:
-            return self._create(kind, actor_id, slot, right)
-        if activation.right is not right:
+            return self._create(kind, actor_id, slot, grant)
+        if activation.grant is not grant:
             raise NotOwnerError(f"{activation.name} has moved away and back, and still ends its last turn")
         return activation
 
-    def _create(self, kind: ActorType, actor_id: str, slot: int, right: Right) -> Activation:
+    def _create(self, kind: ActorType, actor_id: str, slot: int, grant: HeldGrant) -> Activation:
         if len(self._activations) >= self._limits.activations_max:
             raise BusyError(f"this host has {len(self._activations)} activations, the most allowed")
         key = ActorKey(self._namespace, kind.name, actor_id)
@@ -111,19 +111,19 @@ class ActivationTable:
             failed = self._failures.convert(ActivationFailedError, Turn(key, "__init__"), error)
         if failed is not None:
             raise failed
-        figures = self._figures.types[kind.name]
-        activation = Activation(key, slot, right, kind, actor, figures, self._clock.now_ms(), variables)
+        stats = self._stats.types[kind.name]
+        activation = Activation(key, slot, grant, kind, actor, stats, self._clock.now_ms(), variables)
         activation.actor.context = self._create_context(activation)
         self._activations[kind.name, actor_id] = activation
         self._by_slot.setdefault((kind.name, slot), {})[activation] = None
-        figures.active += 1
+        stats.active += 1
         self._schedule_idle_check(kind.actor_class.idle_timeout_ms)
         return activation
 
-    def refuse_waiting(self, activation: Activation) -> None:
+    def reject_waiting(self, activation: Activation) -> None:
         """Fail the calls in the mailbox, so that their callers retry at the actor's new owner."""
         text = f"{activation.key} is being deactivated: {activation.closing}"
-        activation.refuse_waiting(NotOwnerError(text))
+        activation.reject_waiting(NotOwnerError(text))
 
     def remove(self, activation: Activation) -> None:
         """Mark an activation as ended, fail its queued calls, and drop it. Idempotent."""
@@ -134,17 +134,17 @@ class ActivationTable:
         activation.cancel_timers()
         if activation.closing in STAYING:
             text = f"{activation.key} was deactivated: {activation.closing}"
-            activation.refuse_waiting(ActivationEndedError(text))
-        self.refuse_waiting(activation)
+            activation.reject_waiting(ActivationEndedError(text))
+        self.reject_waiting(activation)
         key, place = activation.key, (activation.key.actor_type, activation.slot)
         self._activations.pop((key.actor_type, key.actor_id), None)
         if activation.attribute is not None and activation.attribute.context._in_doubt:  # noqa: SLF001
             self._late_writers[key] = None
             if len(self._late_writers) > self._limits.activations_max:
                 del self._late_writers[next(iter(self._late_writers))]
-        activation.figures.active -= 1
+        activation.stats.active -= 1
         reason = activation.closing.value if activation.closing is not None else ""
-        self._figures.deactivations[reason] = self._figures.deactivations.get(reason, 0) + 1
+        self._stats.deactivations[reason] = self._stats.deactivations.get(reason, 0) + 1
         here = self._by_slot.get(place, {})
         here.pop(activation, None)
         if not here:

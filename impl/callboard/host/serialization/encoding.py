@@ -195,7 +195,7 @@ def _make_converter(kind: Any) -> Callable[[Any], Any]:
         return list
     if has_pydantic_schema(kind):
         return partial(get_adapter(kind).dump_python, mode="json")
-    return _refuse
+    return _reject
 
 
 def _make_field_getter(model: Any) -> Callable[[Any], Any]:
@@ -221,7 +221,7 @@ def _make_field_getter(model: Any) -> Callable[[Any], Any]:
     return fields_of
 
 
-def _refuse(value: Any) -> Any:
+def _reject(value: Any) -> Any:
     if inspect.isawaitable(value):
         name = getattr(value, "__qualname__", type(value).__qualname__)
         raise TypeError(f"{name} was not awaited: `await` is missing")

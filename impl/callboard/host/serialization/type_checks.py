@@ -313,8 +313,8 @@ def _generate_objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]
             yield make_object(kind, first)
             break
         except Exception as error:  # noqa: BLE001
-            refused = {each["loc"][0] for each in getattr(error, "errors", list)() if each["loc"]} & first.keys()
-            for name in refused or first:
+            rejected = {each["loc"][0] for each in getattr(error, "errors", list)() if each["loc"]} & first.keys()
+            for name in rejected or first:
                 del left[name][0]
     others = [first | {name: value} for name, values in samples.items() for value in values]
     yield from _collect_accepted(partial(make_object, kind), [{}, *others])

@@ -21,7 +21,7 @@ from typing import LiteralString, Protocol, TypeAlias, cast
 
 from attrs import evolve, frozen
 
-from callboard.core.state.slot_records import SLOT_BITS_MAX, StoreFloor, slot_of
+from callboard.core.state.slot_records import SLOT_BITS_MAX, StoreOwnership, slot_of
 from callboard.core.state.store_owners import IN_MEMORY
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, VersionConflictError
@@ -180,12 +180,12 @@ class StateStore(Protocol):
     async def open(self) -> str:
         """Ready the store and return its id. Idempotent. Raises StoreUnavailableError."""
 
-    async def floor(self, namespace: str) -> StoreFloor:
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
         """The floor of a namespace. If none was set: one without owner, with the highest fence of any actor there."""
 
-    async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
-        """Set the floor if its present owner is `replaces` (empty: there is no floor). Returns whether `floor` is the
-        present one now, also if another host has set it."""
+    async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
+        """Set the floor if its present owner is `replaces` (empty: there is no floor). Returns whether `ownership` is
+        the present one now, also if another host has set it."""
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
         """Read, under `fence`."""
@@ -344,14 +344,14 @@ def render_sql(template: str, arguments: Iterable[SqlValue], *, text: str, binar
     return cast("LiteralString", template.format(", ".join(map(literal, arguments))))  # type: ignore[redundant-cast]
 
 
-def find_fence_error(key: ActorKey, fence: int, newest: int, floor: int) -> StaleFenceError | None:
+def find_fence_error(key: ActorKey, fence: int, newest: int, min_fence: int) -> StaleFenceError | None:
     """The error for an access under an old fence, or None if the store may carry the access out and remember its fence.
-    `newest`: the fence of the last access to the actor; `floor`: of the namespace, 0 if it has none.
+    `newest`: the fence of the last access to the actor; `min_fence`: of the namespace, 0 if it has none.
 
     Generations are compared for equality: so a former host stays out even if its generation was higher."""
     if fence == 0:
         return None
-    ours, theirs = fence >> COUNTER_BITS, floor >> COUNTER_BITS
+    ours, theirs = fence >> COUNTER_BITS, min_fence >> COUNTER_BITS
     if ours != theirs:
         return StoreTakenError(
             f"{key}: this host's placement cluster (generation {ours}) has lost the state store to another cluster "
@@ -381,19 +381,19 @@ class MemoryStore(StateStore):
         self._values: dict[ActorKey, Stored] = {}
         self._fences: dict[ActorKey, int] = {}
         self._reminders: dict[ActorKey, dict[str, Reminder]] = {}
-        self._floors: dict[str, StoreFloor] = {}
+        self._ownerships: dict[str, StoreOwnership] = {}
 
     async def open(self) -> str:
         return self.store_id
 
-    async def floor(self, namespace: str) -> StoreFloor:
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
         fences = (fence for key, fence in self._fences.items() if key.namespace == namespace)
-        return self._floors.get(namespace) or StoreFloor(fence=max(fences, default=0))
+        return self._ownerships.get(namespace) or StoreOwnership(fence=max(fences, default=0))
 
-    async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
-        if self._floors.get(namespace, StoreFloor()).owner == replaces:
-            self._floors[namespace] = floor
-        return self._floors.get(namespace) == floor
+    async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
+        if self._ownerships.get(namespace, StoreOwnership()).owner == replaces:
+            self._ownerships[namespace] = ownership
+        return self._ownerships.get(namespace) == ownership
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
         check_key(key)
@@ -476,8 +476,8 @@ class MemoryStore(StateStore):
                     yield reminder
 
     def _check(self, key: ActorKey, fence: int) -> None:
-        floor = self._floors.get(key.namespace, StoreFloor())
-        problem = find_fence_error(key, fence, self._fences.get(key, 0), floor.fence)
+        ownership = self._ownerships.get(key.namespace, StoreOwnership())
+        problem = find_fence_error(key, fence, self._fences.get(key, 0), ownership.fence)
         if problem is not None:
             raise problem
 

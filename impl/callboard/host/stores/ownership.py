@@ -1,17 +1,17 @@
 """Before it joins, a host reads the floor of its state store; before it serves, it sets the one that its welcome names.
 
-So the log decides which placement cluster a store belongs to (`callboard.core.state.store_owners`), and the store refuses
-hosts of all others (`StoreHasOneCluster`).
+So the log decides which placement cluster a store belongs to (`callboard.core.state.store_owners`), and the store
+refuses hosts of all others (`StoreHasOneCluster`).
 """
 
 from __future__ import annotations
 
 from attrs import evolve
 
-from callboard.core.hosts.host import NativeHost
+from callboard.core.hosts.host import HostProtocol
 from callboard.core.hosts.messages import Welcome
-from callboard.core.state.slot_records import LEASE_MS_MAX, StoreFloor
-from callboard.core.state.store_owners import FAILOVER, FENCE_MAX, OWNER_LENGTH_MAX, floor_problem
+from callboard.core.state.slot_records import LEASE_MS_MAX, StoreOwnership
+from callboard.core.state.store_owners import FAILOVER, FENCE_MAX, OWNER_LENGTH_MAX, find_ownership_problem
 from callboard.core.state.versions import COUNTER_BITS, Policy, latest_generation
 from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import StateStore
@@ -19,18 +19,18 @@ from callboard.host.stores.base import StateStore
 log = get_logger(__name__)
 
 
-async def find_floor(store: StateStore, host: NativeHost, wall_ms: int) -> StoreFloor | None:
+async def find_ownership(store: StateStore, host: HostProtocol, wall_ms: int) -> StoreOwnership | None:
     """Return the store's floor, for the hello of a joining host; None if its policy has none. Raises StoreError.
 
     Numbers that no cluster can have written are replaced by the highest possible ones, so that the host's cluster can
     take the store all the same. `wall_ms`: now, in milliseconds since 1970."""
     if host.policy is not Policy.EXCLUSIVE:
         return None
-    found = await store.floor(host.namespace)
+    found = await store.get_ownership(host.namespace)
     if len(found.owner) > OWNER_LENGTH_MAX:  # no cluster wrote it: shortened, a cluster can replace it
         shorter = evolve(found, owner=found.owner[:OWNER_LENGTH_MAX])
-        await store.set_floor(host.namespace, shorter, replaces=found.owner)
-        found = await store.floor(host.namespace)
+        await store.set_ownership(host.namespace, shorter, replaces=found.owner)
+        found = await store.get_ownership(host.namespace)
     fence = found.fence if _find_fence_problem(found.fence, wall_ms) is None else FENCE_MAX
     lease_ms = found.lease_ms if 0 <= found.lease_ms <= LEASE_MS_MAX else LEASE_MS_MAX
     known = evolve(found, fence=fence, lease_ms=lease_ms)
@@ -39,10 +39,12 @@ async def find_floor(store: StateStore, host: NativeHost, wall_ms: int) -> Store
     return known
 
 
-def check_floor(welcome: Welcome, wall_ms: int) -> None:
+def check_ownership(welcome: Welcome, wall_ms: int) -> None:
     """Raises ValueError if no placement cluster has such a floor: the host must not write it into its store."""
-    floor = welcome.store_floor
-    if floor is not None and (problem := floor_problem(floor) or _find_fence_problem(floor.fence, wall_ms)):
+    ownership = welcome.store_floor
+    if ownership is not None and (
+        problem := find_ownership_problem(ownership) or _find_fence_problem(ownership.fence, wall_ms)
+    ):
         raise ValueError(problem)
 
 
@@ -56,13 +58,13 @@ def _find_fence_problem(fence: int, wall_ms: int) -> str | None:
     )
 
 
-async def set_floor(store: StateStore, host: NativeHost, welcome: Welcome) -> bool:
+async def set_ownership(store: StateStore, host: HostProtocol, welcome: Welcome) -> bool:
     """Set the floor that a host's first welcome names. Returns False if another cluster took the store at the same
     time: then the host has to join anew. Raises StoreError."""
     found, wanted = host.record.store_floor, welcome.store_floor
     if found is None or wanted is None or found == wanted:
         return True
-    is_ours = await store.set_floor(host.namespace, wanted, replaces=found.owner)
+    is_ours = await store.set_ownership(host.namespace, wanted, replaces=found.owner)
     if is_ours and found.owner not in {"", wanted.owner}:
         wait_s = max(found.lease_ms, wanted.lease_ms) / 1000
         text = (

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, LiteralString
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
-from callboard.core.state.slot_records import StoreFloor
+from callboard.core.state.slot_records import StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.host.common.errors import StaleFenceError, StoreNotYetError, StoreUnavailableError, VersionConflictError
 from callboard.host.common.validation import SettingError, find_number_problem
@@ -144,7 +144,7 @@ _NO_DSN = (
 )
 _MARK = "callboard.session"
 """A setting of a session that PostgreSQL accepts, and poolers refuse or ignore: so the store recognizes a pooler."""
-_FLOOR = "callboard_floor_of($1)"
+_OWNERSHIP = "callboard_floor_of($1)"
 _FAILOVER = f"CASE f.history WHEN callboard_history() THEN '' ELSE '{FAILOVER}' || callboard_history() END"
 """What the store adds to the owner of floor `f`."""
 _SEARCH_TIMEOUT_MS = 300_000
@@ -241,7 +241,7 @@ class PostgresStore(StateStore):
 
     Its tables are made by the first host that opens it. `connections_max`: of this host. `timeout_ms`: of each
     statement, and of making a connection. An access waits for a free connection as long as the database answers on the
-    others. `refused` counts accesses under old fences.
+    others. `rejected` counts accesses under old fences.
 
     After a failover the store refuses all fences, until the hosts have joined again, which they do by themselves.
 
@@ -264,7 +264,7 @@ class PostgresStore(StateStore):
             servers = f"{servers or query.get('host', 'localhost')}:{port}"
         self.name = f"postgresql://{servers}{parts.path}"
         """Without user and password."""
-        self.refused = 0
+        self.rejected = 0
         self._dsn = dsn
         self._connections_max = connections_max
         self._timeout_ms = timeout_ms
@@ -385,35 +385,35 @@ class PostgresStore(StateStore):
 
     # -- floors ------------------------------------------------------------------------------------------
 
-    async def floor(self, namespace: str) -> StoreFloor:
-        floor = f"SELECT owner || {_FAILOVER}, fence, lease_ms FROM callboard_floor f WHERE namespace = $1"  # noqa: S608
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
+        ownership = f"SELECT owner || {_FAILOVER}, fence, lease_ms FROM callboard_floor f WHERE namespace = $1"  # noqa: S608
         highest = "SELECT coalesce(max(fence), 0) FROM callboard_actor WHERE namespace = $1"
         async with self._borrow_connection() as connection:
-            row = await connection.fetchrow(floor, namespace)
+            row = await connection.fetchrow(ownership, namespace)
             if row is not None:
-                return StoreFloor(*row)
+                return StoreOwnership(*row)
             fence = await connection.fetchval(highest, namespace, timeout_ms=_SEARCH_TIMEOUT_MS)
             failover = await connection.fetchval(f"SELECT {_FAILOVER} FROM callboard_store f")  # noqa: S608
-        return StoreFloor(failover if fence else "", fence)
+        return StoreOwnership(failover if fence else "", fence)
 
-    async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
+    async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
         write = (
             "INSERT INTO callboard_floor AS f (namespace, owner, fence, lease_ms) VALUES ($1, $2, $3, $4) "  # noqa: S608
             "ON CONFLICT (namespace) DO UPDATE SET owner = excluded.owner, fence = excluded.fence, "
             f"lease_ms = excluded.lease_ms, history = excluded.history WHERE f.owner || {_FAILOVER} = $5"
         )
         async with self._borrow_connection() as connection:
-            row = (namespace, floor.owner, floor.fence, floor.lease_ms)
+            row = (namespace, ownership.owner, ownership.fence, ownership.lease_ms)
             if await connection.execute(write, *row, replaces) == "INSERT 0 1":
                 return True
-        return await self.floor(namespace) == floor
+        return await self.get_ownership(namespace) == ownership
 
     # -- state -------------------------------------------------------------------------------------------
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
         # Only the first read under a new fence writes.
         check_key(key)
-        select = f"SELECT value, version, fence, {_FLOOR} AS floor FROM callboard_actor {_WHERE}"  # noqa: S608
+        select = f"SELECT value, version, fence, {_OWNERSHIP} AS floor FROM callboard_actor {_WHERE}"  # noqa: S608
         async with self._borrow_connection() as connection:
             row = await connection.fetchrow(select, *_unpack_key(key))
             if fence not in {0, 0 if row is None else row["fence"]}:
@@ -430,7 +430,7 @@ class PostgresStore(StateStore):
         check_value(key, value)
         update = (
             "UPDATE callboard_actor SET value = $4, version = version + 1 "  # noqa: S608
-            f"{_WHERE} AND version = $5 AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = {_FLOOR} >> 32))"
+            f"{_WHERE} AND version = $5 AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = {_OWNERSHIP} >> 32))"
         )
         async with self._borrow_connection() as connection:
             if await connection.execute(update, *_unpack_key(key), value, expected_version, fence) == "UPDATE 1":
@@ -479,7 +479,7 @@ class PostgresStore(StateStore):
     async def _check_fence(self, connection: _Session, key: ActorKey, fence: int) -> int:
         """The version, after the fence was compared and raised. The row is there, and locked until the commit."""
         insert = "INSERT INTO callboard_actor (namespace, type, id) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
-        select = f"SELECT version, fence, {_FLOOR} AS floor FROM callboard_actor {_WHERE} FOR UPDATE"  # noqa: S608
+        select = f"SELECT version, fence, {_OWNERSHIP} AS floor FROM callboard_actor {_WHERE} FOR UPDATE"  # noqa: S608
         row = await connection.fetchrow(select, *_unpack_key(key))
         if row is None:
             await connection.execute(insert, *_unpack_key(key))
@@ -487,7 +487,7 @@ class PostgresStore(StateStore):
         self._compare(key, fence, row)
         if fence not in {0, row["fence"]}:
             # The row is locked only now: another cluster may have taken the store since the floor was read.
-            write = f"UPDATE callboard_actor SET fence = $4 {_WHERE} AND $4::bigint >> 32 = {_FLOOR} >> 32"  # noqa: S608
+            write = f"UPDATE callboard_actor SET fence = $4 {_WHERE} AND $4::bigint >> 32 = {_OWNERSHIP} >> 32"  # noqa: S608
             if await connection.execute(write, *_unpack_key(key), fence) != "UPDATE 1":
                 self._compare(key, fence, await connection.fetchrow(select, *_unpack_key(key)))
         return int(row["version"])
@@ -498,7 +498,7 @@ class PostgresStore(StateStore):
             text = f"store {self.name} has failed over, and may have forgotten fences: hosts join again"
             problem = StaleFenceError(f"{key}: {text}")
         if problem is not None:
-            self.refused += 1
+            self.rejected += 1
             raise problem
 
     # -- reminders ---------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import LiteralString, TypeVar
 
-from callboard.core.state.slot_records import StoreFloor
+from callboard.core.state.slot_records import StoreOwnership
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.stores.base import (
     DELETED_KEPT_MS,
@@ -111,11 +111,11 @@ _sql = partial(render_sql, text="CAST(X'{}' AS TEXT)", binary="X'{}'")
 
 
 class SqliteStore(StateStore):
-    """One file, shared by the hosts of one computer. `refused` counts accesses under old fences."""
+    """One file, shared by the hosts of one computer. `rejected` counts accesses under old fences."""
 
     def __init__(self, path: Path, *, timeout_ms: int = 5000) -> None:
         self.path = path
-        self.refused = 0
+        self.rejected = 0
         self._timeout_ms = timeout_ms
         self._thread = _create_thread()
         self._waiting = 0
@@ -215,18 +215,18 @@ class SqliteStore(StateStore):
 
     # -- floors ------------------------------------------------------------------------------------------
 
-    async def floor(self, namespace: str) -> StoreFloor:
-        return await self._run_in_transaction(lambda connection: _read_floor(connection, namespace), begin="BEGIN")
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
+        return await self._run_in_transaction(lambda connection: _read_ownership(connection, namespace), begin="BEGIN")
 
-    async def set_floor(self, namespace: str, floor: StoreFloor, *, replaces: str) -> bool:
+    async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
         def write(connection: sqlite3.Connection) -> bool:
-            if _read_floor(connection, namespace).owner == replaces:
-                row = (namespace, floor.owner, floor.fence, floor.lease_ms)
+            if _read_ownership(connection, namespace).owner == replaces:
+                row = (namespace, ownership.owner, ownership.fence, ownership.lease_ms)
                 connection.execute(
                     "INSERT OR REPLACE INTO callboard_floor (namespace, owner, fence, lease_ms) VALUES (?, ?, ?, ?)",
                     row,
                 )
-            return _read_floor(connection, namespace) == floor
+            return _read_ownership(connection, namespace) == ownership
 
         return await self._run_in_transaction(write)
 
@@ -296,12 +296,12 @@ class SqliteStore(StateStore):
         identity = (key.namespace, key.actor_type, key.actor_id)
         row = connection.execute(f"SELECT value, version, fence FROM callboard_actor {_WHERE}", identity).fetchone()  # noqa: S608
         value, version, newest = row or (None, 0, 0)
-        (floor,) = connection.execute(
+        (ownership,) = connection.execute(
             "SELECT max(fence) FROM callboard_floor WHERE namespace = ?", identity[:1]
         ).fetchone()
-        problem = find_fence_error(key, fence, newest, floor or 0)
+        problem = find_fence_error(key, fence, newest, ownership or 0)
         if problem is not None:
-            self.refused += 1
+            self.rejected += 1
             raise problem
         if fence in {0, newest}:
             return value, version, newest
@@ -436,16 +436,16 @@ def _read_format(connection: sqlite3.Connection) -> int:
     return int(connection.execute("SELECT coalesce(max(format), 0) FROM callboard_store").fetchone()[0])
 
 
-def _read_floor(connection: sqlite3.Connection, namespace: str) -> StoreFloor:
+def _read_ownership(connection: sqlite3.Connection, namespace: str) -> StoreOwnership:
     row = connection.execute(
         "SELECT owner, fence, lease_ms FROM callboard_floor WHERE namespace = ?", (namespace,)
     ).fetchone()
     if row is not None:
-        return StoreFloor(*row)
+        return StoreOwnership(*row)
     (highest,) = connection.execute(
         "SELECT max(fence) FROM callboard_actor WHERE namespace = ?", (namespace,)
     ).fetchone()
-    return StoreFloor(fence=highest or 0)
+    return StoreOwnership(fence=highest or 0)
 
 
 def _parse_reminder(connection: sqlite3.Connection, key: ActorKey, name: str) -> Reminder | None:

@@ -67,7 +67,7 @@ class HostHealth(_message.Message):
     STALLS_FIELD_NUMBER: _builtins.int
     TURNS_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
-    STORE_TROUBLE_FIELD_NUMBER: _builtins.int
+    STORE_ERROR_FIELD_NUMBER: _builtins.int
     UNREACHED_FIELD_NUMBER: _builtins.int
     STORE_TAKEN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
@@ -80,10 +80,10 @@ class HostHealth(_message.Message):
     """why its last stream to a replica ended, as long as no replica has welcomed it since"""
     turns: _builtins.int
     """of the last minute, like the next"""
-    store_trouble: _builtins.str
+    store_error: _builtins.str
     """why an access to the state store failed within the last minute"""
     store_taken: _builtins.bool
-    """the reason for `store_trouble` is that another cluster owns the store"""
+    """the reason for `store_error` is that another cluster owns the store"""
     @_builtins.property
     def certificate_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """each a sentence that names the file"""
@@ -110,13 +110,13 @@ class HostHealth(_message.Message):
         stalls: _abc.Iterable[Global___Stall] | None = ...,
         turns: _builtins.int = ...,
         failed: _abc.Iterable[Global___FailedCalls] | None = ...,
-        store_trouble: _builtins.str = ...,
+        store_error: _builtins.str = ...,
         unreached: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         store_taken: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_taken", b"store_taken", "store_trouble", b"store_trouble", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_error", b"store_error", "store_taken", b"store_taken", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -132,14 +132,14 @@ class Stall(_message.Message):
     MS_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     METHOD_FIELD_NUMBER: _builtins.int
-    PROCESSOR_MS_FIELD_NUMBER: _builtins.int
+    CPU_MS_FIELD_NUMBER: _builtins.int
     ago_ms: _builtins.int
     ms: _builtins.int
     cause: _builtins.str
     """turn, computing or paused"""
     method: _builtins.str
     """cause turn: TYPE.METHOD"""
-    processor_ms: _builtins.int
+    cpu_ms: _builtins.int
     """other causes: used meanwhile"""
     def __init__(
         self,
@@ -148,11 +148,11 @@ class Stall(_message.Message):
         ms: _builtins.int = ...,
         cause: _builtins.str = ...,
         method: _builtins.str = ...,
-        processor_ms: _builtins.int = ...,
+        cpu_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago_ms", b"ago_ms", "cause", b"cause", "method", b"method", "ms", b"ms", "processor_ms", b"processor_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago_ms", b"ago_ms", "cause", b"cause", "cpu_ms", b"cpu_ms", "method", b"method", "ms", b"ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

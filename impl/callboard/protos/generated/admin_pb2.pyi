@@ -233,7 +233,7 @@ class Health(_message.Message):
     NEVER_MET_FIELD_NUMBER: _builtins.int
     FAILING_WORK_FIELD_NUMBER: _builtins.int
     SYNC_MS_FIELD_NUMBER: _builtins.int
-    REFUSALS_FIELD_NUMBER: _builtins.int
+    REJECTIONS_FIELD_NUMBER: _builtins.int
     LOST_FILES_FIELD_NUMBER: _builtins.int
     EPOCH_WRITES_FAIL_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
@@ -272,7 +272,7 @@ class Health(_message.Message):
         """what this replica repeats although it fails for a lasting reason, with the reason"""
 
     @_builtins.property
-    def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
+    def rejections(self) -> _containers.RepeatedCompositeFieldContainer[Global___Rejection]:
         """of the last day, the oldest first"""
 
     @_builtins.property
@@ -296,20 +296,20 @@ class Health(_message.Message):
         never_met: _abc.Iterable[_builtins.str] | None = ...,
         failing_work: _abc.Iterable[_builtins.str] | None = ...,
         sync_ms: _builtins.int = ...,
-        refusals: _abc.Iterable[Global___Refusal] | None = ...,
+        rejections: _abc.Iterable[Global___Rejection] | None = ...,
         lost_files: _abc.Iterable[_builtins.str] | None = ...,
         epoch_writes_fail: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "refusals", b"refusals", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "rejections", b"rejections", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Health: _TypeAlias = Health  # noqa: Y015
 
 @_typing.final
-class Refusal(_message.Message):
+class Rejection(_message.Message):
     """A replica refused a caller. The texts quote what the caller sent."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -350,7 +350,7 @@ class Refusal(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
+Global___Rejection: _TypeAlias = Rejection  # noqa: Y015
 
 @_typing.final
 class Peer(_message.Message):
@@ -359,14 +359,14 @@ class Peer(_message.Message):
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     CONNECTED_FIELD_NUMBER: _builtins.int
-    TROUBLE_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
     CHANGED_REPLICA_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     address: _builtins.str
     """where this replica dials the peer's consensus port"""
     connected: _builtins.bool
-    trouble: _builtins.str
+    last_error: _builtins.str
     """why there is no connection, if this replica knows"""
     code: _builtins.str
     """directory_changed, stale_ticket, cluster_mismatch or peer_set_mismatch; empty for other reasons"""
@@ -378,13 +378,13 @@ class Peer(_message.Message):
         replica_id: _builtins.str = ...,
         address: _builtins.str = ...,
         connected: _builtins.bool = ...,
-        trouble: _builtins.str = ...,
+        last_error: _builtins.str = ...,
         code: _builtins.str = ...,
         changed_replica: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "changed_replica", b"changed_replica", "code", b"code", "connected", b"connected", "replica_id", b"replica_id", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "changed_replica", b"changed_replica", "code", b"code", "connected", b"connected", "last_error", b"last_error", "replica_id", b"replica_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1202,7 +1202,7 @@ class HandoffReply(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     LEFT_OUT_FIELD_NUMBER: _builtins.int
     EMPTY_NAMESPACES_FIELD_NUMBER: _builtins.int
-    TROUBLES_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     members: _builtins.int
     """native hosts of the namespaces asked for"""
@@ -1219,7 +1219,7 @@ class HandoffReply(_message.Message):
         """those of the namespaces asked for that have no hosts"""
 
     @_builtins.property
-    def troubles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """that hosts have reported, each with the names of host and namespace"""
 
     def __init__(
@@ -1231,11 +1231,11 @@ class HandoffReply(_message.Message):
         members: _builtins.int = ...,
         left_out: _builtins.int = ...,
         empty_namespaces: _abc.Iterable[_builtins.str] | None = ...,
-        troubles: _abc.Iterable[_builtins.str] | None = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "left_out", b"left_out", "members", b"members", "silent", b"silent", "troubles", b"troubles", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,14 +24,14 @@ class HostMessage(_message.Message):
 
     HELLO_FIELD_NUMBER: _builtins.int
     RENEWAL_FIELD_NUMBER: _builtins.int
-    FAREWELL_FIELD_NUMBER: _builtins.int
+    DEREGISTRATION_FIELD_NUMBER: _builtins.int
     TABLE_REQUEST_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello: ...
     @_builtins.property
     def renewal(self) -> Global___Renewal: ...
     @_builtins.property
-    def farewell(self) -> Global___Farewell: ...
+    def deregistration(self) -> Global___Deregistration: ...
     @_builtins.property
     def table_request(self) -> Global___TableRequest: ...
     def __init__(
@@ -39,14 +39,14 @@ class HostMessage(_message.Message):
         *,
         hello: Global___Hello | None = ...,
         renewal: Global___Renewal | None = ...,
-        farewell: Global___Farewell | None = ...,
+        deregistration: Global___Deregistration | None = ...,
         table_request: Global___TableRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["farewell", b"farewell", "hello", b"hello", "message", b"message", "renewal", b"renewal", "table_request", b"table_request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deregistration", b"deregistration", "hello", b"hello", "message", b"message", "renewal", b"renewal", "table_request", b"table_request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["farewell", b"farewell", "hello", b"hello", "message", b"message", "renewal", b"renewal", "table_request", b"table_request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregistration", b"deregistration", "hello", b"hello", "message", b"message", "renewal", b"renewal", "table_request", b"table_request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "renewal", "farewell", "table_request"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "renewal", "deregistration", "table_request"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -58,7 +58,7 @@ class ServerMessage(_message.Message):
 
     WELCOME_FIELD_NUMBER: _builtins.int
     TABLE_FIELD_NUMBER: _builtins.int
-    ANSWER_FIELD_NUMBER: _builtins.int
+    REPLY_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
     @_builtins.property
@@ -66,7 +66,7 @@ class ServerMessage(_message.Message):
     @_builtins.property
     def table(self) -> Global___TableDelta: ...
     @_builtins.property
-    def answer(self) -> Global___RenewalAnswer: ...
+    def reply(self) -> Global___RenewalReply: ...
     @_builtins.property
     def grants(self) -> Global___Grants: ...
     @_builtins.property
@@ -76,15 +76,15 @@ class ServerMessage(_message.Message):
         *,
         welcome: Global___Welcome | None = ...,
         table: Global___TableDelta | None = ...,
-        answer: Global___RenewalAnswer | None = ...,
+        reply: Global___RenewalReply | None = ...,
         grants: Global___Grants | None = ...,
         gone: Global___Gone | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "gone", b"gone", "grants", b"grants", "message", b"message", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "gone", b"gone", "grants", b"grants", "message", b"message", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "answer", "grants", "gone"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "reply", "grants", "gone"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -93,7 +93,7 @@ Global___ServerMessage: _TypeAlias = ServerMessage  # noqa: Y015
 @_typing.final
 class HostDescription(_message.Message):
     """A host's description of itself. Replicas keep it in the log, and answer operators with it. A new field belongs here
-    only: replicas of any version carry it. One that they decide by has to be in `NativeHostRecord` too.
+    only: replicas of any version carry it. One that they decide by has to be in `HostRecord` too.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -193,7 +193,7 @@ class Hello(_message.Message):
     @_builtins.property
     def host(self) -> Global___HostDescription: ...
     @_builtins.property
-    def store_floor(self) -> Global___StoreFloor:
+    def store_floor(self) -> Global___StoreOwnership:
         """found in the store before joining; absent: the host does not know floors"""
 
     def __init__(
@@ -209,7 +209,7 @@ class Hello(_message.Message):
         connection: _builtins.int = ...,
         have_version: _builtins.int = ...,
         have_digest: _builtins.bytes = ...,
-        store_floor: Global___StoreFloor | None = ...,
+        store_floor: Global___StoreOwnership | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "store_floor", b"store_floor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -220,7 +220,7 @@ class Hello(_message.Message):
 Global___Hello: _TypeAlias = Hello  # noqa: Y015
 
 @_typing.final
-class StoreFloor(_message.Message):
+class StoreOwnership(_message.Message):
     """Says which fences a state store accepts for the actors of a namespace, those of one generation, and which cluster set it."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -244,7 +244,7 @@ class StoreFloor(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StoreFloor: _TypeAlias = StoreFloor  # noqa: Y015
+Global___StoreOwnership: _TypeAlias = StoreOwnership  # noqa: Y015
 
 @_typing.final
 class Settings(_message.Message):
@@ -308,7 +308,7 @@ class Welcome(_message.Message):
     @_builtins.property
     def settings(self) -> Global___Settings: ...
     @_builtins.property
-    def store_floor(self) -> Global___StoreFloor:
+    def store_floor(self) -> Global___StoreOwnership:
         """to be set in the state store before the host serves; absent: none"""
 
     def __init__(
@@ -320,7 +320,7 @@ class Welcome(_message.Message):
         slot_bits: _builtins.int = ...,
         settings: Global___Settings | None = ...,
         replica_id: _builtins.str = ...,
-        store_floor: Global___StoreFloor | None = ...,
+        store_floor: Global___StoreOwnership | None = ...,
         for_development: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings", "store_floor", b"store_floor"]  # noqa: Y015
@@ -485,7 +485,7 @@ class Load(_message.Message):
     ACTORS_FIELD_NUMBER: _builtins.int
     TURNS_FIELD_NUMBER: _builtins.int
     MOVED_FIELD_NUMBER: _builtins.int
-    TROUBLES_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     actors: _builtins.int
     """activated now"""
     turns: _builtins.int
@@ -495,7 +495,7 @@ class Load(_message.Message):
         """some turns of actors that have moved"""
 
     @_builtins.property
-    def troubles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """what operators should know, in words that follow the host's name and a colon"""
 
     def __init__(
@@ -504,11 +504,11 @@ class Load(_message.Message):
         actors: _builtins.int = ...,
         turns: _builtins.int = ...,
         moved: _abc.Iterable[Global___MovedTurn] | None = ...,
-        troubles: _abc.Iterable[_builtins.str] | None = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actors", b"actors", "moved", b"moved", "troubles", b"troubles", "turns", b"turns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actors", b"actors", "moved", b"moved", "problems", b"problems", "turns", b"turns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -546,7 +546,7 @@ class MovedTurn(_message.Message):
 Global___MovedTurn: _TypeAlias = MovedTurn  # noqa: Y015
 
 @_typing.final
-class RenewalAnswer(_message.Message):
+class RenewalReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NUMBER_FIELD_NUMBER: _builtins.int
@@ -588,7 +588,7 @@ class RenewalAnswer(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenewalAnswer: _TypeAlias = RenewalAnswer  # noqa: Y015
+Global___RenewalReply: _TypeAlias = RenewalReply  # noqa: Y015
 
 @_typing.final
 class Grants(_message.Message):
@@ -623,11 +623,11 @@ class Gone(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
     REPLACED_FIELD_NUMBER: _builtins.int
-    AWAITS_FAREWELL_FIELD_NUMBER: _builtins.int
+    AWAITS_DEREGISTRATION_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     text: _builtins.str
     replaced: _builtins.bool
-    awaits_farewell: _builtins.bool
+    awaits_deregistration: _builtins.bool
     """slots wait for the end of its lease, unless it says farewell"""
     def __init__(
         self,
@@ -635,18 +635,18 @@ class Gone(_message.Message):
         incarnation: _builtins.int = ...,
         text: _builtins.str = ...,
         replaced: _builtins.bool = ...,
-        awaits_farewell: _builtins.bool = ...,
+        awaits_deregistration: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_farewell", b"awaits_farewell", "incarnation", b"incarnation", "replaced", b"replaced", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_deregistration", b"awaits_deregistration", "incarnation", b"incarnation", "replaced", b"replaced", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Gone: _TypeAlias = Gone  # noqa: Y015
 
 @_typing.final
-class Farewell(_message.Message):
+class Deregistration(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INCARNATION_FIELD_NUMBER: _builtins.int
@@ -670,7 +670,7 @@ class Farewell(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Farewell: _TypeAlias = Farewell  # noqa: Y015
+Global___Deregistration: _TypeAlias = Deregistration  # noqa: Y015
 
 @_typing.final
 class TableRequest(_message.Message):

@@ -31,23 +31,23 @@ from callboard.core.state.commands import (
     Removal,
     TakeStore,
 )
-from callboard.core.state.host_history import vanished
+from callboard.core.state.host_history import find_recent_loss
 from callboard.core.state.membership import (
     REQUEST_DIGEST_BYTES,
     REQUEST_ID_LENGTH_MAX,
-    operator_answer,
-    reused_request_id,
+    describe_reused_request_id,
+    find_operator_result,
 )
-from callboard.core.state.records import Answer, AnswerCode
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HostMark, NativeNamespace
+from callboard.core.state.records import CommandResult, ResultCode
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HostMark, HostNamespace
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.group import GroupView
-from callboard.server.hosts.views import explain_no_native_namespace
+from callboard.server.hosts.views import explain_no_host_namespace
 from callboard.server.leader.epoch import LeaderEpoch
 from callboard.server.leader.manager import EpochManager
 from callboard.server.logs import get_logger
-from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS, ServerSettings
+from callboard.server.settings import READ_BARRIER_TIMEOUT_MS, ServerSettings
 from callboard.system import Clock
 from callboard.transport import Code, StatusError
 from callboard.transport.identity import Identity, OperatorIdentity
@@ -56,7 +56,7 @@ from callboard.util.addresses import parse_host_port
 log = get_logger(__name__)
 
 
-ANSWERS_KEPT = 1024
+RESULTS_KEPT = 1024
 """The most answers that a leader keeps in memory."""
 
 ONLY_THE_LEADER = "only the leader can"
@@ -80,12 +80,12 @@ def identify_operator(peer: Identity | None) -> str:
     return peer.name if isinstance(peer, OperatorIdentity) else "(no certificate)"
 
 
-def log_change(operator: str, request: Message, answer: str = "") -> None:
+def log_change(operator: str, request: Message, reply: str = "") -> None:
     """Log which operator changed what. Tickets and contents of files stay out of the log."""
     given = {field.name: value for field, value in request.ListFields() if not isinstance(value, bytes)}
     fields = MessageToString(type(request)(**given), as_one_line=True)
     name = type(request).__name__
-    log.info("operator's change", operator=operator, request=name, fields=fields, answer=answer or "done")
+    log.info("operator's change", operator=operator, request=name, fields=fields, reply=reply or "done")
 
 
 async def run_logged(operator: str, change: Callable[[Any], Awaitable[Message]], request: Message) -> Message:
@@ -104,12 +104,12 @@ async def run_logged(operator: str, change: Callable[[Any], Awaitable[Message]],
 
 
 STATUS_OF = {
-    AnswerCode.NOT_FOUND: Code.NOT_FOUND,
-    AnswerCode.CONFLICT: Code.FAILED_PRECONDITION,
-    AnswerCode.UNSUPPORTED: Code.FAILED_PRECONDITION,
-    AnswerCode.LIMIT: Code.RESOURCE_EXHAUSTED,
-    AnswerCode.INVALID: Code.INVALID_ARGUMENT,
-    AnswerCode.STALE_EPOCH: Code.UNAVAILABLE,
+    ResultCode.NOT_FOUND: Code.NOT_FOUND,
+    ResultCode.CONFLICT: Code.FAILED_PRECONDITION,
+    ResultCode.UNSUPPORTED: Code.FAILED_PRECONDITION,
+    ResultCode.LIMIT: Code.RESOURCE_EXHAUSTED,
+    ResultCode.INVALID: Code.INVALID_ARGUMENT,
+    ResultCode.STALE_EPOCH: Code.UNAVAILABLE,
 }
 
 
@@ -128,7 +128,7 @@ class AdminChanges:
         self._engine = engine
         self._settings = settings
         self._clock = clock
-        self._answers: OrderedDict[tuple[int, str], tuple[OperatorRequest, admin_pb2.ChangeReply]] = OrderedDict()
+        self._replies: OrderedDict[tuple[int, str], tuple[OperatorRequest, admin_pb2.ChangeReply]] = OrderedDict()
         self._turn = asyncio.Lock()
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.ChangeReply:
@@ -149,10 +149,10 @@ class AdminChanges:
                 return CreateNamespace(request.name)
             existing = self._group.state.native.get(request.name)
             if existing is not None:
-                _refuse_other_settings(existing, request)
+                _reject_other_settings(existing, request)
             times = {each.name: value for each, value in request.settings.ListFields()}
-            settings = evolve(self._settings.native.handoff, **times)
-            problem = settings.problem(policy)
+            settings = evolve(self._settings.host_service.handoff, **times)
+            problem = settings.find_problem(policy)
             if problem is not None:
                 raise ValueError(f"namespace {request.name}: {problem}")
             return CreateNativeNamespace(request.name, policy, request.slot_bits or SLOT_BITS_DEFAULT, settings)
@@ -197,7 +197,7 @@ class AdminChanges:
 
         def command(leader_epoch: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
             namespace, now_s = self._get_namespace(request.namespace), leader_epoch.clock.wall_ms() // 1000
-            member = namespace.members.get(request.host) or vanished(namespace, request.host, now_s)
+            member = namespace.members.get(request.host) or find_recent_loss(namespace, request.host, now_s)
             if member is None:
                 return admin_pb2.ChangeReply(text=f"host {request.host} is no member")
             removals = (Removal(request.host, member.incarnation),)
@@ -218,16 +218,16 @@ class AdminChanges:
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, f"successor_addresses: {error}") from None
         try:
-            answer, _ = await leader_epoch.proposer.propose_at(EndGroup(successor, addresses))
+            result, _ = await leader_epoch.proposer.propose_at(EndGroup(successor, addresses))
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"{error}; this can be repeated") from None
-        if not answer.succeeded:
-            raise StatusError(STATUS_OF.get(answer.code, Code.UNAVAILABLE), answer.detail)
+        if not result.succeeded:
+            raise StatusError(STATUS_OF.get(result.code, Code.UNAVAILABLE), result.detail)
 
-    def _get_namespace(self, name: str) -> NativeNamespace:
+    def _get_namespace(self, name: str) -> HostNamespace:
         namespace = self._group.state.native.get(name)
         if namespace is None:
-            raise LookupError(explain_no_native_namespace(self._group.state, name))
+            raise LookupError(explain_no_host_namespace(self._group.state, name))
         return namespace
 
     async def _change(self, request: Any, command_of: CommandOf) -> admin_pb2.ChangeReply:
@@ -252,23 +252,23 @@ class AdminChanges:
             known = self._find_reply(leader_epoch, asked.request_id)
             if known is not None:
                 if known[0] != asked:
-                    raise StatusError(Code.INVALID_ARGUMENT, reused_request_id(asked.request_id))
+                    raise StatusError(Code.INVALID_ARGUMENT, describe_reused_request_id(asked.request_id))
                 return known[1]
         reply = await self._execute(leader_epoch, command_of, asked)
         if asked is not None and self._find_logged_reply(asked.request_id) is None:
-            self._answers[leader_epoch.number, asked.request_id] = (asked, reply)
-            while len(self._answers) > ANSWERS_KEPT:
-                self._answers.popitem(last=False)
+            self._replies[leader_epoch.number, asked.request_id] = (asked, reply)
+            while len(self._replies) > RESULTS_KEPT:
+                self._replies.popitem(last=False)
         return reply
 
     def _find_reply(
         self, leader_epoch: LeaderEpoch, request_id: str
     ) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
         """The first request under this id, and its answer."""
-        return self._find_logged_reply(request_id) or self._answers.get((leader_epoch.number, request_id))
+        return self._find_logged_reply(request_id) or self._replies.get((leader_epoch.number, request_id))
 
     def _find_logged_reply(self, request_id: str) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
-        kept = operator_answer(self._group.state, request_id)
+        kept = find_operator_result(self._group.state, request_id)
         return (
             None if kept is None else (OperatorRequest(request_id, kept.digest), _build_reply(kept.answer, kept.index))
         )
@@ -280,7 +280,7 @@ class AdminChanges:
             command = await self._build_command(leader_epoch, command_of)
             if isinstance(command, admin_pb2.ChangeReply):
                 return command
-            answer, index = await leader_epoch.proposer.propose_at(command, asked)
+            result, index = await leader_epoch.proposer.propose_at(command, asked)
         except LookupError as error:
             raise StatusError(Code.NOT_FOUND, str(error.args[0])) from None
         except ValueError as error:
@@ -291,10 +291,10 @@ class AdminChanges:
             raise StatusError(
                 Code.UNAVAILABLE, f"whether it was changed is not known: {error}; it can be asked for again"
             ) from None
-        if not answer.succeeded:
-            raise StatusError(STATUS_OF.get(answer.code, Code.UNKNOWN), answer.detail)
+        if not result.succeeded:
+            raise StatusError(STATUS_OF.get(result.code, Code.UNKNOWN), result.detail)
         known = self._find_logged_reply(asked.request_id) if asked is not None else None
-        return known[1] if known is not None else _build_reply(answer, index)
+        return known[1] if known is not None else _build_reply(result, index)
 
     async def _build_command(self, leader_epoch: LeaderEpoch, command_of: CommandOf) -> Command | admin_pb2.ChangeReply:
         """Return the command for the log, or the answer if there is nothing to change. A quorum confirms the latter,
@@ -308,7 +308,7 @@ class AdminChanges:
             command = command_of(leader_epoch)
             if not isinstance(command, admin_pb2.ChangeReply):
                 return command
-        await self._engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+        await self._engine.read_barrier(timeout_ms=READ_BARRIER_TIMEOUT_MS)
         return command_of(leader_epoch)
 
 
@@ -320,16 +320,16 @@ def _identify_request(request: Any) -> OperatorRequest | None:
     return OperatorRequest(request.request_id, hashlib.blake2b(content, digest_size=REQUEST_DIGEST_BYTES).digest())
 
 
-def _build_reply(answer: Answer, index: int) -> admin_pb2.ChangeReply:
+def _build_reply(result: CommandResult, index: int) -> admin_pb2.ChangeReply:
     return admin_pb2.ChangeReply(
-        changed=answer.code is AnswerCode.OK or bool(answer.detail),
-        version=answer.number,
-        text=answer.detail,
+        changed=result.code is ResultCode.OK or bool(result.detail),
+        version=result.number,
+        text=result.detail,
         applied_index=index,
     )
 
 
-def _refuse_other_settings(existing: NativeNamespace, request: admin_pb2.CreateNamespaceRequest) -> None:
+def _reject_other_settings(existing: HostNamespace, request: admin_pb2.CreateNamespaceRequest) -> None:
     """Raises ValueError if the namespace exists with other settings than the request names. They never change."""
     pairs = {
         field.name: (getattr(existing.settings, field.name), value) for field, value in request.settings.ListFields()
@@ -340,7 +340,7 @@ def _refuse_other_settings(existing: NativeNamespace, request: admin_pb2.CreateN
             raise ValueError(f"namespace {request.name} exists with {name} {present}, which cannot change to {value}")
 
 
-def _select_by_labels(namespace: NativeNamespace, request: admin_pb2.MarkHostRequest) -> tuple[str, ...]:
+def _select_by_labels(namespace: HostNamespace, request: admin_pb2.MarkHostRequest) -> tuple[str, ...]:
     """Members with all labels that the request names. Raises ValueError, LookupError."""
     if request.host:
         raise ValueError(f"host {request.host} and labels are both given; one of them is needed")

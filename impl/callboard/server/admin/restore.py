@@ -17,12 +17,12 @@ from callboard.core.state.commands import (
     CompleteRestore,
     CreateNamespace,
     CreateNativeNamespace,
+    EntryBudget,
     RecordBackup,
-    Room,
     TakeState,
 )
-from callboard.core.state.records import Answer
-from callboard.core.state.slot_records import NativeNamespace
+from callboard.core.state.records import CommandResult
+from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.snapshot import decode_state, digest
 from callboard.core.state.versions import latest_generation
 from callboard.protos.generated.admin_pb2 import RestoreReply
@@ -40,7 +40,7 @@ TO_AN_EMPTY_CLUSTER = (
 )
 
 
-class RestoreRefusedError(Exception):
+class RestoreRejectedError(Exception):
     """The cluster or the file cannot be restored; the message is one line."""
 
 
@@ -61,14 +61,14 @@ class Restorer:
         generation of the backup. `successor`: the name of that group, if no other may take the backup.
 
         Raises:
-            RestoreRefusedError: damaged file, a cluster that is not empty, or no leadership.
+            RestoreRejectedError: damaged file, a cluster that is not empty, or no leadership.
             ProposalError: interrupted, or the group has not reached the feature level of the backup yet;
                 repeat the restore of the same file.
         """
         try:
             backup = decode_state(content)
         except ValueError as error:
-            raise RestoreRefusedError(f"the backup cannot be read: {error}") from None
+            raise RestoreRejectedError(f"the backup cannot be read: {error}") from None
         level = self._group.state.feature_level
         if backup.feature_level > level:  # a follower that does not know the level would stop
             levels = f"the backup has feature level {backup.feature_level}, this group {level}"
@@ -85,7 +85,7 @@ class Restorer:
         if successor and self._group.state.restored_from != source:
             found_here = "awaits a state under another name" if self._group.state.awaiting else "is in use"
             text = f"this is not the group for which the former one ended: it {found_here}"
-            raise RestoreRefusedError(f"{text}. If that group is lost, use callboard restore")
+            raise RestoreRejectedError(f"{text}. If that group is lost, use callboard restore")
         if found.restored_before:
             return found  # complete, and hosts have come and gone since
         wall_ms = self._clock.wall_ms()
@@ -95,14 +95,14 @@ class Restorer:
         if generation > latest:
             origin = "--at-least-generation" if generation == at_least_generation else "the clock of this replica"
             text = f"generation {generation}, from {origin}, is above the largest, {latest}"
-            raise RestoreRefusedError(text)
+            raise RestoreRejectedError(text)
         if self._group.state.restored_from == source:
             generation = self._group.state.generation  # an interrupted restore goes on in its generation
         begin = BeginRestore(source, generation, backup.epoch, backup.next_incarnation)
         try:
-            answer = await self._propose(begin)
-        except RestoreRefusedError as error:
-            raise RestoreRefusedError(f"{error}. {TO_AN_EMPTY_CLUSTER}") from None
+            result = await self._propose(begin)
+        except RestoreRejectedError as error:
+            raise RestoreRejectedError(f"{error}. {TO_AN_EMPTY_CLUSTER}") from None
         await self._wait_for_leader_epoch()  # the restored epoch has ended the old epoch
         for name, namespace in backup.namespaces.items():
             await self._propose(CreateNamespace(name))
@@ -110,15 +110,15 @@ class Restorer:
             while hosts:
                 leader_epoch = await self._wait_for_leader_epoch()
                 batch = CommitBatch(leader_epoch.number, name)
-                fitting = Room.beside(batch, leader_epoch.engine.limits.command_bytes).take(hosts)
+                fitting = EntryBudget.for_command(batch, leader_epoch.engine.limits.command_bytes).take(hosts)
                 await self._propose(evolve(batch, upserts=fitting))
                 del hosts[: len(fitting)]
-        for name, native in backup.native.items():
-            await self._restore_native(name, native)
+        for name, host_namespace in backup.native.items():
+            await self._restore_host_namespace(name, host_namespace)
         await self._propose(RecordBackup(backup.last_backup_ms))
         await self._propose(CompleteRestore(source))
         await self._wait_for_leader_epoch()
-        found.generation = answer.number
+        found.generation = result.number
         return found
 
     async def _take_over_state(self, source: str, content: bytes, found: RestoreReply) -> RestoreReply:
@@ -130,28 +130,30 @@ class Restorer:
         found.generation = self._group.state.generation
         return found
 
-    async def _restore_native(self, name: str, native: NativeNamespace) -> None:
+    async def _restore_host_namespace(self, name: str, host_namespace: HostNamespace) -> None:
         """Restore policy, times, the store's id and operators' marks. Hosts rejoin as new incarnations.
         A namespace of a new generation grants nothing before all leases of the earlier one have expired."""
-        create = CreateNativeNamespace(name, native.policy, native.slot_bits, native.settings, native.store_id)
+        create = CreateNativeNamespace(
+            name, host_namespace.policy, host_namespace.slot_bits, host_namespace.settings, host_namespace.store_id
+        )
         await self._propose(create)
         made = self._group.state.native[name]
-        if (made.slot_bits, made.settings) != (native.slot_bits, native.settings):
-            raise RestoreRefusedError(f"namespace {name} was created by a host meanwhile. {TO_AN_EMPTY_CLUSTER}")
-        marks = list(native.marks.values())
+        if (made.slot_bits, made.settings) != (host_namespace.slot_bits, host_namespace.settings):
+            raise RestoreRejectedError(f"namespace {name} was created by a host meanwhile. {TO_AN_EMPTY_CLUSTER}")
+        marks = list(host_namespace.marks.values())
         while marks:
             leader_epoch = await self._wait_for_leader_epoch()
             batch = CommitNativeBatch(leader_epoch.number, name)
-            fitting = Room.beside(batch, leader_epoch.engine.limits.command_bytes).take(marks)
+            fitting = EntryBudget.for_command(batch, leader_epoch.engine.limits.command_bytes).take(marks)
             await self._propose(evolve(batch, marks=fitting))
             del marks[: len(fitting)]
 
-    async def _propose(self, command: Command) -> Answer:
+    async def _propose(self, command: Command) -> CommandResult:
         leader_epoch = await self._wait_for_leader_epoch()
-        answer = await leader_epoch.proposer.propose(command)
-        if not answer.succeeded:
-            raise RestoreRefusedError(answer.detail)
-        return answer
+        result = await leader_epoch.proposer.propose(command)
+        if not result.succeeded:
+            raise RestoreRejectedError(result.detail)
+        return result
 
     async def _wait_for_leader_epoch(self) -> LeaderEpoch:
         try:

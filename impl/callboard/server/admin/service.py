@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from attrs import evolve
 from google.protobuf.message import Message
 
-from callboard.consensus.interface import Engine, EngineStartError, ProposalError, ReadFailed, ReplacesReplicas
+from callboard.consensus.interface import Engine, EngineStartError, ProposalError, ReadFailed, SupportsReplacement
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import digest, encode_state
 from callboard.protos.generated import admin_pb2
@@ -19,18 +19,18 @@ from callboard.server.admin.changes import (
     make_not_leader_error,
     run_logged,
 )
-from callboard.server.admin.restore import Restorer, RestoreRefusedError
+from callboard.server.admin.restore import Restorer, RestoreRejectedError
 from callboard.server.dapr import views as sidecar_views
 from callboard.server.group import GroupView
 from callboard.server.health import HealthReporter
-from callboard.server.hosts import views as native_views
+from callboard.server.hosts import views
 from callboard.server.hosts.history import list_departures
 from callboard.server.leader.epoch import decide_admission
 from callboard.server.leader.manager import EpochManager
 from callboard.server.requests import Request, decode_message, make_unary_handler, read_request
-from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS, ServerSettings
+from callboard.server.settings import READ_BARRIER_TIMEOUT_MS, ServerSettings
 from callboard.system import Clock
-from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, UnaryMethod, first_message
+from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, UnaryMethod, read_first_message
 from callboard.transport.identity import READERS, OperatorIdentity
 from callboard.version import VERSION
 
@@ -108,7 +108,7 @@ class AdminService:
         await self._confirm(request.linearizable)
         engine, state = self._engine.status(), self._group.state
         leadership, service = engine.leadership, state.leader_service
-        runners, native_runners = self._epochs.runners(), self._epochs.native_runners()
+        runners, leader_runners = self._epochs.runners(), self._epochs.leader_runners()
         return admin_pb2.StatusReply(
             replica_id=engine.replica_id,
             callboard_version=VERSION,
@@ -133,7 +133,7 @@ class AdminService:
                     for name, kept in state.namespaces.items()
                 ),
                 *(
-                    native_views.build_namespace_status(name, kept, native_runners.get(name))
+                    views.build_namespace_status(name, kept, leader_runners.get(name))
                     for name, kept in state.native.items()
                 ),
             ],
@@ -160,9 +160,9 @@ class AdminService:
         """Members by namespace and name."""
         await self._confirm(request.linearizable)
         self._require_restored()
-        state, runners, native_runners = self._group.state, self._epochs.runners(), self._epochs.native_runners()
+        state, runners, leader_runners = self._group.state, self._epochs.runners(), self._epochs.leader_runners()
         if request.namespace and request.namespace not in state.namespaces.keys() | state.native.keys():
-            raise StatusError(Code.NOT_FOUND, native_views.explain_no_namespace(state, request.namespace))
+            raise StatusError(Code.NOT_FOUND, views.explain_no_namespace(state, request.namespace))
         reply = admin_pb2.ListMembersReply(
             applied_index=state.applied_index, replica_id=self._group.replica_id, leading=self._epochs.leads()
         )
@@ -173,11 +173,11 @@ class AdminService:
                 continue
             after = host_before if name == namespace_before else ""
             if name in state.native:
-                runner = native_runners.get(name)
+                runner = leader_runners.get(name)
                 leases = None if runner is None else runner.leases()
-                found = native_views.list_members(name, state.native[name], leases, after, now_s)
+                found = views.list_members(name, state.native[name], leases, after, now_s)
                 if not after:
-                    reply.marked.extend(native_views.list_marked(name, state.native[name]))
+                    reply.marked.extend(views.list_marked(name, state.native[name]))
                     reply.departed.extend(list_departures(name, state.native[name], now_s))
             else:
                 found = sidecar_views.list_members(name, state.namespaces[name], runners.get(name), after)
@@ -201,7 +201,7 @@ class AdminService:
             return await self._lookup_slot(state, name, request)
         namespace = state.namespaces.get(name)
         if namespace is None:
-            raise StatusError(Code.NOT_FOUND, native_views.explain_no_namespace(state, name))
+            raise StatusError(Code.NOT_FOUND, views.explain_no_namespace(state, name))
         owner = sidecar_views.find_owner(
             namespace, request.actor_type, request.actor_id, self._settings.sidecars.replication_factor
         )
@@ -215,7 +215,7 @@ class AdminService:
         self, state: ReplicatedState, name: str, request: admin_pb2.LookupRequest
     ) -> admin_pb2.LookupReply:
         namespace = state.native[name]
-        slot, owner, granted = native_views.lookup(namespace, request.actor_type, request.actor_id)
+        slot, owner, granted = views.lookup(namespace, request.actor_type, request.actor_id)
         if owner is None:
             raise StatusError(Code.NOT_FOUND, f"no host of namespace {name} hosts actor type {request.actor_type}")
         return admin_pb2.LookupReply(
@@ -233,35 +233,33 @@ class AdminService:
         this: without a quorum hosts cannot renew their leases, and stop serving."""
         await self._confirm(True)
         self._require_restored()
-        state, runners = self._group.state, self._epochs.native_runners()
+        state, runners = self._group.state, self._epochs.leader_runners()
         if request.namespace and request.namespace not in state.native:
-            raise StatusError(Code.NOT_FOUND, native_views.explain_no_native_namespace(state, request.namespace))
+            raise StatusError(Code.NOT_FOUND, views.explain_no_host_namespace(state, request.namespace))
         if not self._epochs.leads():
             raise make_not_leader_error(self._group.leader_id(), "say for whom slots wait")
         reply = admin_pb2.HandoffReply(applied_index=state.applied_index)
         for name, runner in sorted(runners.items()):
             namespace = state.native.get(name)
             if namespace is not None and request.namespace in {"", name}:
-                waiting, silent = runner.handoffs(), list(native_views.list_silent(name, namespace, runner.leases()))
+                waiting, silent = runner.handoffs(), list(views.list_silent(name, namespace, runner.leases()))
                 room = HANDOFF_MAX - len(reply.waiting), HANDOFF_MAX - len(reply.silent)
                 shown = waiting[: room[0]]
-                reply.waiting.extend(native_views.explain_waits(name, namespace, shown, runner.moved_turns))
+                reply.waiting.extend(views.explain_waits(name, namespace, shown, runner.moved_turns))
                 reply.silent.extend(silent[: room[1]])
                 reply.left_out += max(0, len(waiting) - room[0]) + max(0, len(silent) - room[1])
-                reply.troubles.extend(runner.troubles())
+                reply.problems.extend(runner.problems())
                 reply.members += len(namespace.members)
                 reply.empty_namespaces.extend(() if namespace.members else (name,))
         return reply
 
     async def cancel_turn(self, request: admin_pb2.CancelTurnRequest) -> admin_pb2.CancelTurnReply:
         """Have a host cancel the turn of an actor that has moved."""
-        runner = self._epochs.native_runners().get(request.namespace)
+        runner = self._epochs.leader_runners().get(request.namespace)
         if not self._epochs.leads():
             raise make_not_leader_error(self._group.leader_id(), "cancel turns")
         if runner is None:
-            raise StatusError(
-                Code.NOT_FOUND, native_views.explain_no_native_namespace(self._group.state, request.namespace)
-            )
+            raise StatusError(Code.NOT_FOUND, views.explain_no_host_namespace(self._group.state, request.namespace))
         found = runner.cancel_turn(request.actor_type, request.actor_id)
         if found is None:
             text = (
@@ -274,7 +272,7 @@ class AdminService:
     async def replace_replica(self, request: admin_pb2.ReplaceReplicaRequest) -> admin_pb2.ReplaceReplicaReply:
         """Propose a new data directory for a replica that lost its own, or accept the proposal of another replica."""
         engine = self._engine
-        if not isinstance(engine, ReplacesReplicas):
+        if not isinstance(engine, SupportsReplacement):
             text = "has no data directories to replace: start the replica with an empty one"
             raise StatusError(Code.FAILED_PRECONDITION, f"engine {engine.status().engine} {text}")
         try:
@@ -309,7 +307,7 @@ class AdminService:
         """Fill an empty cluster; see `callboard.server.admin.restore`."""
         content, at_least_generation, successor = bytearray(), 0, ""
         # Read all chunks before refusing any: a gRPC client that still writes would not get the reason.
-        payload = await first_message(call)
+        payload = await read_first_message(call)
         while payload is not None:
             chunk = decode_message(admin_pb2.RestoreChunk, payload)
             content += chunk.content
@@ -323,7 +321,7 @@ class AdminService:
         try:
             async with self._restoring:
                 restored = await self.restorer.restore(bytes(content), at_least_generation, successor)
-        except RestoreRefusedError as error:
+        except RestoreRejectedError as error:
             raise StatusError(Code.FAILED_PRECONDITION, str(error)) from None
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"{error}; the restore of the same file can be repeated") from None
@@ -345,6 +343,6 @@ class AdminService:
         if not linearizable:
             return
         try:
-            await self._engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+            await self._engine.read_barrier(timeout_ms=READ_BARRIER_TIMEOUT_MS)
         except ReadFailed as error:
             raise StatusError(Code.UNAVAILABLE, f"{NO_QUORUM}: {error}") from None

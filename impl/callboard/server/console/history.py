@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from attrs import asdict, frozen
 
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import HostMark, NativeNamespace
+from callboard.core.state.slot_records import HostMark, HostNamespace
 from callboard.server.hosts.history import REASONS
 
 CHANGES_KEPT = 200
@@ -79,8 +79,8 @@ def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState
             yield "joined", f"{_format_names(come - gone)} joined"
         if come & gone:
             yield "joined", f"{_format_names(come & gone)} joined again"
-    if isinstance(new, NativeNamespace):
-        marks = old.marks if isinstance(old, NativeNamespace) else {}
+    if isinstance(new, HostNamespace):
+        marks = old.marks if isinstance(old, HostNamespace) else {}
         for host in sorted(marks.keys() | new.marks.keys()):
             mark = new.marks.get(host, HostMark(host))
             if mark != marks.get(host, HostMark(host)):
@@ -96,7 +96,7 @@ def _format_names(hosts: set[str]) -> str:
 
 def _find_reason(namespace: object, incarnations: dict[str, int]) -> str:
     """Return why hosts of a native namespace departed, if all had the same cause. `incarnations`: by host name."""
-    if not isinstance(namespace, NativeNamespace):
+    if not isinstance(namespace, HostNamespace):
         return ""
     causes = {
         departure.cause

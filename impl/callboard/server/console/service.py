@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import Message
 
 from callboard.consensus.interface import Engine, ReadFailed
-from callboard.core.state.slot_records import NativeNamespace
+from callboard.core.state.slot_records import HostNamespace
 from callboard.protos.generated import admin_pb2, console_pb2
 from callboard.server.admin.changes import run_logged
 from callboard.server.admin.service import AdminService
@@ -21,16 +21,16 @@ from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.requests import decode_message, make_unary_handler
 from callboard.system import System
-from callboard.transport import NO_ANSWER, Channel, Code, ServerCall, Service, Status, StatusError
+from callboard.transport import NO_REPLY, Channel, Code, ServerCall, Service, Status, StatusError
 from callboard.transport.identity import ANY_REPLICA, ReplicaIdentity
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 
 SERVICE = "callboard.console.v1.Console"
 
 VIEW_MS = 1000
 """How long the leader answers with the same view, however many people look at it."""
 VIEWS_KEPT = 16
-ANSWER_BYTES_MAX = 16 * 1024 * 1024
+REPLY_BYTES_MAX = 16 * 1024 * 1024
 
 
 class ConsoleService:
@@ -46,7 +46,7 @@ class ConsoleService:
         *,
         admin: AdminService,
         history: History,
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
     ) -> None:
         self._group = group
         self._epochs = epochs
@@ -66,7 +66,7 @@ class ConsoleService:
         self._leader: tuple[str, str, Channel] | None = None
 
     def service(self) -> Service:
-        """The method for other replicas, for `Wire.bind`."""
+        """The method for other replicas, for `Transport.bind`."""
         return Service(
             SERVICE,
             {"Ask": make_unary_handler(console_pb2.Question, self._handle_forwarded)},
@@ -82,11 +82,11 @@ class ConsoleService:
         """Answer a browser. `request` and answer are JSON; `operator`: who may change the cluster by this browser;
         empty if nobody. Raises StatusError if it is refused, or not known."""
         if self._epochs.leads():
-            return await self._answer(method, request, operator)
+            return await self._reply(method, request, operator)
         try:
             return await self._forward_to_leader(method, request, operator)
         except StatusError as error:
-            if method != "state" or error.code not in {*NO_ANSWER, Code.UNIMPLEMENTED}:
+            if method != "state" or error.code not in {*NO_REPLY, Code.UNIMPLEMENTED}:
                 raise
             return await self._render_state(
                 _parse_fields(request), operator, f"the leader does not answer ({error.text})"
@@ -105,25 +105,25 @@ class ConsoleService:
         if self._leader is not None and self._leader[:2] != (leader, address):
             await self.close()
         if self._leader is None:  # another request may have dialled during `close`
-            channel = self._system.wire.dial(
+            channel = self._system.transport.dial(
                 address,
-                message_bytes=ANSWER_BYTES_MAX,
+                message_bytes=REPLY_BYTES_MAX,
                 certificates=self._certificates,
                 expects=ReplicaIdentity(frozenset({leader})),
             )
             self._leader = (leader, address, channel)
         question = console_pb2.Question(method=method, request=request, operator=operator).SerializeToString()
-        answer = await self._leader[2].unary(f"/{SERVICE}/Ask", question, timeout_ms=5000)
-        return console_pb2.Reply.FromString(answer).content
+        reply = await self._leader[2].unary(f"/{SERVICE}/Ask", question, timeout_ms=5000)
+        return console_pb2.Reply.FromString(reply).content
 
     async def _handle_forwarded(self, question: console_pb2.Question, call: ServerCall) -> console_pb2.Reply:
         if not self._epochs.leads():
             raise StatusError(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
         # A replica without an id may not speak for an operator: a Sentry that checks no tokens certifies anybody.
         operator = "" if call.peer == ANY_REPLICA else question.operator
-        return console_pb2.Reply(content=await self._answer(question.method, question.request, operator))
+        return console_pb2.Reply(content=await self._reply(question.method, question.request, operator))
 
-    async def _answer(self, method: str, request: bytes, operator: str) -> bytes:
+    async def _reply(self, method: str, request: bytes, operator: str) -> bytes:
         if method == "state":
             return await self._render_state(_parse_fields(request), operator)
         if method not in self._methods:
@@ -146,7 +146,7 @@ class ConsoleService:
     def _require_member(self, request: admin_pb2.MarkHostRequest) -> None:
         """A mark for a host that is no member is valid, but here it can only come from an old page."""
         namespace = self._group.state.native.get(request.namespace)
-        if isinstance(namespace, NativeNamespace) and request.host not in namespace.members | namespace.marks:
+        if isinstance(namespace, HostNamespace) and request.host not in namespace.members | namespace.marks:
             text = f"no host {request.host} is a member of namespace {request.namespace} any more"
             raise StatusError(Code.NOT_FOUND, text)
 
@@ -158,7 +158,7 @@ class ConsoleService:
             return view
         if not doubt:
             try:
-                await self._engine.confirm_read(timeout_ms=1000)
+                await self._engine.read_barrier(timeout_ms=1000)
             except ReadFailed as error:
                 doubt = f"no quorum confirms this ({error})"
         shown = self._view.render(*key[:2])

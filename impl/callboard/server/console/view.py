@@ -8,16 +8,16 @@ from itertools import groupby
 from google.protobuf.json_format import MessageToDict
 
 from callboard.consensus.interface import Engine
-from callboard.core.hosts.views import Waiting
-from callboard.core.state.slot_records import NOBODY, NativeNamespace, SlotTable
+from callboard.core.hosts.views import PendingHandoff
+from callboard.core.state.slot_records import NOBODY, HostNamespace, SlotTable
 from callboard.protos.generated import admin_pb2
 from callboard.server.dapr import views as sidecar_views
 from callboard.server.group import GroupView
-from callboard.server.hosts import views as native_views
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts import views
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.history import list_departures
 from callboard.server.leader.manager import EpochManager
-from callboard.server.refused_callers import RefusedCallers
+from callboard.server.rejected_callers import RejectedCallers
 from callboard.system import Clock
 from callboard.version import VERSION
 
@@ -28,13 +28,13 @@ class ClusterView:
     """Renders the cluster for the console."""
 
     def __init__(
-        self, group: GroupView, epochs: EpochManager, engine: Engine, clock: Clock, refused: RefusedCallers
+        self, group: GroupView, epochs: EpochManager, engine: Engine, clock: Clock, rejected: RejectedCallers
     ) -> None:
         self._group = group
         self._epochs = epochs
         self._engine = engine
         self._clock = clock
-        self._refused = refused
+        self._rejected = rejected
 
     def render(self, namespace: str, actor_type: str) -> Json:
         """The cluster, with one namespace and the slots of one actor type in full.
@@ -49,7 +49,7 @@ class ClusterView:
         now_s = self._clock.wall_ms() // 1000
         if chosen in state.native:
             shown = _render_namespace(
-                chosen, state.native[chosen], self._epochs.native_runners().get(chosen), actor_type, now_s
+                chosen, state.native[chosen], self._epochs.leader_runners().get(chosen), actor_type, now_s
             )
         elif chosen:
             shown = sidecar_views.render_console(state.namespaces[chosen], self._epochs.runners().get(chosen))
@@ -65,14 +65,14 @@ class ClusterView:
             "durable": status.durable,
             "epoch": state.epoch,
             "restore_awaited": self._group.restore_awaited() or "",
-            "refused": [
+            "rejected": [
                 {
                     "caller": each.caller,
                     "reason": each.reason,
                     "times": each.count,
                     "ago_s": max(0, now_s - each.last_at_s),
                 }
-                for each in reversed(self._refused.list_recent())
+                for each in reversed(self._rejected.list_recent())
             ],
             "namespaces": [
                 {"name": name, "hosts": len((state.native.get(name) or state.namespaces[name]).members)}
@@ -83,16 +83,16 @@ class ClusterView:
 
 
 def _render_namespace(
-    name: str, namespace: NativeNamespace, runner: NativeRunner | None, actor_type: str, now_s: int
+    name: str, namespace: HostNamespace, runner: LeaderRunner | None, actor_type: str, now_s: int
 ) -> Json:
     leases = None if runner is None else runner.leases()
-    hosted = native_views.list_hosted_types(namespace)
+    hosted = views.list_hosted_types(namespace)
     actor_types = sorted(namespace.tables, key=lambda each: each not in hosted)
     shown_type = actor_type if actor_type in namespace.tables else next(iter(actor_types), "")
     without_fence = [] if runner is None else runner.without_fence()
     waiting: Iterable[admin_pb2.WaitingSlots] = ()
     if runner is not None:
-        waiting = native_views.explain_waits(name, namespace, runner.handoffs(), runner.moved_turns)
+        waiting = views.explain_waits(name, namespace, runner.handoffs(), runner.moved_turns)
     return {
         "policy": namespace.policy.value,
         "version": str(namespace.version),
@@ -100,7 +100,7 @@ def _render_namespace(
         "slots": namespace.slots,
         "hosts": [
             _render_host(member) | _render_load(runner, member.incarnation)
-            for member in native_views.list_members(name, namespace, leases)
+            for member in views.list_members(name, namespace, leases)
         ],
         "lost": [
             MessageToDict(each, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
@@ -108,8 +108,8 @@ def _render_namespace(
             if any(departure.is_loss for departure in each.departures)
         ],
         "actor_types": actor_types,
-        "unserved_types": native_views.list_unserved_types(namespace),
-        "slots_waiting": native_views.count_waiting_slots(namespace, without_fence),
+        "unserved_types": views.list_unserved_types(namespace),
+        "slots_waiting": views.count_waiting_slots(namespace, without_fence),
         "waiting": _render_waiting(waiting),
         "table": _render_table(namespace, shown_type, without_fence) if shown_type else None,
     }
@@ -129,16 +129,16 @@ def _render_host(member: admin_pb2.Member) -> Json:
     }
 
 
-def _render_load(runner: NativeRunner | None, incarnation: int) -> Json:
+def _render_load(runner: LeaderRunner | None, incarnation: int) -> Json:
     load = None if runner is None else runner.load(incarnation)
     return {} if load is None else {"actors": load.actors, "turns": load.turns}
 
 
-def _render_table(namespace: NativeNamespace, actor_type: str, without_fence: Iterable[Waiting]) -> Json:
+def _render_table(namespace: HostNamespace, actor_type: str, without_fence: Iterable[PendingHandoff]) -> Json:
     """Owners in the order of slots, as [incarnation, slots that follow each other]; 0 stands for nobody."""
     table: SlotTable = namespace.tables[actor_type]
-    rights = namespace.rights.get(actor_type)
-    waiting = [] if rights is None else [slot for slot in rights.pending if table.owners[slot] != NOBODY]
+    grants = namespace.grants.get(actor_type)
+    waiting = [] if grants is None else [slot for slot in grants.pending if table.owners[slot] != NOBODY]
     for each in without_fence:
         if each.actor_type == actor_type:
             waiting += range(each.first, each.first + each.count)

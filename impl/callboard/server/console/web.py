@@ -9,8 +9,8 @@ from aiohttp import web
 from callboard.server.admin.changes import identify_operator
 from callboard.server.console.service import ConsoleService
 from callboard.transport import Code, StatusError
-from callboard.transport.http import check_name, url_parts
-from callboard.transport.identity import OperatorIdentity, reading_identity
+from callboard.transport.http import check_name, split_url
+from callboard.transport.identity import OperatorIdentity, identify_http_client
 from callboard.util.addresses import is_loopback
 
 PAGE = files("callboard.server.console") / "page"
@@ -63,22 +63,22 @@ class ConsoleWeb:
 
     async def _serve_api(self, request: web.Request) -> web.Response:
         self._check_host(request)
-        if request.content_type != "application/json" or url_parts(request.headers.get("Origin", "")).netloc != (
+        if request.content_type != "application/json" or split_url(request.headers.get("Origin", "")).netloc != (
             request.host
         ):
             raise web.HTTPForbidden(text="only the console's own page may ask this\n")
         try:
-            answer = await self._service.ask(
+            reply = await self._service.ask(
                 request.match_info["method"], await request.read(), operator=self._identify_operator(request)
             )
         except StatusError as error:
             status = HTTP_STATUS.get(error.code, 503)
             return web.json_response({"error": error.text}, status=status, headers=HEADERS)
-        return web.Response(body=answer, content_type="application/json", headers=HEADERS)
+        return web.Response(body=reply, content_type="application/json", headers=HEADERS)
 
     def _identify_operator(self, request: web.Request) -> str:
         """Who may change the cluster by this browser; empty if nobody. Without any TLS everybody may."""
-        peer = reading_identity(request.transport) if self._tls else None
+        peer = identify_http_client(request.transport) if self._tls else None
         may_change = isinstance(peer, OperatorIdentity) if self._tls else not self._only_here
         return identify_operator(peer) if may_change else ""
 

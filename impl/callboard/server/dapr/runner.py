@@ -29,8 +29,8 @@ from callboard.core.dapr.events import (
     StreamOpened,
     TablesChanged,
 )
-from callboard.core.state.commands import CommitBatch, Room
-from callboard.core.state.records import AnswerCode
+from callboard.core.state.commands import CommitBatch, EntryBudget
+from callboard.core.state.records import ResultCode
 from callboard.core.state.sidecar_records import SidecarNamespace
 from callboard.core.state.tracing import TraceSink
 from callboard.server.dapr.generated import placement_pb2
@@ -86,7 +86,9 @@ class SidecarRunner:
         """The ids of the newest batches that were proposed, and committed. They count up from 1."""
         self._closed = False
         self._protocol = BarrierNamespace(
-            evolve(settings, batch_bytes_max=Room.beside(CommitBatch(epoch, name), command_bytes).bytes_max),
+            evolve(
+                settings, batch_bytes_max=EntryBudget.for_command(CommitBatch(epoch, name), command_bytes).bytes_max
+            ),
             None
             if trace is None
             else lambda event, fields: trace(event, {"namespace": name, "epoch": epoch, **fields}),
@@ -206,7 +208,7 @@ class SidecarRunner:
         command = CommitBatch(self._epoch, self.name, batch.upserts, batch.removals)
         event: Event
         try:
-            answer = await self._proposer.propose(command)
+            result = await self._proposer.propose(command)
         except OutcomeUnknown as error:
             # The batch may have taken effect. A new epoch starts from the replicated state, which shows it.
             self._proposal = None
@@ -221,18 +223,18 @@ class SidecarRunner:
             self._on_deposed(f"proposing a batch of namespace {self.name} failed: {error!r}")
             return
         else:
-            if answer.code is AnswerCode.STALE_EPOCH:
+            if result.code is ResultCode.STALE_EPOCH:
                 self._proposal = None
-                self._on_deposed(answer.detail)
+                self._on_deposed(result.detail)
                 return
             self._committed = batch.batch_id
-            if answer.succeeded:
+            if result.succeeded:
                 self._warn_of_absent(batch)
                 namespace = self._current()
                 event = BatchCommitted(batch.batch_id, namespace.version, namespace.members)
             else:
-                self._proposer.refused(command, answer)
-                event = BatchFailed(batch.batch_id, retry=False, text=answer.detail)
+                self._proposer.rejected(command, result)
+                event = BatchFailed(batch.batch_id, retry=False, text=result.detail)
         self._proposal = None
         self._dispatch(event)
 

@@ -18,17 +18,17 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import DecodeError
 
 from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
-from callboard.transport import StatusError, Wire
+from callboard.transport import StatusError, Transport
 from callboard.transport.identity import PLACEMENT, CertificateError, SidecarIdentity, check, peer_identity
-from callboard.transport.tls import ClientTlsFiles, PrivateDirectory, RenewedCertificates, TlsFiles
+from callboard.transport.tls import CertificateReloader, ClientTlsFiles, PrivateDirectory, TlsFiles
 from callboard.transport.tunnels import Tunnels
-from callboard.util.addresses import joined
+from callboard.util.addresses import join_host_port
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import NotYetError
 
 log = structlog.get_logger(__name__)
 
-ANSWER_MS = 5000
+REPLY_MS = 5000
 RETRY_S = 10.0
 RENEWED_AFTER = 0.5
 """The part of a certificate's validity after which it is renewed."""
@@ -58,7 +58,7 @@ class SentrySettings:
     @property
     def address(self) -> str:
         """Sentry's address, as host:port."""
-        return joined(self.host, self.port)
+        return join_host_port(self.host, self.port)
 
     def identity(self, service: str) -> SidecarIdentity:
         """Return the identity in the certificate of a service of Dapr's control plane."""
@@ -77,7 +77,7 @@ class SentryIdentity:
     """Keeps a valid certificate in a file that only this user can read, until `close`."""
 
     settings: SentrySettings
-    wire: Wire
+    transport: Transport
     _directory: PrivateDirectory = field(init=False, factory=PrivateDirectory)
     _renewing: asyncio.Task[None] | None = field(init=False, default=None)
 
@@ -115,11 +115,11 @@ class SentryIdentity:
         SentryError."""
         key, request = _build_certificate_request()
         try:
-            answer = SignCertificateResponse.FromString(await self._request_certificate(request))
-            valid_s = answer.valid_until.seconds - time.time()
+            reply = SignCertificateResponse.FromString(await self._request_certificate(request))
+            valid_s = reply.valid_until.seconds - time.time()
             if valid_s <= 0:
                 raise ValueError("its certificate has expired already")
-            await asyncio.to_thread(self._replace, answer.workload_certificate + key)
+            await asyncio.to_thread(self._replace, reply.workload_certificate + key)
         except (StatusError, OSError, ValueError, DecodeError) as error:
             reason = str(error) or "it does not answer"
             raise SentryError(f"Sentry at {self.settings.address} gives no certificate: {reason}") from None
@@ -131,7 +131,7 @@ class SentryIdentity:
         new = self._directory.path / "new.pem"
         new.touch(0o600)
         new.write_bytes(content)
-        RenewedCertificates(TlsFiles(self.settings.anchors, new, new))
+        CertificateReloader(TlsFiles(self.settings.anchors, new, new))
         new.replace(self.files.certificate)
 
     async def _request_certificate(self, request: bytes) -> bytes:
@@ -152,10 +152,10 @@ class SentryIdentity:
         )
         tunnels = Tunnels()
         try:
-            channel = self.wire.dial(tunnels.open(*await self._connect()), message_bytes=1 << 20)
+            channel = self.transport.dial(tunnels.open(*await self._connect()), message_bytes=1 << 20)
             try:
                 return await channel.unary(
-                    "/dapr.proto.sentry.v1.CA/SignCertificate", message.SerializeToString(), timeout_ms=ANSWER_MS
+                    "/dapr.proto.sentry.v1.CA/SignCertificate", message.SerializeToString(), timeout_ms=REPLY_MS
                 )
             finally:
                 await channel.close()
@@ -164,9 +164,9 @@ class SentryIdentity:
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Raises OSError, and TlsFileError if the anchors cannot be used."""
-        context = RenewedCertificates(ClientTlsFiles(self.settings.anchors)).current().client
+        context = CertificateReloader(ClientTlsFiles(self.settings.anchors)).current().client
         context.set_alpn_protocols(["h2"])
-        async with TimeLimit(ANSWER_MS / 1000):
+        async with TimeLimit(REPLY_MS / 1000):
             reader, writer = await asyncio.open_connection(self.settings.host, self.settings.port, ssl=context)
         try:
             check(peer_identity(writer.get_extra_info("ssl_object")), self.settings.identity("dapr-sentry"))

@@ -9,7 +9,7 @@ from attrs import evolve
 from google.protobuf.message import DecodeError
 
 from callboard.consensus.interface import Engine, ProposalError, ReadFailed
-from callboard.core.dapr.checks import SidecarMessage, check_message, first_message_problem, report_of
+from callboard.core.dapr.checks import SidecarMessage, check_message, find_first_message_problem, report_of
 from callboard.core.dapr.events import ACKNOWLEDGED_PHASE
 from callboard.core.state.records import NAME_LENGTH_MAX
 from callboard.server.dapr.generated import placement_pb2
@@ -17,17 +17,17 @@ from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.dapr.stream import SidecarStream
 from callboard.server.group import GroupView
-from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
+from callboard.server.leader.epoch import LeaderEpoch, NamespaceRejectedError
 from callboard.server.leader.manager import SHUTTING_DOWN, EpochManager, format_not_leader
 from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
-from callboard.server.refused_callers import RefusedCallers
-from callboard.server.settings import CONFIRM_READ_TIMEOUT_MS
+from callboard.server.rejected_callers import RejectedCallers
+from callboard.server.settings import READ_BARRIER_TIMEOUT_MS
 from callboard.transport import Code, ServerCall, Service, Status, StatusError
 from callboard.transport.identity import Claim, SidecarIdentity
 from callboard.util.byte_window import ByteWindow
 from callboard.util.futures import TimeLimit
-from callboard.util.log_throttle import Refusals
+from callboard.util.log_throttle import RejectionThrottle
 
 log = get_logger(__name__)
 
@@ -46,7 +46,7 @@ class SidecarService:
         engine: Engine,
         settings: SidecarSettings,
         *,
-        refused: RefusedCallers,
+        rejected: RejectedCallers,
         metrics: Metrics,
     ) -> None:
         self._group = group
@@ -57,9 +57,9 @@ class SidecarService:
         self._greeting = 0
         """Streams that have not sent their first message yet."""
         self._window = ByteWindow(settings.window_bytes)
-        self._refused = refused
+        self._rejected = rejected
         metrics.window_bytes.set_function(lambda: self._window.in_flight_bytes)
-        self._refusals = Refusals()
+        self._rejections = RejectionThrottle()
 
     def service(self) -> Service:
         return Service(SERVICE, streams={"ReportDaprStatus": self.report_dapr_status}, callers=(SidecarIdentity,))
@@ -123,16 +123,16 @@ class SidecarService:
         if first is None:
             raise _make_malformed_status(payload).error()
         message = _convert_message(first)
-        refusal = check_message(message, certified) or first_message_problem(message)
-        if refusal is not None:
-            raise self._record_refusal(first, refusal.status, refusal.text).error()
+        rejection = check_message(message, certified) or find_first_message_problem(message)
+        if rejection is not None:
+            raise self._record_rejection(first, rejection.status, rejection.text).error()
         return first
 
-    def _record_refusal(self, host: placement_pb2.Host, status: str, text: str) -> Status:
+    def _record_rejection(self, host: placement_pb2.Host, status: str, text: str) -> Status:
         """Record and log the refusal of a sidecar, which retries for ever. Returns the status that ends its stream."""
         name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
-        self._refused.record(f"sidecar {name!r}", text, Claim(SidecarIdentity.role))
-        if self._refusals.is_due(name, text, asyncio.get_running_loop().time()):
+        self._rejected.record(f"sidecar {name!r}", text, Claim(SidecarIdentity.role))
+        if self._rejections.is_due(name, text, asyncio.get_running_loop().time()):
             log.warning("refused a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
         return Status(status, text)
 
@@ -140,8 +140,8 @@ class SidecarService:
         namespace = host.namespace
         try:
             runner = await leader_epoch.runner(namespace)
-        except NamespaceRefusedError as error:
-            raise self._record_refusal(host, Code.FAILED_PRECONDITION, str(error)).error() from None
+        except NamespaceRejectedError as error:
+            raise self._record_rejection(host, Code.FAILED_PRECONDITION, str(error)).error() from None
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"namespace {namespace} could not be created: {error}") from None
         if leader_epoch.closed:
@@ -183,9 +183,9 @@ class SidecarService:
                 if host is None:
                     return _make_malformed_status(payload)
                 message = _convert_message(host)
-                refusal = check_message(message, certified)
-                if refusal is not None:
-                    return self._record_refusal(host, refusal.status, refusal.text)
+                rejection = check_message(message, certified)
+                if rejection is not None:
+                    return self._record_rejection(host, rejection.status, rejection.text)
                 last_payload, last_report = payload, report_of(message)
                 if last_report.operation not in ACKNOWLEDGED_PHASE:
                     stream.report = host
@@ -196,7 +196,7 @@ class SidecarService:
     ) -> Status:
         order = await stream.next_order()
         if not runner.confirmed_since_opening(stream):
-            await self._confirm_leadership(leader_epoch)
+            await self._confirm_quorum(leader_epoch)
         while True:
             if len(order.payload) > SMALL_ORDER_BYTES:
                 await self._write_large(order.payload, stream, call)
@@ -206,12 +206,12 @@ class SidecarService:
                 await call.write(order.payload)
             order = await stream.next_order()
 
-    async def _confirm_leadership(self, leader_epoch: LeaderEpoch) -> None:
+    async def _confirm_quorum(self, leader_epoch: LeaderEpoch) -> None:
         """Ask a quorum whether this replica still leads: a deposed leader could push an old table.
 
         Streams that ask together share one question."""
         try:
-            await self._engine.confirm_read(timeout_ms=CONFIRM_READ_TIMEOUT_MS)
+            await self._engine.read_barrier(timeout_ms=READ_BARRIER_TIMEOUT_MS)
         except ReadFailed as error:
             raise StatusError(Code.UNAVAILABLE, f"leadership could not be confirmed: {error}") from None
         if leader_epoch.closed:

@@ -1,4 +1,4 @@
-"""Runs `NativeLeader`, the leader's protocol for one namespace: gives it time and events, and carries out its
+"""Runs `LeaderProtocol`, the leader's protocol for one namespace: gives it time and events, and carries out its
 effects."""
 
 from __future__ import annotations
@@ -13,31 +13,31 @@ from typing import TYPE_CHECKING, Protocol
 from attrs import define, evolve, fields
 
 from callboard.consensus.interface import ProposalError
-from callboard.core.hosts.leader import NativeLeader
+from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.hosts.leader_events import (
     CloseStream,
     LeaderEffect,
     LeaderEvent,
     LeaderLimits,
-    LeadershipConfirmed,
-    LeadershipNotConfirmed,
     ProposalDone,
     ProposalFailed,
     Propose,
+    QuorumCheckFailed,
+    QuorumConfirmed,
     RenewalReceived,
     RenewalsReceived,
-    RequestLeadershipCheck,
-    SendAnswer,
+    RequestQuorumCheck,
+    SendReply,
     SendTable,
     StateChanged,
     StreamEnded,
 )
-from callboard.core.hosts.messages import Renewal, RenewalAnswer, Tick
+from callboard.core.hosts.messages import Renewal, RenewalReply, Tick
 from callboard.core.hosts.tables import TableDelta
-from callboard.core.hosts.views import LeaseState, Waiting
+from callboard.core.hosts.views import LeaseState, PendingHandoff
 from callboard.core.state.commands import Command, CommitNativeBatch
-from callboard.core.state.records import AnswerCode
-from callboard.core.state.slot_records import NativeMember, NativeNamespace
+from callboard.core.state.records import ResultCode
+from callboard.core.state.slot_records import HostMember, HostNamespace
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.logs import BatchedLog, get_logger
@@ -67,14 +67,14 @@ class Link(Protocol):
     def send(self, payload: bytes) -> None:
         """Queue an encoded ServerMessage; a link whose queue is full ends itself."""
 
-    def repeat_answer(self, number: int) -> None:
+    def repeat_reply(self, number: int) -> None:
         """Send the last answer again, for the renewal of this number."""
 
     def end(self, status: Status) -> None:
         """End the link with a status; the first call decides."""
 
 
-_SAID = attrgetter(*(each.name for each in fields(RenewalAnswer) if each.name != "number"))
+_SAID = attrgetter(*(each.name for each in fields(RenewalReply) if each.name != "number"))
 """The fields of a renewal's answer without its number: equal in a repeated answer."""
 
 
@@ -84,13 +84,13 @@ class _Stream:
 
     link: Link
     renewal: Renewal | None = None
-    answer: RenewalAnswer | None = None
+    reply: RenewalReply | None = None
 
 
-class NativeRunner:
+class LeaderRunner:
     """One native namespace in one epoch."""
 
-    def __init__(self, name: str, namespace: NativeNamespace, epoch: LeaderEpoch, limits: LeaderLimits) -> None:
+    def __init__(self, name: str, namespace: HostNamespace, epoch: LeaderEpoch, limits: LeaderLimits) -> None:
         self.name = name
         self._epoch = epoch
         self._streams: dict[int, _Stream] = {}
@@ -109,7 +109,7 @@ class NativeRunner:
         """When the protocol wanted to act next."""
         self._proposals: set[asyncio.Task[None]] = set()
         self._closed = False
-        self._protocol = NativeLeader(name, epoch.number, namespace, now_ms(), limits, trace=epoch.trace)
+        self._protocol = LeaderProtocol(name, epoch.number, namespace, now_ms(), limits, trace=epoch.trace)
         self._dispatch(Tick())
 
     # -- from the links ----------------------------------------------------------------------------------
@@ -127,7 +127,7 @@ class NativeRunner:
             return
         if message.renewal.HasField("load") and message.renewal.incarnation in self._loads:
             self._loads[message.renewal.incarnation] = message.renewal.load
-        event = convert.leader_event(stream_id, message, by_relay=by_relay)
+        event = convert.decode_leader_event(stream_id, message, by_relay=by_relay)
         if isinstance(event, RenewalReceived):
             stream.renewal = event.renewal
         if event is not None:  # None: of a newer callboard, which needs no answer
@@ -157,7 +157,7 @@ class NativeRunner:
 
     # -- from the epoch ---------------------------------------------------------------------------------
 
-    def state_changed(self, namespace: NativeNamespace, epoch: int) -> None:
+    def state_changed(self, namespace: HostNamespace, epoch: int) -> None:
         if namespace.members is not self._members:
             self._members = namespace.members
             self._loads = _retain_loads(self._members, self._loads)
@@ -177,16 +177,16 @@ class NativeRunner:
 
     # -- views -------------------------------------------------------------------------------------------
 
-    def handoffs(self) -> list[Waiting]:
+    def handoffs(self) -> list[PendingHandoff]:
         """Return slots that are not granted, with the hosts that they wait for."""
-        return self._protocol.views.handoffs(now_ms())
+        return self._protocol.views.list_handoffs(now_ms())
 
-    def without_fence(self) -> list[Waiting]:
+    def without_fence(self) -> list[PendingHandoff]:
         """Slots whose owners wait for new fences."""
-        return self._protocol.views.without_fence(now_ms())
+        return self._protocol.views.list_awaiting_fence(now_ms())
 
     def leases(self) -> list[LeaseState]:
-        return self._protocol.views.leases(now_ms())
+        return self._protocol.views.list_leases(now_ms())
 
     def load(self, incarnation: int) -> host_pb2.Load | None:
         """The load that a host last reported to this leader, if it has."""
@@ -197,13 +197,13 @@ class NativeRunner:
         load = self._loads.get(incarnation)
         return () if load is None else load.moved
 
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """Return the troubles that hosts reported last."""
         return [
-            f"host {member.name} of namespace {self.name}: {trouble}"
+            f"host {member.name} of namespace {self.name}: {problem}"
             for member in self._members.values()
             if (load := self._loads.get(member.incarnation)) is not None
-            for trouble in load.troubles
+            for problem in load.problems
         ]
 
     def cancel_turn(self, actor_type: str, actor_id: str) -> tuple[str, host_pb2.MovedTurn] | None:
@@ -251,30 +251,32 @@ class NativeRunner:
                 if stream is not None:
                     self._gathered_log.info("host streams closed", namespace=self.name, status=status, text=text)
                     stream.link.end(Status(status, text))
-            case RequestLeadershipCheck(check_id):
-                self._epoch.leadership_checks.request(lambda confirmed: self._on_check_ended(check_id, confirmed))
+            case RequestQuorumCheck(check_id):
+                self._epoch.quorum_checks.request(lambda confirmed: self._on_check_ended(check_id, confirmed))
             case Propose(proposal_id, command):
                 task = asyncio.ensure_future(self._propose(proposal_id, command))
                 self._proposals.add(task)
                 task.add_done_callback(self._proposals.discard)
-            case SendAnswer(stream_id, answer):
-                self._send_answer(stream_id, answer)
+            case SendReply(stream_id, reply):
+                self._send_reply(stream_id, reply)
             case message:
                 epoch = self._epoch
-                sent = convert.server_message(message, epoch.engine.replica_id, for_development=epoch.for_development)
+                sent = convert.encode_server_message(
+                    message, epoch.engine.replica_id, for_development=epoch.for_development
+                )
                 self._send(message.stream_id, sent.SerializeToString())
 
-    def _send_answer(self, stream_id: int, answer: RenewalAnswer) -> None:
+    def _send_reply(self, stream_id: int, reply: RenewalReply) -> None:
         stream = self._streams.get(stream_id)
         if stream is None:
             return
         if self._cancelled:
-            answer = evolve(answer, cancel=self._list_cancellations(answer.incarnation))
-        last, stream.answer = stream.answer, answer
-        if last is not None and _SAID(last) == _SAID(answer):
-            stream.link.repeat_answer(answer.number)
+            reply = evolve(reply, cancel=self._list_cancellations(reply.incarnation))
+        last, stream.reply = stream.reply, reply
+        if last is not None and _SAID(last) == _SAID(reply):
+            stream.link.repeat_reply(reply.number)
         else:
-            stream.link.send(host_pb2.ServerMessage(answer=convert.answer_message(answer)).SerializeToString())
+            stream.link.send(host_pb2.ServerMessage(reply=convert.encode_reply(reply)).SerializeToString())
 
     def _send(self, stream_id: int, payload: bytes) -> None:
         stream = self._streams.get(stream_id)
@@ -298,14 +300,14 @@ class NativeRunner:
         key = (delta.from_version, delta.to_version)
         payload = self._tables.get(key)
         if payload is None:
-            payload = host_pb2.ServerMessage(table=convert.delta_message(delta)).SerializeToString()
+            payload = host_pb2.ServerMessage(table=convert.encode_delta(delta)).SerializeToString()
             self._tables[key] = payload
             while len(self._tables) > TABLES_KEPT:
                 self._tables.popitem(last=False)
         return payload
 
     def _on_check_ended(self, check_id: int, confirmed: bool) -> None:
-        self._dispatch(LeadershipConfirmed(check_id) if confirmed else LeadershipNotConfirmed(check_id))
+        self._dispatch(QuorumConfirmed(check_id) if confirmed else QuorumCheckFailed(check_id))
 
     async def _propose(self, proposal_id: int, command: Command) -> None:
         """Report a proposal as failed unless it was surely applied: the protocol computes it anew from the present
@@ -313,7 +315,7 @@ class NativeRunner:
         if isinstance(command, CommitNativeBatch):
             command = evolve(command, at_s=self._epoch.clock.wall_ms() // 1000)
         try:
-            answer = await self._epoch.proposer.propose(command)
+            result = await self._epoch.proposer.propose(command)
         except ProposalError:  # the proposer has logged it
             self._dispatch(ProposalFailed(proposal_id))
             return
@@ -321,15 +323,15 @@ class NativeRunner:
             log.exception("proposing failed", namespace=self.name)
             self._epoch.on_deposed(f"proposing in namespace {self.name} failed: {error!r}")
             return
-        if answer.code is AnswerCode.STALE_EPOCH:
-            self._epoch.on_deposed(answer.detail)
+        if result.code is ResultCode.STALE_EPOCH:
+            self._epoch.on_deposed(result.detail)
             return
-        if not answer.succeeded:
-            self._epoch.proposer.refused(command, answer)
-        self._dispatch(ProposalDone(proposal_id, answer))
+        if not result.succeeded:
+            self._epoch.proposer.rejected(command, result)
+        self._dispatch(ProposalDone(proposal_id, result))
 
 
 def _retain_loads(
-    members: Mapping[str, NativeMember], known: Mapping[int, host_pb2.Load | None]
+    members: Mapping[str, HostMember], known: Mapping[int, host_pb2.Load | None]
 ) -> dict[int, host_pb2.Load | None]:
     return {member.incarnation: known.get(member.incarnation) for member in members.values()}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from callboard.core.state.host_history import LOSSES, RECENT_S, of_last_day, vanished
-from callboard.core.state.slot_records import Cause, NativeNamespace
-from callboard.protos.convert import description_of
+from callboard.core.state.host_history import LOSSES, RECENT_S, find_recent_loss, list_recent_departures
+from callboard.core.state.slot_records import Cause, HostNamespace
+from callboard.protos.convert import build_description
 from callboard.protos.generated import admin_pb2
 from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
@@ -23,7 +23,7 @@ REASONS = {
 }
 
 
-def log_and_count(name: str, before: NativeNamespace, after: NativeNamespace, metrics: Metrics) -> None:
+def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metrics: Metrics) -> None:
     """Log and count each removal and each join between two states of a namespace. Only the leader calls this, so that
     a replica that reads its log again at a restart counts nothing twice."""
     if before.members is after.members:
@@ -39,11 +39,11 @@ def log_and_count(name: str, before: NativeNamespace, after: NativeNamespace, me
     for number in sorted(present.keys() - earlier.keys()):
         metrics.joins.labels(name).inc()
         record = present[number].host
-        where = {"address": record.address, "process": description_of(record).process_id}
+        where = {"address": record.address, "process": build_description(record).process_id}
         log.info("a host joined", namespace=name, host=record.name, incarnation=number, **where)
 
 
-def list_departures(name: str, namespace: NativeNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:
+def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:
     """The departures of the last day, for each host name that has any."""
     for host, known in namespace.history.items():
         found = [
@@ -54,7 +54,7 @@ def list_departures(name: str, namespace: NativeNamespace, now_s: int) -> Iterat
                 reason=REASONS[each.cause],
                 is_loss=each.cause in LOSSES,
             )
-            for each in of_last_day(known, now_s)
+            for each in list_recent_departures(known, now_s)
         ]
         if found:
             yield admin_pb2.HostDepartures(
@@ -63,7 +63,7 @@ def list_departures(name: str, namespace: NativeNamespace, now_s: int) -> Iterat
                 address=known.address,
                 departures=found,
                 is_member=host in namespace.members,
-                has_vanished=vanished(namespace, host, now_s) is not None,
+                has_vanished=find_recent_loss(namespace, host, now_s) is not None,
             )
 
 

@@ -23,7 +23,7 @@ GIVERS_MAX = 50
 """Label values for givers in one namespace; the slots of all others are counted under `other`."""
 
 
-class NativeCollector(Collector):
+class HostNamespaceCollector(Collector):
     """Gauges of all native namespaces of one replica."""
 
     def __init__(self, group: GroupView, epochs: EpochManager, clock: Clock) -> None:
@@ -48,7 +48,7 @@ class NativeCollector(Collector):
         receiving = _make_gauge("receiving_members", "Members that are neither cordoned nor draining")
         served = _make_gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
         now_s = self._clock.wall_ms() // 1000
-        for name in sorted(self._epochs.native_runners()):
+        for name in sorted(self._epochs.leader_runners()):
             namespace = self._group.state.native[name]
             hosts = [
                 each
@@ -74,7 +74,7 @@ class NativeCollector(Collector):
         oldest = _make_gauge("oldest_wait_seconds", "Longest time that a slot has waited to be granted to its owner")
         margin = _make_gauge("next_removal_seconds", "Shortest time until a silent member is removed")
         streams = _make_gauge("host_streams", "Open streams of hosts")
-        for name, runner in sorted(self._epochs.native_runners().items()):
+        for name, runner in sorted(self._epochs.leader_runners().items()):
             handoffs, leases = runner.handoffs(), runner.leases()
             waiting = [item for item in handoffs if not item.is_served]
             retained.add_metric([name], sum(len(giver.retained) for item in handoffs for giver in item.givers))

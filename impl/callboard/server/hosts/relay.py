@@ -18,8 +18,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from callboard.protos.generated import host_pb2, relays_pb2
-from callboard.server.hosts.driver import Link, NativeRunner
-from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, first_message
+from callboard.server.hosts.driver import LeaderRunner, Link
+from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, read_first_message
 
 RELAY = "/callboard.relays.v1.Relays/Relay"
 GATHER_S = 0.02
@@ -201,7 +201,7 @@ class Relay:
                     del self._links[part.stream]
                     link.end(Status(part.code, part.text))
                 elif part.repeated:
-                    link.repeat_answer(part.repeated)
+                    link.repeat_reply(part.repeated)
                 else:
                     link.send(part.message)
         return Status(Code.UNAVAILABLE, "the leader ended the call")
@@ -211,7 +211,7 @@ class Relay:
 
 
 async def serve_relay(
-    call: ServerCall, runner_of: Callable[[str], Awaitable[NativeRunner | Status]], streams_max: int
+    call: ServerCall, runner_of: Callable[[str], Awaitable[LeaderRunner | Status]], streams_max: int
 ) -> Status:
     """Serve the host streams that one relay opens in `call`, until the last one has ended. A stream that the relay
     opens just then fails as if the leader could not be reached.
@@ -229,7 +229,7 @@ async def serve_relay(
 class _RelayedHosts:
     """All hosts of one relay, at the leader."""
 
-    def __init__(self, runner_of: Callable[[str], Awaitable[NativeRunner | Status]], streams_max: int) -> None:
+    def __init__(self, runner_of: Callable[[str], Awaitable[LeaderRunner | Status]], streams_max: int) -> None:
         self.writer = _Writer()
         self.links: dict[int, _RelayedLink] = {}
         self._runner_of = runner_of
@@ -238,7 +238,7 @@ class _RelayedHosts:
 
     async def read(self, call: ServerCall) -> Status:
         """Take in what the relay sends."""
-        payload = await first_message(call)
+        payload = await read_first_message(call)
         while payload is not None:
             for part in _parse_parts(payload).parts:
                 link = self.links.get(part.stream)
@@ -253,18 +253,18 @@ class _RelayedHosts:
     async def _open(self, part: relays_pb2.Part) -> None:
         message = _parse_relayed(part.message)
         if message is None or not message.message.HasField("hello"):
-            refusal = Status(Code.INVALID_ARGUMENT, "the first relayed message is no hello")
+            rejection = Status(Code.INVALID_ARGUMENT, "the first relayed message is no hello")
         elif len(self.links) >= self._streams_max:
             text = f"the leader holds {len(self.links)} streams of this relay, the most allowed"
-            refusal = Status(Code.RESOURCE_EXHAUSTED, text)
+            rejection = Status(Code.RESOURCE_EXHAUSTED, text)
         else:
             runner = await self._runner_of(message.message.hello.namespace)
-            if isinstance(runner, NativeRunner):
+            if isinstance(runner, LeaderRunner):
                 link = self.links[part.stream] = _RelayedLink(self, part.stream, runner)
                 link.take(part)
                 return
-            refusal = runner
-        self.writer.post(relays_pb2.Part(stream=part.stream, code=refusal.code, text=refusal.text))
+            rejection = runner
+        self.writer.post(relays_pb2.Part(stream=part.stream, code=rejection.code, text=rejection.text))
 
     def close(self) -> None:
         """End the streams of all hosts of this relay, because the relay is gone."""
@@ -275,7 +275,7 @@ class _RelayedHosts:
 class _RelayedLink:
     """The leader's `Link` to one host of a relay."""
 
-    def __init__(self, hosts: _RelayedHosts, number: int, runner: NativeRunner) -> None:
+    def __init__(self, hosts: _RelayedHosts, number: int, runner: LeaderRunner) -> None:
         self._hosts = hosts
         self._number = number
         self.runner = runner
@@ -304,7 +304,7 @@ class _RelayedLink:
     def send(self, payload: bytes) -> None:
         self._hosts.writer.post(relays_pb2.Part(stream=self._number, message=payload))
 
-    def repeat_answer(self, number: int) -> None:
+    def repeat_reply(self, number: int) -> None:
         self._hosts.writer.post(relays_pb2.Part(stream=self._number, repeated=number))
 
     def end(self, status: Status) -> None:

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from google.protobuf.message import DecodeError
 
 from callboard.consensus.interface import ProposalError
-from callboard.core.hosts.leases import sign_of_life_ms, silence_ms
+from callboard.core.hosts.leases import sign_of_life_ms, watch_timeout_ms
 from callboard.core.state.records import NAME_LENGTH_MAX
-from callboard.core.state.slot_records import NativeNamespace
+from callboard.core.state.slot_records import HostNamespace
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.group import GroupView
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
 from callboard.server.hosts.stream import (
     HostSender,
@@ -26,59 +26,59 @@ from callboard.server.hosts.stream import (
     make_malformed_status,
 )
 from callboard.server.hosts.watches import Watches
-from callboard.server.leader.epoch import LeaderEpoch, NamespaceRefusedError
+from callboard.server.leader.epoch import LeaderEpoch, NamespaceRejectedError
 from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.logs import get_logger
-from callboard.server.refused_callers import RefusedCallers
+from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.requests import read_request
-from callboard.server.settings import NativeSettings
-from callboard.transport import Code, ServerCall, Service, Status, StatusError, Wire
+from callboard.server.settings import HostServiceSettings
+from callboard.transport import Code, ServerCall, Service, Status, StatusError, Transport
 from callboard.transport.identity import READERS, CertificateError, Claim, HostIdentity, ReplicaIdentity, check
-from callboard.transport.tls import RenewedCertificates
+from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
-from callboard.util.log_throttle import Refusals
+from callboard.util.log_throttle import RejectionThrottle
 
 log = get_logger(__name__)
 
 SERVICE = "callboard.host.v1.Placement"
 RELAY_SERVICE = "callboard.relays.v1.Relays"
-LOOK_FOR_LEADER_S = 0.05
-HOSTS_OF_LEADER = 10
+LEADER_POLL_S = 0.05
+DIRECT_HOSTS_MAX = 10
 """A leader sends further hosts on to other replicas, since gRPC takes more processor time for a host's messages than
 the leader takes for relayed ones."""
-SENT_ON_A_SECOND = 20
+REDIRECTS_PER_SECOND = 20
 GATHERED_PART_OF_TICK = 0.4
 """For this part of a tick a relay gathers renewals without news. The leader answers only once a tick anyway."""
-REFUSALS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
+REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
 SHUTTING_DOWN = Status(Code.UNAVAILABLE, "this replica is shutting down")
 
 
-class NativeService:
+class HostService:
     """Handlers of both services."""
 
     def __init__(
         self,
         group: GroupView,
         epochs: EpochManager,
-        settings: NativeSettings,
-        wire: Wire,
+        settings: HostServiceSettings,
+        transport: Transport,
         *,
-        refused: RefusedCallers,
+        rejected: RejectedCallers,
         contact: LeaderContact,
-        tls: RenewedCertificates | None,
+        tls: CertificateReloader | None,
     ) -> None:
         self._group = group
         self._epochs = epochs
         self._settings = settings
-        self._wire = wire
+        self._transport = transport
         self._tls = tls
         self._host_streams: dict[HostStream, None] = {}
         self._leaders: dict[tuple[str, str], Relay] = {}
         """The way to each leader, by its id and address."""
         self._contact = contact
-        self._refused = refused
-        self._refusals = Refusals()
+        self._rejected = rejected
+        self._rejections = RejectionThrottle()
         self._sent_on: dict[tuple[str, str], None] = {}
         """Hosts, by namespace and name, that this leader sent on. Those that come back reach no other replica. Former
         members stay here too: if no replica can relay, a host may lose its lease each time it is sent on."""
@@ -87,7 +87,7 @@ class NativeService:
         self._watch_count = 0
 
     def services(self) -> Sequence[Service]:
-        """The methods of both services, by who may call them, for `Wire.bind`."""
+        """The methods of both services, by who may call them, for `Transport.bind`."""
         return (
             Service(SERVICE, streams={"Session": self.host_stream}, callers=(HostIdentity,)),
             Service(SERVICE, streams={"Watch": self.watch}, callers=READERS),
@@ -130,10 +130,10 @@ class NativeService:
             end = end or await host_stream.serve(hello, lambda later: self._validate_hello(later, call), self._attach)
         finally:
             del self._host_streams[host_stream]
-        if end.code in REFUSALS:
+        if end.code in REJECTIONS:
             caller = str(call.peer or f"host {hello.name[:NAME_LENGTH_MAX]!r}")
-            self._refused.record(caller, end.text, Claim(HostIdentity.role))
-            if self._refusals.is_due(caller, end.text, asyncio.get_running_loop().time()):
+            self._rejected.record(caller, end.text, Claim(HostIdentity.role))
+            if self._rejections.is_due(caller, end.text, asyncio.get_running_loop().time()):
                 log.warning("refused a host", caller=caller, reason=end.text)
         return end
 
@@ -158,7 +158,7 @@ class NativeService:
     def _validate_hello(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
         """Return the refusal of a hello that every leader would refuse, or None."""
         try:
-            convert.hello_record(hello)
+            convert.decode_hello(hello)
         except ValueError as error:
             return Status(Code.INVALID_ARGUMENT, str(error))
         if call.peer is None:
@@ -178,7 +178,7 @@ class NativeService:
                     if not isinstance(route, str):
                         return route
                     self._contact.record_failure(route)
-                    await asyncio.sleep(LOOK_FOR_LEADER_S)
+                    await asyncio.sleep(LEADER_POLL_S)
         except TimeoutError:
             return Status(Code.UNAVAILABLE, f"no leader within {self._settings.leader_timeout_ms} ms")
 
@@ -192,7 +192,7 @@ class NativeService:
         leader_epoch, leader = self._epochs.current, self._group.leader_id()
         if leader_epoch is not None and not leader_epoch.closed:
             runner = await _get_runner(leader_epoch, hello.namespace)
-            if isinstance(runner, NativeRunner):
+            if isinstance(runner, LeaderRunner):
                 if self._sending_on is None and len(self._group.replica_ids()) > 1:
                     self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
                 return LocalRoute(runner, to_host)
@@ -212,7 +212,9 @@ class NativeService:
         if (leader, address) not in self._leaders:
             message_bytes = convert.MESSAGE_BYTES_MAX + 2 * PARTS_BYTES  # a table, and what is written with it
             expects = ReplicaIdentity(frozenset({leader}))
-            channel = self._wire.dial(address, message_bytes=message_bytes, certificates=self._tls, expects=expects)
+            channel = self._transport.dial(
+                address, message_bytes=message_bytes, certificates=self._tls, expects=expects
+            )
             self._leaders[leader, address] = Relay(channel)
         elif self._leaders[leader, address].is_silent():
             await self._leaders.pop((leader, address)).close()
@@ -225,13 +227,13 @@ class NativeService:
         """End the streams of some hosts, so that they dial other replicas, until few are connected to the leader."""
         self._sending_on = None
         own = [each for each in self._host_streams if each.is_of_leader]
-        others = [each for each in own if each.host not in self._sent_on][: max(0, len(own) - HOSTS_OF_LEADER)]
-        for host_stream in others[:SENT_ON_A_SECOND]:
+        others = [each for each in own if each.host not in self._sent_on][: max(0, len(own) - DIRECT_HOSTS_MAX)]
+        for host_stream in others[:REDIRECTS_PER_SECOND]:
             self._sent_on[host_stream.host] = None
             if len(self._sent_on) > self._settings.streams_max:
                 del self._sent_on[next(iter(self._sent_on))]
             host_stream.end(Status(Code.UNAVAILABLE, "this replica leads, and other replicas relay its hosts"))
-        if len(others) > SENT_ON_A_SECOND:
+        if len(others) > REDIRECTS_PER_SECOND:
             self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
 
     # -- relayed streams ---------------------------------------------------------------------------------
@@ -240,7 +242,7 @@ class NativeService:
         """Serve the host streams that another replica holds and relays."""
         return await serve_relay(call, self._get_relay_runner, self._settings.streams_max)
 
-    async def _get_relay_runner(self, namespace: str) -> NativeRunner | Status:
+    async def _get_relay_runner(self, namespace: str) -> LeaderRunner | Status:
         leader_epoch = self._epochs.current
         if leader_epoch is None or leader_epoch.closed:
             return Status(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
@@ -280,18 +282,18 @@ class NativeService:
         awaited = self._group.restore_awaited()
         return None if awaited is None else Status(Code.UNAVAILABLE, awaited)
 
-    def _encode_staleness(self, namespace: NativeNamespace) -> bytes:
+    def _encode_staleness(self, namespace: HostNamespace) -> bytes:
         """The fields of a WatchUpdate beside its tables."""
         update = host_pb2.WatchUpdate(
             policy=namespace.policy.value,
             applied_index=self._group.state.applied_index,
             leader_known=self._group.leader_id() is not None,
             leave_ms=namespace.settings.leave_ms,
-            silence_ms=silence_ms(namespace.policy, namespace.settings),
+            silence_ms=watch_timeout_ms(namespace.policy, namespace.settings),
         )
         return update.SerializeToString()
 
-    def _get_namespace(self, name: str) -> NativeNamespace:
+    def _get_namespace(self, name: str) -> HostNamespace:
         state, awaited = self._group.state, self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)
@@ -304,11 +306,11 @@ class NativeService:
         return state.native[name]
 
 
-async def _get_runner(leader_epoch: LeaderEpoch, namespace: str) -> NativeRunner | Status | None:
+async def _get_runner(leader_epoch: LeaderEpoch, namespace: str) -> LeaderRunner | Status | None:
     """Return the namespace's runner, or the refusal of its hosts; None if the caller has to try again."""
     try:
-        runner = await leader_epoch.native_runner(namespace)
-    except NamespaceRefusedError as error:
+        runner = await leader_epoch.leader_runner(namespace)
+    except NamespaceRejectedError as error:
         return Status(Code.FAILED_PRECONDITION, str(error))
     except ProposalError as error:
         log.info("a namespace could not be created yet", namespace=namespace, reason=str(error))

@@ -17,18 +17,18 @@ from google.protobuf.message import DecodeError
 
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.failing_work import OUTAGE_S
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.relay import Relay, wait_first_status
 from callboard.server.logs import get_logger
 from callboard.transport import OK, Code, ServerCall, Status
-from callboard.util.futures import TimeLimit, shielded
-from callboard.util.log_throttle import LastingTrouble
+from callboard.util.futures import TimeLimit, await_shielded
+from callboard.util.log_throttle import LogThrottle
 
 log = get_logger(__name__)
 
 RELAY_READS = (b"\x0a", b"\x12")
 """First bytes of welcomes and tables (fields 1 and 2): what a relay must know to repeat a hello well."""
-ANSWER = b"\x1a"
+REPLY = b"\x1a"
 """The first byte of answers to renewals (field 3)."""
 GONE_ELSEWHERE = Code.UNAVAILABLE
 """Status with which a replica that stopped leading ends the routes to it: look for the next leader."""
@@ -45,21 +45,21 @@ class HostSender:
     def __init__(self, host_stream: HostStream) -> None:
         self._host_stream = host_stream
         self._status: asyncio.Future[Status] = asyncio.get_running_loop().create_future()
-        self._answer = b""
+        self._reply = b""
         self.used = False
         """Whether the leader sent anything."""
 
     def send(self, payload: bytes) -> None:
         if not self._status.done():
             self.used = True
-            if payload[:1] == ANSWER:
-                self._answer = payload
+            if payload[:1] == REPLY:
+                self._reply = payload
             self._host_stream.deliver(payload)
 
-    def repeat_answer(self, number: int) -> None:
+    def repeat_reply(self, number: int) -> None:
         if not self._status.done():
-            message = host_pb2.ServerMessage.FromString(self._answer)
-            message.answer.number = number
+            message = host_pb2.ServerMessage.FromString(self._reply)
+            message.reply.number = number
             self._host_stream.deliver(message.SerializeToString())
 
     def end(self, status: Status) -> None:
@@ -68,13 +68,13 @@ class HostSender:
 
     async def ended(self) -> Status:
         """The status with which the route ended. Cancel-safe."""
-        return await shielded(self._status)
+        return await await_shielded(self._status)
 
 
 class LocalRoute:
     """Passes messages to the leader in this process."""
 
-    def __init__(self, runner: NativeRunner, to_host: HostSender) -> None:
+    def __init__(self, runner: LeaderRunner, to_host: HostSender) -> None:
         self._runner = runner
         self._stream_id = runner.open(to_host)
 
@@ -130,8 +130,8 @@ class LeaderContact:
 
     def __init__(self) -> None:
         # An election is over sooner.
-        self._trouble = LastingTrouble(2)
-        self._relaying = LastingTrouble(OUTAGE_S)
+        self._throttle = LogThrottle(2)
+        self._relaying = LogThrottle(OUTAGE_S)
         self._reason = ""
         self.address = ""
         """Where this replica dialled the leader last; empty if it knew no other leader than itself."""
@@ -141,19 +141,19 @@ class LeaderContact:
         now_s = asyncio.get_running_loop().time()
         if self.address:
             self._reason = reason = f"{reason} (the leader advertises {self.address})"
-            self._relaying.failed(now_s)
-        if self._trouble.failed(now_s, passing=passing):
+            self._relaying.record_failure(now_s)
+        if self._throttle.record_failure(now_s, passing=passing):
             log.warning("hosts that connect to this replica do not reach the leader", reason=reason)
 
     def list_persistent(self) -> list[str]:
         """Return a line for operators if this replica cannot reach a leader that it knows."""
-        is_lasting = self.address and self._relaying.lasts(asyncio.get_running_loop().time())
+        is_lasting = self.address and self._relaying.is_persistent(asyncio.get_running_loop().time())
         return [f"relaying hosts to the leader: {self._reason}"] if is_lasting else []
 
     def record_success(self) -> None:
         """Note that the leader answered a host."""
-        self._relaying.succeeded()
-        if self._trouble.succeeded():
+        self._relaying.record_success()
+        if self._throttle.record_success():
             log.info("hosts that connect to this replica reach the leader now")
 
 
@@ -265,9 +265,9 @@ class HostStream:
             except DecodeError:
                 return make_malformed_status(payload)
             if message.HasField("hello"):
-                refusal = check(message.hello) or self._check_same_host(message.hello)
-                if refusal is not None:
-                    return refusal
+                rejection = check(message.hello) or self._check_same_host(message.hello)
+                if rejection is not None:
+                    return rejection
                 self._hello = message.hello
             elif message.HasField("renewal") and self._repeated(message.renewal):
                 continue

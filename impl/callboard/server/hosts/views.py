@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from callboard.core.hosts.views import THE_LEADER, LeaseState, Waiting
+from callboard.core.hosts.views import THE_LEADER, LeaseState, PendingHandoff
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import NOBODY, HostMark, NativeMember, NativeNamespace, slot_of
-from callboard.protos.convert import description_of, message_of
+from callboard.core.state.slot_records import NOBODY, HostMark, HostMember, HostNamespace, slot_of
+from callboard.protos.convert import build_description, to_message
 from callboard.protos.generated import admin_pb2, host_pb2
 
 if TYPE_CHECKING:
-    from callboard.server.hosts.driver import NativeRunner
+    from callboard.server.hosts.driver import LeaderRunner
 
 NAMES_SHOWN_MAX = 20
 UNSERVED_TYPES_MAX = 100
@@ -27,22 +27,22 @@ def explain_no_namespace(state: ReplicatedState, name: str) -> str:
     return f"no namespace {name}" + (f"; there are {shown}" if known else "")
 
 
-def explain_no_native_namespace(state: ReplicatedState, name: str) -> str:
+def explain_no_host_namespace(state: ReplicatedState, name: str) -> str:
     """Return one line for an operator who did not name a namespace of native hosts."""
     return f"namespace {name} is for sidecars" if name in state.namespaces else explain_no_namespace(state, name)
 
 
-def count_waiting_slots(namespace: NativeNamespace, without_fence: Iterable[Waiting]) -> int:
+def count_waiting_slots(namespace: HostNamespace, without_fence: Iterable[PendingHandoff]) -> int:
     """Count the slots that wait for earlier owners or for new fences."""
-    return sum(len(rights.pending) for rights in namespace.rights.values()) + sum(each.count for each in without_fence)
+    return sum(len(grants.pending) for grants in namespace.grants.values()) + sum(each.count for each in without_fence)
 
 
-def list_hosted_types(namespace: NativeNamespace) -> set[str]:
+def list_hosted_types(namespace: HostNamespace) -> set[str]:
     """Return the actor types of the members. The namespace also keeps the tables of types that nobody hosts now."""
     return {each for member in namespace.members.values() for each in member.host.actor_types}
 
 
-def list_unserved_types(namespace: NativeNamespace) -> list[str]:
+def list_unserved_types(namespace: HostNamespace) -> list[str]:
     """Return the actor types that have slots without an owner, because all their hosts are gone or cordoned."""
     tables = {id(table): table for table in namespace.tables.values()}  # many types share one table
     unserved = {key for key, table in tables.items() if NOBODY in table.owners}
@@ -50,7 +50,7 @@ def list_unserved_types(namespace: NativeNamespace) -> list[str]:
 
 
 def build_namespace_status(
-    name: str, namespace: NativeNamespace, leader: NativeRunner | None
+    name: str, namespace: HostNamespace, leader: LeaderRunner | None
 ) -> admin_pb2.NamespaceStatus:
     """One line of `callboard namespace list`. `leader` is None on a replica that is not leading."""
     return admin_pb2.NamespaceStatus(
@@ -63,13 +63,13 @@ def build_namespace_status(
         waiting_slots=count_waiting_slots(namespace, () if leader is None else leader.without_fence()),
         unserved_types=list_unserved_types(namespace)[:UNSERVED_TYPES_MAX],
         tombstones=len(namespace.tombstones),
-        settings=message_of(host_pb2.Settings, namespace.settings),
+        settings=to_message(host_pb2.Settings, namespace.settings),
         streams=0 if leader is None else leader.stream_count(),
     )
 
 
 def list_members(
-    name: str, namespace: NativeNamespace, leases: Sequence[LeaseState] | None, after: str = "", now_s: int = 0
+    name: str, namespace: HostNamespace, leases: Sequence[LeaseState] | None, after: str = "", now_s: int = 0
 ) -> Iterator[admin_pb2.Member]:
     """Members by name, from the first one after `after`. `leases`: what the leader knows of them, or None on a replica
     that is not leading. `now_s`: the time since 1970, if the caller wants to know how long ago each one joined."""
@@ -84,7 +84,7 @@ def list_members(
             namespace=name,
             name=member.name,
             incarnation=member.incarnation,
-            host=description_of(member.host),
+            host=build_description(member.host),
             state="" if lease is None else "connected" if lease.connected else "silent",
             heard_ago_ms=None if lease is None else lease.heard_ms,
             removed_in_ms=None if lease is None else lease.margin_ms,
@@ -97,7 +97,7 @@ def list_members(
         )
 
 
-def list_marked(name: str, namespace: NativeNamespace) -> Iterator[admin_pb2.Member]:
+def list_marked(name: str, namespace: HostNamespace) -> Iterator[admin_pb2.Member]:
     """Marks of hosts that are no members: made before their start, after their end, or by a slip."""
     for mark in namespace.marks.values():
         if mark.name not in namespace.members:
@@ -106,7 +106,7 @@ def list_marked(name: str, namespace: NativeNamespace) -> Iterator[admin_pb2.Mem
             )
 
 
-def list_silent(name: str, namespace: NativeNamespace, leases: Sequence[LeaseState]) -> Iterator[admin_pb2.Member]:
+def list_silent(name: str, namespace: HostNamespace, leases: Sequence[LeaseState]) -> Iterator[admin_pb2.Member]:
     """Members that own slots and have no stream, or were not heard of for as long as a lease lasts."""
     heard = {lease.incarnation for lease in leases if lease.connected and lease.heard_ms < namespace.settings.lease_ms}
     for member in list_members(name, namespace, leases):
@@ -114,7 +114,7 @@ def list_silent(name: str, namespace: NativeNamespace, leases: Sequence[LeaseSta
             yield member
 
 
-def _count_slots(namespace: NativeNamespace) -> tuple[Counter[int], Counter[int]]:
+def _count_slots(namespace: HostNamespace) -> tuple[Counter[int], Counter[int]]:
     """Slots by owner, and waiting slots by giver, over all actor types. A shared table is counted once."""
     owned: Counter[int] = Counter()
     awaited: Counter[int] = Counter()
@@ -123,28 +123,28 @@ def _count_slots(namespace: NativeNamespace) -> tuple[Counter[int], Counter[int]
         if id(table) not in counted:
             counted[id(table)] = Counter(table.owners)
         owned.update(counted[id(table)])
-    for rights in namespace.rights.values():
-        for givers in rights.pending.values():
+    for grants in namespace.grants.values():
+        for givers in grants.pending.values():
             awaited.update(givers)
     return owned, awaited
 
 
-def lookup(namespace: NativeNamespace, actor_type: str, actor_id: str) -> tuple[int, NativeMember | None, bool]:
+def lookup(namespace: HostNamespace, actor_type: str, actor_id: str) -> tuple[int, HostMember | None, bool]:
     """Slot, owner and whether the owner may serve it; no owner if no host ever had the actor type."""
     table = namespace.tables.get(actor_type)
     if table is None:
         return 0, None, False
     slot = slot_of(actor_type, actor_id, namespace.slot_bits)
     owner = table.owners[slot]
-    rights = namespace.rights.get(actor_type)
-    granted = owner != NOBODY and (rights is None or slot not in rights.pending)
-    return slot, namespace.member_of(owner), granted
+    grants = namespace.grants.get(actor_type)
+    granted = owner != NOBODY and (grants is None or slot not in grants.pending)
+    return slot, namespace.find_member(owner), granted
 
 
 def explain_waits(
     name: str,
-    namespace: NativeNamespace,
-    slots: Iterable[Waiting],
+    namespace: HostNamespace,
+    slots: Iterable[PendingHandoff],
     turns: Callable[[int], Iterable[host_pb2.MovedTurn]],
 ) -> Iterator[admin_pb2.WaitingSlots]:
     """Slots that are not granted yet, with what the leader knows: how long they have waited, why, and for how long.

@@ -9,8 +9,8 @@ from attrs import define, field
 
 from callboard.core.hosts.tables import TableFeed
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import NativeNamespace
-from callboard.core.state.table_view import view_of
+from callboard.core.state.slot_records import HostNamespace
+from callboard.core.state.table_view import build_view
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.util.futures import TimeLimit
@@ -51,10 +51,10 @@ class Watches:
         for watched in self._watched.values():
             watched.wake()
 
-    def open(self, name: str, namespace: NativeNamespace) -> Watch:
+    def open(self, name: str, namespace: HostNamespace) -> Watch:
         """Begin a watch, which the caller has to close."""
         if name not in self._watched:
-            self._watched[name] = _WatchedNamespace(TableFeed(steps_kept=64, view=view_of(namespace)))
+            self._watched[name] = _WatchedNamespace(TableFeed(steps_kept=64, view=build_view(namespace)))
         watched = self._watched[name]
         watched.watchers += 1
         return Watch(self, name, watched)
@@ -85,10 +85,10 @@ class Watch:
         self._next = self._watched.changed
         feed, encoded = self._watched.feed, self._watched.encoded
         messages = []
-        for delta in feed.path(self.version, self.digest):
+        for delta in feed.find_deltas(self.version, self.digest):
             pair = (delta.from_version, delta.to_version)
             if pair not in encoded:
-                encoded[pair] = host_pb2.WatchUpdate(table=convert.delta_message(delta)).SerializeToString()
+                encoded[pair] = host_pb2.WatchUpdate(table=convert.encode_delta(delta)).SerializeToString()
                 while len(encoded) > 64:
                     encoded.popitem(last=False)
             messages.append(encoded[pair])

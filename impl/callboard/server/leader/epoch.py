@@ -24,21 +24,21 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.records import LeaderService, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace
-from callboard.core.state.slot_records import Cause, NativeNamespace
+from callboard.core.state.slot_records import Cause, HostNamespace
 from callboard.core.state.tracing import TraceSink
 from callboard.protos.generated import admin_pb2
 from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.history import log_and_count
 from callboard.server.leader.proposer import Proposer
-from callboard.server.leader.quorum_checks import LeadershipChecks
+from callboard.server.leader.quorum_checks import QuorumChecks
 from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import Clock, System
-from callboard.util.addresses import moved_text
+from callboard.util.addresses import format_redirect
 
 log = get_logger(__name__)
 
@@ -71,15 +71,15 @@ def restore_awaited(state: ReplicatedState, settings: ServerSettings) -> str | N
     The group has ended, or waits for a restore, also if only an earlier leader was started with --await-restore.
     """
     if state.successor is not None:
-        return moved_text(state.successor.addresses)
+        return format_redirect(state.successor.addresses)
     return _ADMISSION_TEXTS.get(decide_admission(state, settings))
 
 
-class NamespaceRefusedError(Exception):
+class NamespaceRejectedError(Exception):
     """A namespace cannot be used by these hosts; the message says why."""
 
 
-Runner = TypeVar("Runner", SidecarRunner, NativeRunner)
+Runner = TypeVar("Runner", SidecarRunner, LeaderRunner)
 
 
 @define(eq=False)
@@ -96,13 +96,13 @@ class LeaderEpoch:
     clock: Clock
     closed: bool = field(init=False, default=False)
     runners: dict[str, SidecarRunner] = field(init=False, factory=dict)
-    native_runners: dict[str, NativeRunner] = field(init=False, factory=dict)
-    leadership_checks: LeadershipChecks = field(init=False)
+    leader_runners: dict[str, LeaderRunner] = field(init=False, factory=dict)
+    quorum_checks: QuorumChecks = field(init=False)
     began_new: bool = field(init=False)
     """Whether nobody had used the group when this epoch began."""
 
     def __attrs_post_init__(self) -> None:
-        self.leadership_checks = LeadershipChecks(self.proposer, self.number, self.on_deposed)
+        self.quorum_checks = QuorumChecks(self.proposer, self.number, self.on_deposed)
         self.began_new = self._state_machine.state.is_new
 
     @property
@@ -130,11 +130,11 @@ class LeaderEpoch:
         proposer = Proposer(
             engine, observe_latency_s=metrics.commit_seconds.observe, failing=failing, trace=state_machine.trace
         )
-        start = StartEpoch(engine.replica_id, system.token())
-        answer = await proposer.propose_unprotected(start)
-        if not answer.succeeded:
-            proposer.refused(start, answer)
-            raise NotApplied(f"starting an epoch was refused: {answer.detail}")
+        start = StartEpoch(engine.replica_id, system.generate_token())
+        result = await proposer.propose_unprotected(start)
+        if not result.succeeded:
+            proposer.rejected(start, result)
+            raise NotApplied(f"starting an epoch was refused: {result.detail}")
         await proposer.open()
         if not engine.status().durable and state_machine.state.generation == 0:
             # The engine has forgotten its earlier runs, whose versions must be lower than ours: so the generation is
@@ -146,45 +146,49 @@ class LeaderEpoch:
             log.info("this engine forgets each run; new namespaces wait once for leases of an earlier one")
         state = state_machine.state
         if settings.await_restore and state.is_new and not state.awaiting:
-            await proposer.propose(AwaitState(system.token()))
+            await proposer.propose(AwaitState(system.generate_token()))
         service = LeaderService(engine.replica_id, address)
         if address and service != state_machine.state.leader_service:
-            await proposer.propose(AnnounceService(answer.number, engine.replica_id, address))
-        leader_epoch = cls(engine, proposer, answer.number, on_deposed, state_machine, metrics, settings, system.clock)
+            await proposer.propose(AnnounceService(result.number, engine.replica_id, address))
+        leader_epoch = cls(engine, proposer, result.number, on_deposed, state_machine, metrics, settings, system.clock)
         awaited = restore_awaited(state_machine.state, settings)
         if awaited is not None:
             log.warning("started an epoch, and admits nobody", epoch=leader_epoch.number, because=awaited)
             return leader_epoch
         for name, namespace in state_machine.state.namespaces.items():
             leader_epoch._add_runner(name, namespace)
-        for name, native in state_machine.state.native.items():
-            leader_epoch._add_native_runner(name, native)
+        for name, host_namespace in state_machine.state.native.items():
+            leader_epoch._add_leader_runner(name, host_namespace)
         log.info(
             "started an epoch",
             epoch=leader_epoch.number,
-            namespaces=len(leader_epoch.runners) + len(leader_epoch.native_runners),
+            namespaces=len(leader_epoch.runners) + len(leader_epoch.leader_runners),
         )
         return leader_epoch
 
     @property
     def for_development(self) -> bool:
         """Whether this replica is the server of `callboard dev`."""
-        return self._settings.native.for_development
+        return self._settings.host_service.for_development
 
     async def runner(self, name: str) -> SidecarRunner:
         """The runner of a namespace for sidecars, created if needed. Raises the errors of `_ensure_runner`."""
-        if name in self.native_runners:
-            raise NamespaceRefusedError(f"namespace {name} is for hosts in Python: give this sidecar another namespace")
+        if name in self.leader_runners:
+            raise NamespaceRejectedError(
+                f"namespace {name} is for hosts in Python: give this sidecar another namespace"
+            )
         return await self._ensure_runner(self.runners, CreateNamespace(name))
 
-    async def native_runner(self, name: str) -> NativeRunner:
+    async def leader_runner(self, name: str) -> LeaderRunner:
         """The runner of a namespace for native hosts. Creates the namespace if needed, with the policy and the times of
         the settings, and raises errors, as `_ensure_runner`."""
         if name in self.runners:
-            raise NamespaceRefusedError(f"namespace {name} is for Dapr sidecars: give this host another `namespace=`")
-        native = self._settings.native
-        create = CreateNativeNamespace(name, native.policy, native.slot_bits, native.handoff)
-        return await self._ensure_runner(self.native_runners, create)
+            raise NamespaceRejectedError(f"namespace {name} is for Dapr sidecars: give this host another `namespace=`")
+        service_settings = self._settings.host_service
+        create = CreateNativeNamespace(
+            name, service_settings.policy, service_settings.slot_bits, service_settings.handoff
+        )
+        return await self._ensure_runner(self.leader_runners, create)
 
     async def _ensure_runner(
         self, runners: dict[str, Runner], create: CreateNamespace | CreateNativeNamespace
@@ -192,21 +196,21 @@ class LeaderEpoch:
         """The runner of a namespace, which is created if it does not exist yet.
 
         Raises:
-            NamespaceRefusedError: another kind of namespace has this name, a limit, or an invalid name.
+            NamespaceRejectedError: another kind of namespace has this name, a limit, or an invalid name.
             ProposalError: creating it was not acknowledged in this epoch, or nobody is admitted before a restore.
         """
         awaited = restore_awaited(self._state_machine.state, self._settings)
         if awaited is not None:
             raise NotApplied(awaited)
         if create.namespace not in runners:
-            answer = await self.proposer.propose(create)
-            if not answer.succeeded:
-                raise NamespaceRefusedError(answer.detail)
+            reply = await self.proposer.propose(create)
+            if not reply.succeeded:
+                raise NamespaceRejectedError(reply.detail)
         created = runners.get(create.namespace)  # `on_state` has added it
         if created is None and self.closed:  # `on_state` follows the state no more, and a refusal would be final
             raise ProposalError(f"epoch {self.number} ended while namespace {create.namespace} was created")
         if created is None:
-            raise NamespaceRefusedError(f"namespace {create.namespace} was deleted")
+            raise NamespaceRejectedError(f"namespace {create.namespace} was deleted")
         return created
 
     def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
@@ -220,19 +224,19 @@ class LeaderEpoch:
             return  # the epoch after the restore begins with all that was restored
         for name in [each for each in self.runners if each not in after.namespaces]:
             self.runners.pop(name).close("ABORTED", f"namespace {name} was deleted")
-        for name in [each for each in self.native_runners if each not in after.native]:
-            self.native_runners.pop(name).close("NOT_FOUND", f"namespace {name} was deleted")
+        for name in [each for each in self.leader_runners if each not in after.native]:
+            self.leader_runners.pop(name).close("NOT_FOUND", f"namespace {name} was deleted")
         for name, namespace in after.namespaces.items():
             if name not in self.runners:
                 self._add_runner(name, namespace)
             elif namespace is not before.namespaces.get(name):
                 self.runners[name].state_changed(namespace)
-        for name, native in after.native.items():
-            if name not in self.native_runners:
-                self._add_native_runner(name, native)
-            elif native is not before.native.get(name):
-                log_and_count(name, before.native[name], native, self._metrics)
-                self.native_runners[name].state_changed(native, after.epoch)
+        for name, host_namespace in after.native.items():
+            if name not in self.leader_runners:
+                self._add_leader_runner(name, host_namespace)
+            elif host_namespace is not before.native.get(name):
+                log_and_count(name, before.native[name], host_namespace, self._metrics)
+                self.leader_runners[name].state_changed(host_namespace, after.epoch)
 
     def _add_runner(self, name: str, namespace: SidecarNamespace) -> None:
         self.runners[name] = SidecarRunner(
@@ -248,16 +252,16 @@ class LeaderEpoch:
             trace=self.trace,
         )
 
-    def _add_native_runner(self, name: str, namespace: NativeNamespace) -> None:
+    def _add_leader_runner(self, name: str, namespace: HostNamespace) -> None:
         limits = LeaderLimits(
-            streams_max=self._settings.native.streams_max,
+            streams_max=self._settings.host_service.streams_max,
             command_bytes_max=self.engine.limits.command_bytes,
-            stores_may_change=self._settings.native.for_development,
+            stores_may_change=self._settings.host_service.for_development,
         )
         self._metrics.joins.labels(name)  # from 0, or Prometheus would miss the first increase
         for cause in Cause:
             self._metrics.removals.labels(name, cause.value)
-        self.native_runners[name] = NativeRunner(name, namespace, self, limits)
+        self.leader_runners[name] = LeaderRunner(name, namespace, self, limits)
 
     def close(self, code: str, text: str) -> None:
         """End all streams with this gRPC status and stop all timers. Idempotent."""
@@ -266,6 +270,6 @@ class LeaderEpoch:
         self.closed = True
         for runner in self.runners.values():
             runner.close(code, text)
-        self.leadership_checks.close()
-        for native_runner in self.native_runners.values():
-            native_runner.close("UNAVAILABLE", text)
+        self.quorum_checks.close()
+        for leader_runner in self.leader_runners.values():
+            leader_runner.close("UNAVAILABLE", text)

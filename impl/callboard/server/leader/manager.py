@@ -9,7 +9,7 @@ from callboard.consensus.interface import Engine, Leadership, ProposalError
 from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
-from callboard.server.hosts.driver import NativeRunner
+from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.leader.epoch import LeaderEpoch
 from callboard.server.leader_address import resolve_own_address
 from callboard.server.logs import get_logger
@@ -137,6 +137,6 @@ class EpochManager:
         """Runners of all namespaces while leading."""
         return dict(self.current.runners) if self.current is not None else {}
 
-    def native_runners(self) -> dict[str, NativeRunner]:
+    def leader_runners(self) -> dict[str, LeaderRunner]:
         """Runners of all native namespaces while leading."""
-        return dict(self.current.native_runners) if self.current is not None else {}
+        return dict(self.current.leader_runners) if self.current is not None else {}

@@ -17,7 +17,7 @@ from callboard.core.state.commands import (
     RequestId,
     encode_request,
 )
-from callboard.core.state.records import Answer, AnswerCode
+from callboard.core.state.records import CommandResult, ResultCode
 from callboard.core.state.tracing import TraceSink
 from callboard.server.failing_work import FailingWork
 
@@ -54,18 +54,18 @@ class Proposer:
 
     async def open(self) -> None:
         """Open the session that protects later proposals. Raises ProposalError."""
-        answer = await self.propose_unprotected(OpenSession())
-        self._session = answer.number
+        result = await self.propose_unprotected(OpenSession())
+        self._session = result.number
 
-    async def propose_unprotected(self, command: Command) -> Answer:
+    async def propose_unprotected(self, command: Command) -> CommandResult:
         """Propose a command that may take effect twice without harm. Raises ProposalError."""
         return (await self._propose_with_retries(Request(command, UNPROTECTED)))[0]
 
-    async def propose(self, command: Command) -> Answer:
+    async def propose(self, command: Command) -> CommandResult:
         """Put a command into the log, as `propose_at` does, and return its answer alone."""
         return (await self.propose_at(command))[0]
 
-    async def propose_at(self, command: Command, operator: OperatorRequest | None = None) -> tuple[Answer, int]:
+    async def propose_at(self, command: Command, operator: OperatorRequest | None = None) -> tuple[CommandResult, int]:
         """Propose under the next sequence number: whatever is retried, the command has effect at most once. Returns the
         log position at which it was applied too; 0 if that is not known, because an earlier attempt may have been.
 
@@ -82,22 +82,22 @@ class Proposer:
             asked = {"session": self._session, "sequence": sequence, "command": type(command).__name__}
             self._trace("Call", asked)
         try:
-            answer, index = await self._propose_with_retries(Request(command, identity, operator))
+            result, index = await self._propose_with_retries(Request(command, identity, operator))
         finally:
             # Nobody asks again for the answer to a request that was given up, so the log need not keep it. A later
             # command overtakes such a request, unless an earlier one is still open (SessionOrder in tla/).
             self._unanswered.discard(sequence)
-        if answer.code is AnswerCode.EXPIRED_SESSION:
+        if result.code is ResultCode.EXPIRED_SESSION:
             raise NotApplied(f"session {self._session} expired before its request {sequence}")
-        if self._trace is not None and answer.succeeded:
-            self._trace("Answer", {"session": self._session, "sequence": sequence})
-        return answer, index
+        if self._trace is not None and result.succeeded:
+            self._trace("Reply", {"session": self._session, "sequence": sequence})
+        return result, index
 
-    def refused(self, command: Command, answer: Answer) -> None:
+    def rejected(self, command: Command, result: CommandResult) -> None:
         """Note that `apply` refused a command of the leader's own, which the leader may propose again."""
-        self.failing.record_failure(_describe_work(command), answer.detail, passing=False)
+        self.failing.record_failure(_describe_work(command), result.detail, passing=False)
 
-    async def _propose_with_retries(self, request: Request) -> tuple[Answer, int]:
+    async def _propose_with_retries(self, request: Request) -> tuple[CommandResult, int]:
         """Return the answer and its log position; 0 if an earlier attempt may have been applied at another position."""
         entry, work = encode_request(request), _describe_work(request.command)
         limits, entry_bytes = self._limits, self._engine.limits.command_bytes
@@ -121,7 +121,7 @@ class Proposer:
                     raise
             else:
                 self._observe_latency_s(asyncio.get_running_loop().time() - started)
-                if not isinstance(applied.result, Answer):
+                if not isinstance(applied.result, CommandResult):
                     raise ProposalError(f"apply at position {applied.index} returned {applied.result!r}")
                 if applied.result.succeeded:
                     self.failing.record_success(work)

@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from callboard.consensus.interface import ProposalError
 from callboard.core.state.commands import ConfirmEpoch
-from callboard.core.state.records import AnswerCode
+from callboard.core.state.records import ResultCode
 from callboard.server.leader.proposer import Proposer
 
 
-class LeadershipChecks:
+class QuorumChecks:
     """The checks of one epoch. One entry answers all requests that came before it was proposed. Later requests wait for
     the next entry, because this one may have committed before they came, and proves nothing about the time since."""
 
@@ -22,9 +22,9 @@ class LeadershipChecks:
         self._waiting: list[Callable[[bool], None]] = []
         self._running: asyncio.Task[None] | None = None
 
-    def request(self, answer: Callable[[bool], None]) -> None:
-        """Call `answer` with whether an entry proposed from now on committed in this epoch."""
-        self._waiting.append(answer)
+    def request(self, reply: Callable[[bool], None]) -> None:
+        """Call `reply` with whether an entry proposed from now on committed in this epoch."""
+        self._waiting.append(reply)
         if self._running is None:
             self._running = asyncio.ensure_future(self._run())
 
@@ -39,16 +39,16 @@ class LeadershipChecks:
             while self._waiting:
                 asked, self._waiting = self._waiting, []
                 confirmed = await self._confirm()
-                for answer in asked:
-                    answer(confirmed)
+                for reply in asked:
+                    reply(confirmed)
         finally:
             self._running = None
 
     async def _confirm(self) -> bool:
         try:
-            answer = await self._proposer.propose_unprotected(ConfirmEpoch(self._epoch))
+            result = await self._proposer.propose_unprotected(ConfirmEpoch(self._epoch))
         except ProposalError:  # the proposer has logged it
             return False
-        if answer.code is AnswerCode.STALE_EPOCH:
-            self._on_deposed(answer.detail)
-        return answer.code is AnswerCode.OK
+        if result.code is ResultCode.STALE_EPOCH:
+            self._on_deposed(result.detail)
+        return result.code is ResultCode.OK

@@ -23,15 +23,15 @@ from callboard.server.settings import ServerSettings
 from callboard.system import System
 from callboard.transport import ServerCall, Service, StatusError
 from callboard.transport.identity import ReplicaIdentity
-from callboard.transport.tls import RenewedCertificates
-from callboard.util.log_throttle import LastingTrouble
+from callboard.transport.tls import CertificateReloader
+from callboard.util.log_throttle import LogThrottle
 
 log = get_logger(__name__)
 
 SERVICE = "callboard.relays.v1.Upgrade"
 REPORT_S = 1.0
 """The time between two reports of a follower."""
-REPORT_COUNTS_MS = 2500
+REPORT_TTL_MS = 2500
 """How long a report counts: its replica may have gone back to an older version since."""
 
 
@@ -44,7 +44,7 @@ class Upgrade:
         epochs: EpochManager,
         settings: ServerSettings,
         system: System,
-        certificates: RenewedCertificates | None,
+        certificates: CertificateReloader | None,
     ) -> None:
         self.known = feature_levels.KNOWN_FEATURE_LEVEL
         self._group = group
@@ -54,7 +54,7 @@ class Upgrade:
         self._certificates = certificates
         self._reports: dict[str, tuple[int, int]] = {}
         """By replica id: the level that it knows, and the time in milliseconds until which that counts."""
-        self._waiting = LastingTrouble(after_s=REPORT_COUNTS_MS / 1000)
+        self._waiting = LogThrottle(after_s=REPORT_TTL_MS / 1000)
 
     def service(self) -> Service:
         """Return the service to which followers report."""
@@ -90,7 +90,7 @@ class Upgrade:
     async def _raise_level(self, leader_epoch: LeaderEpoch) -> None:
         level, missing = self.find_pending()
         if missing:
-            if self._waiting.failed(asyncio.get_running_loop().time()):
+            if self._waiting.record_failure(asyncio.get_running_loop().time()):
                 text = "the leader raises the feature level when all replicas run a version that knows it"
                 log.warning(text, feature_level=level, waits_for=", ".join(missing))
         elif level:
@@ -109,7 +109,7 @@ class Upgrade:
             if address is None:
                 return
             expects = ReplicaIdentity(frozenset({leader}))
-            channel = self._system.wire.dial(
+            channel = self._system.transport.dial(
                 address, message_bytes=1024, certificates=self._certificates, expects=expects
             )
             try:
@@ -119,5 +119,5 @@ class Upgrade:
 
     async def _handle_report(self, report: relays_pb2.KnownLevel, _call: ServerCall) -> relays_pb2.Noted:
         if report.replica_id in self._group.replica_ids():
-            self._reports[report.replica_id] = report.level, self._system.clock.now_ms() + REPORT_COUNTS_MS
+            self._reports[report.replica_id] = report.level, self._system.clock.now_ms() + REPORT_TTL_MS
         return relays_pb2.Noted()

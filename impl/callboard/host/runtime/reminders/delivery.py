@@ -16,9 +16,9 @@ from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import (
     ActorFailedError,
     CallError,
+    GrantLostError,
     NotOwnerError,
     NotServedError,
-    RightLostError,
     StoreError,
     StoreUnavailableError,
 )
@@ -33,7 +33,7 @@ from callboard.host.runtime.steady_clock import SteadyClock
 from callboard.host.runtime.store_access import StoreAccess
 from callboard.host.stores.base import Reminder
 from callboard.system import System
-from callboard.util.log_throttle import LastingTrouble
+from callboard.util.log_throttle import LogThrottle
 
 log = get_logger(__name__)
 
@@ -77,7 +77,7 @@ class ReminderDelivery:
         self._place_check: asyncio.TimerHandle | None = None
         self._at_store: set[QueueEntry] = set()
         """Those of the `_deliveries` that wait for the store."""
-        self._delivery_trouble = LastingTrouble(after_s=0)
+        self._delivery_throttle = LogThrottle(after_s=0)
         """Notes deliveries that fail for other reasons than their actors."""
         self._closed = False
 
@@ -163,11 +163,11 @@ class ReminderDelivery:
             if not isinstance(error, ActorFailedError):  # the runtime has logged what the actor raised
                 self._log_failure(str(entry), error)
         if next_ms is not None:
-            self._queue.schedule(name, entry.slot, next_ms, failures=failures, lost=lost, anew=entry.anew)
+            self._queue.schedule(name, entry.slot, next_ms, failures=failures, lost=lost, again=entry.again)
 
     def _log_failure(self, what: str, error: Exception) -> None:
         """Warn once a minute: a store that does not answer fails all deliveries."""
-        if self._delivery_trouble.failed(asyncio.get_running_loop().time()):
+        if self._delivery_throttle.record_failure(asyncio.get_running_loop().time()):
             log.warning("reminders are late: this host tries again", first=what, error=str(error))
 
     async def _deliver_in_turn(self, entry: QueueEntry) -> int | None:
@@ -195,7 +195,7 @@ class ReminderDelivery:
                     found = await self._begin_attempt(activation, entry)
                 except StoreError as error:
                     raise NotServedError(str(error)) from None
-                except RightLostError:
+                except GrantLostError:
                     raise NotOwnerError(f"{activation.name} moved away before its turn") from None
                 if not isinstance(found, Reminder):  # `on_activate` would bring a deleted actor back
                     return found
@@ -226,14 +226,14 @@ class ReminderDelivery:
             if reminder is None or reminder.token == begun:
                 return reminder
             attempt, now_ms = reminder, self._clock.wall_ms()
-            if reminder.token == entry.anew:
+            if reminder.token == entry.again:
                 attempt = evolve(reminder, due_at_ms=entry.due_ms, set_ms=now_ms)
             if attempt.due_at_ms > now_ms:
                 return attempt.due_at_ms
-            token = self._system.token()
+            token = self._system.generate_token()
             attempt = evolve(attempt, attempts=reminder.attempts + 1, unfinished=entry.lost + 1, token=token)
             written = await self._replace(activation, reminder, attempt)
-            entry.anew = ""
+            entry.again = ""
             return attempt if written else attempt.due_at_ms
 
     async def _run_attempt(self, activation: Activation, entry: QueueEntry, reminder: Reminder) -> int | None:
@@ -339,7 +339,7 @@ class ReminderDelivery:
         if following is not None:
             await self._replace(activation, reminder, following)
             return following.due_at_ms
-        store, fence = self._access.get_checked_store(activation), activation.right.fence
+        store, fence = self._access.get_checked_store(activation), activation.grant.fence
         deleting = store.delete_reminder(activation.key, reminder.name, fence=fence, token=reminder.token)
         await self._access.run(activation, deleting)
         return None
@@ -350,16 +350,18 @@ class ReminderDelivery:
         next_ms = compute_next_ms(reminder, now_ms)
         if next_ms is None:
             return None
-        return evolve(reminder, due_at_ms=next_ms, set_ms=now_ms, token=self._system.token(), attempts=0, unfinished=0)
+        return evolve(
+            reminder, due_at_ms=next_ms, set_ms=now_ms, token=self._system.generate_token(), attempts=0, unfinished=0
+        )
 
     async def load(self, activation: Activation, name: str) -> Reminder | None:
         """Read one of the actor's reminders from the store."""
-        store, fence = self._access.get_checked_store(activation), activation.right.fence
+        store, fence = self._access.get_checked_store(activation), activation.grant.fence
         return await self._access.run(activation, store.load_reminder(activation.key, name, fence=fence))
 
     async def _replace(self, activation: Activation, present: Reminder, following: Reminder) -> bool:
         """Write a reminder in place of `present`. Returns False if that is not there any more."""
-        store, fence = self._access.get_checked_store(activation), activation.right.fence
+        store, fence = self._access.get_checked_store(activation), activation.grant.fence
         writing = store.save_reminder(following, fence=fence, replaces=present.token)
         return await self._access.run(activation, writing)
 

@@ -18,14 +18,14 @@ Name = tuple[str, str, str]
 @define(eq=False)
 class QueueEntry:
     """When to look at a reminder. `failures`: deliveries in a row that failed here. `lost`: attempts in a row whose
-    hosts went away before they ended. `anew`: the reminder's token if `due_ms` replaces a wrong stored time."""
+    hosts went away before they ended. `again`: the reminder's token if `due_ms` replaces a wrong stored time."""
 
     name: Name
     due_ms: int
     slot: int
     failures: int = 0
     lost: int = 0
-    anew: str = ""
+    again: str = ""
     place_since_s: float = 0.0
 
     def __str__(self) -> str:
@@ -60,7 +60,9 @@ class ReminderQueue:
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
-    def schedule(self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, anew: str = "") -> None:
+    def schedule(
+        self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, again: str = ""
+    ) -> None:
         """Plan to look at a reminder at `due_ms`, if this host has its slot and no later scan will find it in time.
 
         An earlier plan stays: writes and deliveries end in any order, and a look that comes too early only plans anew.
@@ -69,9 +71,9 @@ class ReminderQueue:
             self.entries[name] = evolve(self.entries[name])  # a newer plan, for `discard`
             return
         self.entries.pop(name, None)
-        if (name[0], slot) not in self._window.slots or (due_ms >= self._window.horizon_ms and not lost and not anew):
+        if (name[0], slot) not in self._window.slots or (due_ms >= self._window.horizon_ms and not lost and not again):
             return
-        self.entries[name] = QueueEntry(name, due_ms, slot, failures, lost, anew)
+        self.entries[name] = QueueEntry(name, due_ms, slot, failures, lost, again)
         heapq.heappush(self._heap, (due_ms, name))
         if len(self._heap) > 2 * len(self.entries):  # most items are outdated due times, up to hours ahead
             self._heap = sorted({each for each in self._heap if not self._is_outdated(*each)})

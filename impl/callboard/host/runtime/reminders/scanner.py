@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from attrs import evolve
 
-from callboard.core.hosts.messages import Held, SlotRun
-from callboard.core.hosts.slot_index import slot_runs
+from callboard.core.hosts.messages import HeldSpan, SlotRun
+from callboard.core.hosts.slot_index import merge_slot_runs
 from callboard.core.state.slot_records import slot_of
 from callboard.host.common.limits import ReminderSettings
 from callboard.host.common.logs import get_logger
@@ -18,7 +18,7 @@ from callboard.host.runtime.reminders.queue import Name, ReminderQueue, ScanWind
 from callboard.host.runtime.reminders.times import recompute_due_ms
 from callboard.host.runtime.steady_clock import SteadyClock
 from callboard.host.stores.base import Reminder, ReminderQuery, StateStore, compute_positions
-from callboard.util.log_throttle import LastingTrouble
+from callboard.util.log_throttle import LogThrottle
 
 log = get_logger(__name__)
 
@@ -55,13 +55,13 @@ class ReminderScanner:
         self._to_scan: set[tuple[str, int]] = set()
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scanning: asyncio.Task[None] | None = None
-        self._trouble = LastingTrouble(after_s=0)
+        self._throttle = LogThrottle(after_s=0)
         """Notes whether scans of the store fail."""
-        self._ahead_trouble = LastingTrouble(after_s=0)
+        self._ahead_throttle = LogThrottle(after_s=0)
         """Notes that scans find reminders of wrong clocks."""
         self._closed = False
 
-    def add_spans(self, spans: Iterable[Held]) -> None:
+    def add_spans(self, spans: Iterable[HeldSpan]) -> None:
         """Look for the reminders that earlier owners of these slots have left in the store."""
         slots = {slot for slot in iter_slots(spans) if slot[0] in self._types}
         if slots:
@@ -85,7 +85,7 @@ class ReminderScanner:
 
     async def _scan(self) -> None:
         while self._to_scan:
-            taken = slot_runs(sorted(self._to_scan))
+            taken = merge_slot_runs(sorted(self._to_scan))
             for run in taken:
                 # Remove the slots before their scan: those that are lost and granted anew meanwhile need another one.
                 self._to_scan.difference_update(iter_slots((run,)))
@@ -117,14 +117,14 @@ class ReminderScanner:
             return
         error = done.exception()
         if error is not None:
-            if self._trouble.failed(asyncio.get_running_loop().time()):
+            if self._throttle.record_failure(asyncio.get_running_loop().time()):
                 log.warning("reminders cannot be looked through", error=repr(error))
         elif self._to_scan:
             self._start_scan()
             return
         delay_ms = self._settings.retry_ms
         if error is None:
-            if self._trouble.succeeded():
+            if self._throttle.record_success():
                 log.warning("reminders are looked through again")
             delay_ms = self._window.interval_ms
             self._window.interval_ms = min(2 * delay_ms, SCAN_MAX_MS)
@@ -155,8 +155,8 @@ class ReminderScanner:
         if reminder.set_ms > now_ms + AHEAD_MS:
             # The store keeps the wrong time until the delivery: it may be this host's clock that is wrong.
             due_ms = max(recompute_due_ms(reminder, now_ms), now_ms + self._settings.compute_crash_backoff_ms(lost))
-            self._queue.schedule(name, slot, due_ms, lost=lost, anew=reminder.token)
-            if self._ahead_trouble.failed(asyncio.get_running_loop().time()):
+            self._queue.schedule(name, slot, due_ms, lost=lost, again=reminder.token)
+            if self._ahead_throttle.record_failure(asyncio.get_running_loop().time()):
                 text = "reminders were set by a clock that was ahead of this host's: it computes their times anew"
                 log.warning(text, first=f"{reminder.key}: {reminder.name}", ahead_s=(reminder.set_ms - now_ms) // 1000)
             return

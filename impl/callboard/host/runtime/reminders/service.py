@@ -85,7 +85,7 @@ class Reminders:
         if isinstance(name, str):  # a member of an enum becomes a plain str, as it does in a database
             name = str.__str__(name)
         reminder = Reminder(
-            key, name, due_ms, times.period_ms, payload, self._system.token(), times.schedule, set_ms=now_ms
+            key, name, due_ms, times.period_ms, payload, self._system.generate_token(), times.schedule, set_ms=now_ms
         )
         check_reminder(reminder)
         if await self._is_already_scheduled(activation, reminder) or await self._defer_replacement(
@@ -96,7 +96,7 @@ class Reminders:
         place = (key.actor_type, key.actor_id, name)
         before = self._queue.entries.get(place)
         try:
-            await self._access.run(activation, store.save_reminder(reminder, fence=activation.right.fence))
+            await self._access.run(activation, store.save_reminder(reminder, fence=activation.grant.fence))
         except BaseException:  # the store may have the new reminder or the one before it: look at both times
             self._queue.schedule(place, activation.slot, due_ms)
             raise
@@ -142,7 +142,7 @@ class Reminders:
         _mark_replaced(activation, name)
         place = (key.actor_type, key.actor_id, name)
         before = self._queue.entries.get(place)
-        deleting = store.delete_reminder(key, name, fence=activation.right.fence)
+        deleting = store.delete_reminder(key, name, fence=activation.grant.fence)
         existed = await self._access.run(activation, deleting)
         self._drop(activation, name, before)
         return existed

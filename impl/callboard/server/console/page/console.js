@@ -56,19 +56,19 @@ function replace(parent, children) {
 // -- questions ---------------------------------------------------------------------------------------------------
 
 async function ask(method, request) {
-  const answer = await fetch(`console/${method}`, {
+  const response = await fetch(`console/${method}`, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify(request),
     signal: AbortSignal.timeout(PAUSE_MAX_MS),
   });
-  const text = await answer.text();
-  if (answer.ok) return JSON.parse(text);
+  const text = await response.text();
+  if (response.ok) return JSON.parse(text);
   let reason = text.trim();
   try {
     reason = JSON.parse(text).error;
   } catch {}
-  throw Object.assign(new Error(reason || `HTTP status ${answer.status}`), { refused: true });
+  throw Object.assign(new Error(reason || `HTTP status ${response.status}`), { rejected: true });
 }
 
 async function poll() {
@@ -77,16 +77,16 @@ async function poll() {
   let pause = POLL_MS;
   try {
     const asked = JSON.stringify(wanted);
-    const answer = await ask("state", wanted);
+    const response = await ask("state", wanted);
     if (asked === JSON.stringify(wanted)) {
-      view = answer;
+      view = response;
       answeredAt = Date.now();
       render();
     } else pause = 0;
     live("");
   } catch (error) {
     const since = answeredAt ? `What you see is ${count(Math.round((Date.now() - answeredAt) / 1000), "second")} old. ` : "";
-    live(`${since}${error.refused ? error.message : "This replica does not answer."}`);
+    live(`${since}${error.rejected ? error.message : "This replica does not answer."}`);
     pause = Math.min(PAUSE_MAX_MS, 2 * POLL_MS);
   }
   clearTimeout(timer);
@@ -138,7 +138,7 @@ function render() {
   $("moves").hidden = waiting.length === 0;
   replace($("waiting"), waiting);
   if (space) rows(space, hosts);
-  const lost = [...(space?.lost ?? []).map(lostHost), ...view.refused.map(refusedCaller)];
+  const lost = [...(space?.lost ?? []).map(lostHost), ...view.rejected.map(rejectedCaller)];
   $("losses").hidden = lost.length === 0;
   replace($("lost"), lost);
   const past = view.history.filter((change) => !change.namespace || change.namespace === space?.name);
@@ -236,7 +236,7 @@ function lostHost(host) {
     element("small", {}, `lost ${count(losses.length, "time")}, last ${ago(last.ago_s)}: ${last.reason}`));
 }
 
-function refusedCaller(each) {
+function rejectedCaller(each) {
   return element("li", {}, element("strong", {}, `${view.seen_by} refused ${each.caller}`), element("br"),
     element("small", {}, `${count(each.times, "time")}, last ${ago(each.ago_s)}: ${each.reason}`));
 }

@@ -1,0 +1,175 @@
+"""A thousand sidecars in one process, for benchmarks: they cost little, so that the servers are what is measured.
+
+They say and acknowledge what daprd 1.18 does. `Sidecar` checks what servers say; these only read what they need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from callboard.server.dapr.generated.placement_pb2 import Host, HostOperation, PlacementOrder, PlacementTables
+from callboard.transport import StatusError
+from harness.cluster.load_client import LoadCall
+
+NAMESPACE = "default"
+METHOD = "/dapr.proto.placement.v1.Placement/ReportDaprStatus"
+NO_LEADER_PAUSE_S = 0.1
+"""After so long a sidecar goes on if all servers have refused it."""
+OPERATIONS = {"lock": 2, "update": 3, "unlock": 4}
+TABLES_TAG = b"\x0a"
+
+
+class Fleet:
+    """All sidecars of one namespace, and whether they hold the same complete table."""
+
+    def __init__(self, addresses: Sequence[str], types: Callable[[int], Sequence[str]]) -> None:
+        self.addresses = addresses
+        self.types_of = types
+        self.sidecars: dict[int, FleetSidecar] = {}
+        self.orders = 0
+        self.last_start_s = 0.0
+        """When the newest sidecar started or went, by the loop's clock."""
+        self.unlocked_at: Counter[int] = Counter()
+        """The sidecars that have unlocked each version."""
+        self.table = b""
+        """The newest table that the first sidecar holds."""
+        self._agreed = asyncio.Event()
+
+    def join(self, numbers: Sequence[int], within_s: float = 0.0) -> None:
+        """Start these sidecars, at once or one after the other."""
+        self._agreed.clear()
+        loop = asyncio.get_running_loop()
+        pause_s = within_s / len(numbers)
+        for at, number in enumerate(numbers):
+            self.sidecars[number] = FleetSidecar(self, number)
+            self.last_start_s = loop.time() + pause_s * at
+            loop.call_at(self.last_start_s, self.sidecars[number].start)
+
+    def leave(self, number: int) -> None:
+        """A sidecar ends its stream, as daprd does when it is stopped."""
+        self._agreed.clear()
+        self.last_start_s = asyncio.get_running_loop().time()
+        self.sidecars.pop(number).leave()
+
+    def check_agreement(self, version: int) -> None:
+        """A sidecar has unlocked a version: is it the last one that had to?"""
+        if self.unlocked_at[version] == len(self.sidecars) and self._complete():
+            self._agreed.set()
+
+    def _complete(self) -> bool:
+        tables = PlacementTables.FromString(self.table)
+        entries = sum(len(table.load_map) for table in tables.entries.values())
+        return entries == sum(len(self.types_of(number)) for number in self.sidecars)
+
+    async def wait_for_agreement(self, deadline_s: float) -> float:
+        """Wait until all hold the same complete table. Returns the seconds since the last one started or went.
+
+        Raises TimeoutError.
+        """
+        try:
+            async with asyncio.timeout(deadline_s):
+                await self._agreed.wait()
+        except TimeoutError:
+            most = max(self.unlocked_at.values(), default=0)
+            text = f"not within {deadline_s:g} s: the same table for {len(self.sidecars)} sidecars; {most} have one"
+            raise TimeoutError(text) from None
+        return asyncio.get_running_loop().time() - self.last_start_s
+
+    def close(self) -> None:
+        """Drop all connections."""
+        for sidecar in self.sidecars.values():
+            sidecar.close()
+
+
+class FleetSidecar:
+    """One sidecar, on one connection after the other."""
+
+    def __init__(self, fleet: Fleet, number: int) -> None:
+        self._fleet = fleet
+        self._report = Host(
+            name=f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}:50002",
+            id=f"app-{number}",
+            namespace=NAMESPACE,
+            entities=fleet.types_of(number),
+            api_level=20,
+            operation=HostOperation.REPORT,
+        )
+        self._first = number == 0
+        self._unlocked: int | None = None
+        self._leaving = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Connect to a server: to the next one after each refusal, as daprd does."""
+        self._task = asyncio.ensure_future(self._connect())
+
+    async def _connect(self) -> None:
+        rejections, addresses = 0, self._fleet.addresses
+        while not self._leaving.is_set():
+            call = LoadCall(addresses[rejections % len(addresses)], METHOD, Counter())
+            leaving = asyncio.ensure_future(self._end(call))
+            try:
+                await call.write(self._report.SerializeToString())
+                while (order := await call.read()) is not None:
+                    await self._apply_order(call, order)
+            except StatusError:
+                rejections += 1
+            finally:
+                leaving.cancel()
+                call.close()
+                self._unlock(None)
+            if rejections % len(addresses) == 0:
+                await asyncio.sleep(NO_LEADER_PAUSE_S * random.uniform(0.5, 1.5))
+
+    async def _end(self, call: LoadCall) -> None:
+        await self._leaving.wait()
+        await call.end_writing()
+
+    def leave(self) -> None:
+        """End the stream; the server then ends its side."""
+        self._unlock(None)
+        self._leaving.set()
+
+    def close(self) -> None:
+        """Drop the connection."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _apply_order(self, call: LoadCall, payload: bytes) -> None:
+        table, rest = split_table(payload)
+        order = PlacementOrder.FromString(rest)
+        self._fleet.orders += 1
+        if self._first and order.operation == "update":
+            self._fleet.table = table
+        self._unlock(order.version if order.operation == "unlock" else None)
+        reply = Host(id=self._report.id, namespace=NAMESPACE, version=order.version)
+        reply.operation = HostOperation.ValueType(OPERATIONS[order.operation])
+        await call.write(reply.SerializeToString())
+
+    def _unlock(self, version: int | None) -> None:
+        """Note the version that this sidecar has unlocked; None: it is locked, or has no stream."""
+        unlocked_at = self._fleet.unlocked_at
+        if self._unlocked is not None:
+            unlocked_at[self._unlocked] -= 1
+        self._unlocked = version
+        if version is not None:
+            unlocked_at[version] += 1
+            self._fleet.check_agreement(version)
+
+
+def split_table(payload: bytes) -> tuple[bytes, bytes]:
+    """An order's tables, which are its first field and too large for every sidecar to decode them, and the rest."""
+    if payload[:1] != TABLES_TAG:
+        return b"", payload
+    size = at = shift = 0
+    more = True
+    while more:
+        at += 1
+        size |= (payload[at] & 0x7F) << shift
+        shift += 7
+        more = payload[at] > 0x7F
+    begin = at + 1
+    return payload[begin : begin + size], payload[begin + size :]

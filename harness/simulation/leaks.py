@@ -1,0 +1,116 @@
+"""Checks that processes have given back all that they took for calls, once no call is open any more: `NothingLeft`.
+
+The check follows the references from each host, router and replica, so that it finds a turn, a lock or room for bytes
+in whichever attribute keeps it.
+"""
+# ruff: noqa: SLF001 - no application needs to know what is taken
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections import deque
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from callboard.host.actor.definition import ActorType
+from callboard.host.actor.turn import Turn
+from callboard.host.client.stream import CallStream, ServerCallStream
+from callboard.host.common.results import Sink
+from callboard.host.common.stats import TypeStats
+from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.early_calls import EarlyCalls
+from callboard.host.runtime.reminders.delivery import ReminderDelivery
+from callboard.server.hosts import relay
+from callboard.server.leader.proposer import Proposer
+from callboard.util.byte_window import ByteWindow
+from harness.checkers.violation import PropertyViolation
+
+if TYPE_CHECKING:
+    from callboard.testing.virtual_time import Process
+    from harness.simulation.world import World
+
+LOOKS, PAUSE_S = 100, 0.037
+"""Timers, reminders and renewals go on without calls. What one of them has taken is given back at some later look."""
+IDLE_CHECK_MS = 1000
+"""Of simulated hosts: see `RuntimeLimits`."""
+FOLLOWED = ("callboard.host.", "callboard.server.", "callboard.server.dapr.service", "callboard.server.dapr.runner")
+"""The modules whose objects' references the check follows."""
+
+
+async def check_nothing_left(world: World) -> None:
+    """Raise PropertyViolation if a process keeps something taken, or two connections to another one, at each look."""
+    roots: dict[Process, object] = {
+        **{each: each.host for each in world.living_hosts()},
+        **{each: each.router for each in world.routers},
+        **{each: each.replica for each in world.replicas.values() if each.alive and each.name not in world.lost},
+    }
+    left = {process: process.call(_find_leaks, world, root) for process, root in roots.items()}
+    out = {each.node for each in world.living_hosts() if not each.may_serve()}  # these watch the tables besides
+    out |= {each.node for each in world.lives if each.frozen}  # a process that hangs for good closes nothing
+    twice = [nodes for nodes in world.network.find_duplicate_connections() if nodes[0] not in out]
+    for _ in range(LOOKS):
+        left = {process: taken for process, taken in left.items() if taken and process.alive}
+        if not left and not twice:
+            return
+        await asyncio.sleep(PAUSE_S)
+        twice = [nodes for nodes in world.network.find_duplicate_connections() if nodes in twice]
+        for process, taken in left.items():
+            left[process] = {
+                key: taken[key] for key in process.call(_find_leaks, world, roots[process]) if key in taken
+            }
+    lines = [f"{process.name} keeps {what}" for process, taken in left.items() for _, what in taken.values()]
+    lines += [f"{client} keeps several connections to {server}" for client, server in twice]
+    if lines:
+        raise PropertyViolation("NothingLeft", f"no call is open, but {lines[0]}")
+
+
+def _find_leaks(world: World, root: object) -> dict[int, tuple[object, str]]:
+    """Return, by their ids, the objects of a process that keep something taken now, each with a text that says what."""
+    now_ms = world.loop.now_ms()
+    return {id(each): (each, what) for each in _iter_reachable(root) if (what := _describe_leak(each, now_ms))}
+
+
+def _iter_reachable(root: object) -> Iterator[object]:
+    seen, waiting = {id(root)}, [root]
+    while waiting:
+        for each in gc.get_referents(waiting.pop()):
+            if id(each) in seen or isinstance(each, ActorType):
+                continue
+            seen.add(id(each))
+            if isinstance(each, dict | list | set | tuple | deque):
+                waiting.append(each)
+            elif type(each).__module__.startswith(FOLLOWED):
+                waiting.append(each)
+                yield each
+            elif isinstance(each, asyncio.Lock | ByteWindow):
+                yield each
+
+
+def _describe_leak(each: object, now_ms: int) -> str:
+    match each:
+        case Turn():
+            return f"the turn {each.name}"
+        case Activation() if now_ms - each.last_used_ms > each.kind.actor_class.idle_timeout_ms + IDLE_CHECK_MS:
+            return f"the idle activation {each.name}"
+        case Sink():
+            return "a stream of results"
+        case asyncio.Lock() if each.locked():
+            return "a lock"
+        case ByteWindow() if each.in_flight_bytes:
+            return f"room for {each.in_flight_bytes} bytes"
+        case EarlyCalls() if each.count:
+            return f"{each.count} places of early calls"
+        case TypeStats() if each.waiting:
+            return f"{each.waiting} places in mailboxes"
+        case CallStream() if each._waiting:
+            return f"{len(each._waiting)} calls to another host"
+        case ServerCallStream() if each._running or each._argument_bytes or each._unread_bytes:
+            return "calls of another process, or their bytes"
+        case ReminderDelivery() if any(each.count_running()):
+            return "deliveries of reminders"
+        case Proposer() if each._unanswered:
+            return f"{len(each._unanswered)} proposals"
+        case relay._Writer() if each._waiting_bytes and not each._waiting:
+            return f"{each._waiting_bytes} bytes for another replica that are written"
+    return ""

@@ -1,0 +1,146 @@
+"""Many native hosts and three replicas whose processor is too slow, on virtual time: does the cluster come back?
+
+All replicas share one processor, which takes time for each callback of their event loops. It is slower for a while, as
+on a computer that others use too. Replicas have the embedded engine, whose followers elect another leader if theirs is
+late.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from random import Random
+
+from attrs import define, field
+
+from callboard.core.state.slot_records import HandoffSettings, HostRecord
+from callboard.core.state.versions import Policy
+from callboard.host.runtime.driver import HostRunner
+from callboard.server.replica import Replica
+from callboard.server.settings import HostServiceSettings
+from callboard.system import System
+from callboard.testing.virtual_time import Process, Processor, VirtualLoop, advance
+from harness.checkers.violation import PropertyViolation
+from harness.cluster.no_actors import NoActors
+from harness.simulation.embedded import EmbeddedGroup
+from harness.simulation.goals import DiskGoal
+from harness.simulation.replicas import PORT, make_replica
+from harness.simulation.transport import CountingNetwork
+
+REPLICAS = ("r1", "r2", "r3")
+NAMESPACE = "shop"
+HOSTS, CALLBACK_MS, SLOWER = 100, 0.75, 10.0
+"""The processor carries so many hosts, but not all their dials at once. For a while it is so much slower."""
+SLOW_S, RECOVERY_S, CALM_S = 3, 9, 2
+
+
+@define(eq=False)
+class StarvedCluster:
+    """The cluster. Made in the running `VirtualLoop`."""
+
+    handoff: HandoffSettings = field(factory=HandoffSettings)
+    loop: VirtualLoop = field(init=False)
+    processor: Processor = field(init=False)
+    network: CountingNetwork = field(init=False)
+    group: EmbeddedGroup = field(init=False)
+    replicas: dict[str, Process] = field(init=False, factory=dict)
+    servers: dict[str, Replica] = field(init=False, factory=dict)
+    hosts: list[HostRunner] = field(init=False, factory=list)
+    processes: list[Process] = field(init=False, factory=list)
+
+    def __attrs_post_init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, VirtualLoop)
+        self.loop = loop
+        self.processor = Processor(CALLBACK_MS)
+        self.network = CountingNetwork(self.random("network"), lambda *_: None)
+        self.group = EmbeddedGroup(self, self.network.tcp)
+
+    # -- what an embedded group asks of its owner --------------------------------------------------------------------
+
+    @property
+    def replica_names(self) -> Sequence[str]:
+        """The names of all replicas."""
+        return REPLICAS
+
+    def random(self, what: str) -> Random:
+        """A generator for one purpose."""
+        return Random(what)
+
+    def record_goal(self, situation: DiskGoal) -> None:
+        """No faults of disks happen here."""
+
+    def report_violation(self, name: str, text: str) -> None:
+        """End the run."""
+        raise PropertyViolation(name, text)
+
+    def kill_replica(self, name: str) -> None:
+        """Nobody dies here."""
+
+    def start_replica(self, name: str) -> None:
+        """Start a replica on the shared processor."""
+        process = self.replicas[name] = Process(name)
+        self.processes.append(process)
+        process.processor = self.processor
+        system = System(self.network.transport(name), self.loop, self.random(name))
+        self.servers[name] = make_replica(
+            name,
+            REPLICAS,
+            system,
+            lambda state_machine: self.group.build_engine(name, state_machine),
+            host_service=HostServiceSettings(handoff=self.handoff),
+        )
+        process.start(self.servers[name].start())
+
+    # -- hosts -------------------------------------------------------------------------------------------------------
+
+    async def start(self, hosts: int = HOSTS) -> None:
+        """Start replicas, then hosts."""
+        for name in REPLICAS:
+            self.start_replica(name)
+        await self.wait_until(lambda: any(server.leads() for server in self.servers.values()))
+        joining = []
+        for number in range(hosts):
+            name, slots = f"h{number}", NoActors()
+            record = HostRecord(name, f"{name}:7301", ("Cart",), process="-")
+            slots.runner = HostRunner(
+                cluster=[f"{each}:{PORT}" for each in REPLICAS],
+                namespace=NAMESPACE,
+                policy=Policy.EXCLUSIVE,
+                record=record,
+                apply_effect=slots.apply_effect,
+                system=System(self.network.transport(name), self.loop, self.random(name), process_id=int),
+            )
+            self.hosts.append(slots.runner)
+            process = Process(name)
+            self.processes.append(process)
+            joining.append(process.start(slots.runner.start()))
+        await self.wait_until(lambda: all(each.done() for each in joining))
+
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Let time pass until the condition holds, for two minutes at most."""
+        async with asyncio.timeout(120):
+            while not condition():
+                await advance(50)
+
+    def count_streams_ended(self) -> int:
+        """Return how many streams to replicas all hosts have given up so far."""
+        return sum(runner.connection.streams_ended for runner in self.hosts)
+
+
+async def starve() -> int:
+    """Let the processor be slower for `SLOW_S`. Returns how many streams hosts gave up in the last `CALM_S` of
+    `RECOVERY_S` after it."""
+    cluster = StarvedCluster()
+    try:
+        await cluster.start()
+        cluster.processor.callback_ms = CALLBACK_MS * SLOWER
+        await asyncio.sleep(SLOW_S)
+        cluster.processor.callback_ms = CALLBACK_MS
+        await asyncio.sleep(RECOVERY_S - CALM_S)
+        before = cluster.count_streams_ended()
+        await asyncio.sleep(CALM_S)
+        return cluster.count_streams_ended() - before
+    finally:
+        for process in cluster.processes:
+            process.kill()

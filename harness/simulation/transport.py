@@ -1,0 +1,168 @@
+"""The network of a simulated cluster: counts what processes send and try again, and lets reads and writes take time."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+from attrs import define, evolve, field
+
+from callboard.host.runtime.driver import HOST_STREAM
+from callboard.protos.generated.host_pb2 import HostMessage
+from callboard.testing.network import CONNECTION_RESET, ClientEnd, Network
+from callboard.transport import Channel, Code, ServerCall, Service, Status, StreamMethod, Transport
+from harness.simulation.operators import OPERATOR
+from harness.simulation.perturbations import Perturbation
+from harness.simulation.retry_checker import Waste
+from harness.simulation.tcp import Tcp
+
+if TYPE_CHECKING:
+    from harness.simulation.world import World
+
+BROKEN_SHARE = 0.02
+"""Streams break so much less often after a read than a caller is cancelled after a wait: most reads are renewals."""
+
+
+class CountingNetwork(Network):
+    """Counts connections, and the messages that a cut has held back. `tcp`: for the links between replicas; `wasted`:
+    gets what processes try again."""
+
+    def __init__(self, random: Random, wasted: Callable[[Waste, str], None]) -> None:
+        super().__init__(random)
+        self.stopped: Counter[tuple[str, str]] = Counter()
+        """By sender and receiver."""
+        self.dialled: Counter[tuple[object, object]] = Counter()
+        """Attempts to connect, by client and server; not those of operators, who connect anew for each request."""
+        self.replica_bytes = 0
+        """Of the messages of streams that replicas have read and written."""
+        self.tcp = Tcp(self)
+        self._wasted = wasted
+
+    def on_opened(self, connection: ClientEnd) -> None:
+        """See `Network`."""
+        super().on_opened(connection)
+        if OPERATOR not in connection.nodes:
+            self.dialled[connection.processes] += 1
+            if self.dialled[connection.processes] > 1:
+                self._wasted(Waste.DIALLED, " to ".join(connection.nodes))
+
+    def on_failed(self, client: str, address: str, status: Status) -> None:
+        """See `Network`."""
+        _, server = self.find(address)
+        if client != OPERATOR and server is not None and not server.stopping:
+            self._wasted(Waste.REJECTED, f"{client} to {address}: {status.text}")
+
+    def find_duplicate_connections(self) -> list[tuple[str, str]]:
+        """Return the clients and servers that have several open connections with each other now."""
+        counts = Counter(each.nodes for each in self._connections if each.server is not None)
+        return [nodes for nodes, count in counts.items() if count > 1 and OPERATOR not in nodes]
+
+    def reset(self, one: str, other: str) -> int:
+        """See `Network`."""
+        return super().reset(one, other) + self.tcp.reset(one, other)
+
+    def fail(self, node: str) -> None:
+        """See `Network`."""
+        super().fail(node)
+        self.tcp.fail(node)
+
+    def reachable(self, sender: str, receiver: str) -> bool:
+        """See `Links`."""
+        reachable = super().reachable(sender, receiver)
+        if not reachable:
+            self.stopped[sender, receiver] += 1
+        return reachable
+
+
+@define(eq=False)
+class PerturbedTransport:
+    """The `Transport` of the process on `node`. Both ends of its streams are `_Stream`s."""
+
+    world: World
+    node: str
+    streams: set[tuple[object, str]] = field(init=False, factory=set)
+    """Server and method of each stream that the process has opened."""
+    _transport: Transport = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._transport = self.world.network.transport(self.node)
+
+    def bind(self, host: str, port: int, services: Sequence[Service], *more: Any, **options: Any) -> Any:
+        """See `Transport`."""
+        perturbed = [
+            evolve(each, streams={name: partial(self._serve, method) for name, method in each.streams.items()})
+            for each in services
+        ]
+        return self._transport.bind(host, port, perturbed, *more, **options)
+
+    async def _serve(self, method: StreamMethod, call: ServerCall) -> Status:
+        return await method(_Stream(self, call))
+
+    def dial(self, address: str, **options: Any) -> Any:
+        """See `Transport`."""
+        return _Channel(self, address, self._transport.dial(address, **options))
+
+
+@define(eq=False)
+class _Channel:
+    """See `Channel`."""
+
+    transport: PerturbedTransport
+    address: str
+    channel: Channel
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.channel, name)
+
+    def stream(self, method: str) -> _Stream:
+        _, server = self.transport.world.network.find(self.address)
+        if (server, method) in self.transport.streams:
+            self.transport.world.quiet.record_waste(Waste.REOPENED, f"{self.transport.node} to {self.address}{method}")
+        self.transport.streams.add((server, method))
+        return _Stream(self.transport, self.channel.stream(method), method)
+
+
+@define(eq=False)
+class _Stream:
+    """See `StreamCall` and `ServerCall`. `call`: one of `callboard.testing.network`. `method`: at the client's end."""
+
+    transport: PerturbedTransport
+    call: Any
+    method: str = ""
+    _said: set[str] = field(init=False, factory=set)
+    """The kinds of messages that a host has sent in its stream to a replica."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.call, name)
+
+    async def read(self) -> bytes | None:
+        perturbations = self.transport.world.perturbations
+        message: bytes | None = await perturbations.maybe_delay(Perturbation.TRANSPORT, self.call.read())
+        self._count(message or b"")
+        if perturbations.roll(BROKEN_SHARE * perturbations.cancel_percent):
+            perturbations.count(Perturbation.STREAM, had_effect=self.call.status is None)
+            self.call.abort(Status(Code.UNAVAILABLE, CONNECTION_RESET))
+        return message
+
+    async def write(self, message: bytes) -> None:
+        self._count(message)
+        if self.method == HOST_STREAM and self.transport.world.plan.quiet:
+            self._note_repetition(HostMessage.FromString(message))
+        await self.transport.world.perturbations.maybe_delay(Perturbation.TRANSPORT, self.call.write(message))
+
+    def _count(self, message: bytes) -> None:
+        if self.transport.node in self.transport.world.replicas:
+            self.transport.world.network.replica_bytes += len(message)
+
+    def _note_repetition(self, message: HostMessage) -> None:
+        kind: str = message.WhichOneof("message") or ""
+        if kind == "renewal" and message.renewal.base_number:
+            return
+        if kind == "hello" and message.hello.host.leaving:  # a host announces by another hello that it leaves
+            kind, self._said = "hello of a host that leaves", self._said - {"renewal"}
+        if kind in self._said or kind == "table_request":
+            self.transport.world.quiet.record_waste(Waste.SAID_AGAIN, f"{self.transport.node}: {kind}")
+        self._said.add(kind)

@@ -1,0 +1,212 @@
+"""The serving rights of one incarnation: which slots it holds, which of them admit, which drain (rules H3 to H7)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from attrs import define, field
+
+from callboard.core.hosts.host_events import HeldGrant
+from callboard.core.hosts.messages import HeldSpan, RetainedActors, SlotRun
+from callboard.core.hosts.slot_index import NO_ACTORS, Slot, exclude_actors, merge_held_runs, merge_slot_runs
+from callboard.core.state.table_view import TableView
+
+REQUESTS_MAX = 2000
+"""Spans in one renewal; the others follow when these are answered."""
+RETAINED_BYTES_MAX = 2 * 1024 * 1024
+"""Size of the ids of all actors that a host retains, with 8 bytes more for each: a renewal may name them all."""
+
+
+@define(eq=False)
+class Drain:
+    """Slots that stopped admitting together.
+
+    `left_ms`: how long their turns may still run until the host cancels them; once they are `cancelled`, until it shuts
+    their gate. `retain_at_ms`: when the host releases the slots but for busy actors, if it may retain actors.
+    """
+
+    slots: set[Slot]
+    left_ms: int
+    retain_at_ms: int
+    cancelled: bool = False
+
+
+@define(eq=False)
+class HeldGrants:
+    """Turns under `live` rights pass the gate, and new ones begin under those in `admitting`; by actor type and slot.
+
+    `retained`: former rights, each kept alive only by these busy actors. `without`: busy actors that a former owner
+    still runs, by slot, with the incarnation of that owner (0 if unknown). `fences`: the highest ever accepted.
+    `lapsed`: (since, fence) of rights that ended with their lease, for which the host asks again. `unreported`: rights
+    that changed since the last renewal; None for a slot that the host does not hold any more.
+    """
+
+    live: dict[str, dict[int, HeldGrant]] = field(init=False, factory=dict)
+    admitting: dict[str, dict[int, HeldGrant]] = field(init=False, factory=dict)
+    drains: list[Drain] = field(init=False, factory=list)
+    fences: dict[str, dict[int, int]] = field(init=False, factory=dict)
+    lapsed: dict[Slot, tuple[int, int]] = field(init=False, factory=dict)
+    unreported: dict[Slot, HeldGrant | None] = field(init=False, factory=dict)
+    retained: dict[HeldGrant, frozenset[str]] = field(init=False, factory=dict)
+    without: dict[Slot, dict[str, int]] = field(init=False, factory=dict)
+    _retained_unreported: set[Slot] = field(init=False, factory=set)
+    _retained_bytes: int = field(init=False, default=0)
+
+    def any_live(self) -> bool:
+        """Whether some right lives, or some actor is retained."""
+        return bool(self.retained) or any(self.live.values())
+
+    def live_slots(self) -> list[Slot]:
+        """All slots with a live right or retained actors, sorted."""
+        live = {(kind, slot) for kind, of_kind in self.live.items() for slot in of_kind}
+        return sorted(live | {(grant.actor_type, grant.slot) for grant in self.retained})
+
+    def list_held(self) -> tuple[tuple[HeldSpan, ...], tuple[RetainedActors, ...]]:
+        """All rights that the host holds, and all retained actors."""
+        held = merge_held_runs(
+            (kind, slot, grant.since, grant.fence)
+            for kind, of_kind in sorted(self.live.items())
+            for slot, grant in sorted(of_kind.items())
+        )
+        return exclude_actors(held, self.without), self._find_retained(
+            {(each.actor_type, each.slot) for each in self.retained}
+        )
+
+    def take_changes(self) -> tuple[tuple[HeldSpan, ...], tuple[SlotRun, ...], tuple[RetainedActors, ...]]:
+        """Return what changed since the last renewal (rights gained and lost, busy actors), and reset the record."""
+        changes, self.unreported = sorted(self.unreported.items(), key=lambda item: item[0]), {}
+        retained, self._retained_unreported = self._find_retained(self._retained_unreported), set()
+        taken = merge_held_runs((*key, grant.since, grant.fence) for key, grant in changes if grant is not None)
+        return (
+            exclude_actors(taken, self.without),
+            merge_slot_runs(key for key, grant in changes if grant is None),
+            retained,
+        )
+
+    def _find_retained(self, slots: Iterable[Slot]) -> tuple[RetainedActors, ...]:
+        """The retained actors of these slots, each slot once: several rights to one slot may retain actors."""
+        found: dict[Slot, frozenset[str]] = dict.fromkeys(sorted(slots), NO_ACTORS)
+        for grant, actor_ids in self.retained.items():
+            key = (grant.actor_type, grant.slot)
+            if key in found:
+                found[key] |= actor_ids
+        return tuple(RetainedActors(*key, tuple(sorted(actor_ids))) for key, actor_ids in found.items())
+
+    def retain(self, grant: HeldGrant, actor_ids: Iterable[str]) -> Slot | None:
+        """Note that only these actors still have turns under a right that drains, or that is retained already.
+
+        Returns the slot if the host releases it now, which it does not while it retains too many actors.
+        """
+        key, kept = (grant.actor_type, grant.slot), frozenset(actor_ids)
+        size = self._retained_bytes + _count_bytes(kept) - _count_bytes(self.retained.get(grant, NO_ACTORS))
+        if grant in self.retained:
+            self._retained_bytes, self.retained[grant] = size, kept
+            if not kept:
+                del self.retained[grant]
+            self._retained_unreported.add(key)
+            return None
+        drain = next((each for each in self.drains if key in each.slots), None)
+        if drain is None or self.live[key[0]].get(key[1]) is not grant or not kept or size > RETAINED_BYTES_MAX:
+            return None
+        self._retained_bytes = size
+        drain.slots.discard(key)
+        self.drains = [each for each in self.drains if each.slots]
+        self._end(key)
+        self.retained[grant] = kept
+        self._retained_unreported.add(key)
+        return key
+
+    def extend_coverage(self, kind: str, slot: int, since: int, fence: int, without: Mapping[str, int]) -> bool:
+        """Take in a repeated grant. Returns whether the right now covers actors that it did not cover before."""
+        key, grant = (kind, slot), self.admitting.get(kind, {}).get(slot)
+        before = self.without.get(key, {})
+        after = {actor_id: without[actor_id] for actor_id in before if actor_id in without}
+        covers_more = grant is not None and (grant.since, grant.fence) == (since, fence) and len(after) < len(before)
+        if covers_more:
+            self.without[key] = after
+            if not after:
+                del self.without[key]
+            self.unreported[key] = grant
+        return covers_more
+
+    def list_requests(self) -> tuple[HeldSpan, ...]:
+        """Rule H7: the rights to ask for again."""
+        return merge_held_runs((*key, *last) for key, last in sorted(self.lapsed.items()))[:REQUESTS_MAX]
+
+    def grant(self, kind: str, slot: int, since: int, fence: int, without: Mapping[str, int] | None = None) -> None:
+        """Begin a new right, but for the actors in `without`. The caller has asked `may_accept`."""
+        grant = HeldGrant(kind, slot, since, fence)
+        self.live.setdefault(kind, {})[slot] = grant
+        self.admitting.setdefault(kind, {})[slot] = grant
+        self.fences.setdefault(kind, {})[slot] = fence
+        self.lapsed.pop((kind, slot), None)
+        self.unreported[kind, slot] = grant
+        if without:
+            self.without[kind, slot] = dict(without)
+
+    def may_accept(self, kind: str, slot: int, fence: int) -> bool:
+        """Whether a fence is higher than all accepted for the slot, and no older right to it still drains."""
+        return fence > self.fences.get(kind, {}).get(slot, -1) and slot not in self.live.get(kind, {})
+
+    def find_lost_slots(self, before: TableView | None, after: TableView) -> list[Slot]:
+        """Return the admitting slots that the table `after` took away, sorted. Forget requests for such slots."""
+        lost = []
+        for kind, of_kind in sorted(self.admitting.items()):
+            table = after.tables.get(kind)
+            if before is not None and table is not None and before.tables.get(kind) is table:
+                continue
+            lost += [
+                (kind, slot)
+                for slot, grant in sorted(of_kind.items())
+                if table is None or table.since[slot] != grant.since
+            ]
+        for (kind, slot), (since, _) in list(self.lapsed.items()):
+            table = after.tables.get(kind)
+            if table is None or table.since[slot] != since:
+                del self.lapsed[kind, slot]
+        return lost
+
+    def admitting_slots(self) -> list[Slot]:
+        """All slots that admit, sorted."""
+        return sorted((kind, slot) for kind, of_kind in self.admitting.items() for slot in of_kind)
+
+    def drain(self, slots: Iterable[Slot], left_ms: int, retain_at_ms: int) -> None:
+        """Stop admitting turns to these slots. See `Drain` for the times."""
+        drain = Drain(set(slots), left_ms, retain_at_ms)
+        for kind, slot in drain.slots:
+            del self.admitting[kind][slot]
+        self.drains.append(drain)
+
+    def release_drained(self, kind: str, slots: Iterable[int]) -> list[Slot]:
+        """End the rights of those slots that drain: no turn runs there any more. Returns these slots."""
+        ended = []
+        for slot in slots:
+            key = (kind, slot)
+            drain = next((each for each in self.drains if key in each.slots), None)
+            if drain is not None:
+                drain.slots.discard(key)
+                self._end(key)
+                ended.append(key)
+        self.drains = [each for each in self.drains if each.slots]
+        return sorted(ended)
+
+    def expire_all(self) -> list[Slot]:
+        """End all rights, with the lease. The host asks again for those that did not drain. Returns their slots."""
+        ended = self.live_slots()
+        for kind, of_kind in self.admitting.items():
+            for slot, grant in of_kind.items():
+                self.lapsed[kind, slot] = (grant.since, grant.fence)
+        for key in [(kind, slot) for kind, of_kind in self.live.items() for slot in of_kind]:
+            self._end(key)
+        self._retained_unreported |= {(grant.actor_type, grant.slot) for grant in self.retained}
+        self.admitting, self.drains, self.retained, self._retained_bytes = {}, [], {}, 0
+        return ended
+
+    def _end(self, key: Slot) -> None:
+        del self.live[key[0]][key[1]]
+        self.without.pop(key, None)
+        self.unreported[key] = None
+
+
+def _count_bytes(actor_ids: frozenset[str]) -> int:
+    return sum(len(each.encode("utf-8", "surrogatepass")) + 8 for each in actor_ids)

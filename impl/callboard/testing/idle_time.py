@@ -1,0 +1,149 @@
+"""Skips the virtual time in which a test cluster would do nothing but renew leases, so that days take a moment.
+
+While all is well and only timers of actors, of reminders and of the test lie ahead, the clock jumps to the next of
+them. The replicas, and the protocols of the hosts, do not see the jump: for them no lease has aged, and they go on
+where they were. Everything else sees the whole time. While a fault lasts, or the cluster changes, nothing is skipped.
+"""
+# ruff: noqa: SLF001 - this module has to know the timers of hosts and routers
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING, Any, cast
+
+from attrs import define, evolve
+
+from callboard.core.hosts.connection import Connection, ConnectionEffect, ConnectionEvent
+from callboard.core.hosts.host_events import CancelTurns, HeldGrant
+from callboard.host.runtime.driver import HostRunner
+from callboard.host.runtime.reminders.queue import ReminderQueue
+from callboard.testing.virtual_time import Process, advance, get_virtual_loop
+
+if TYPE_CHECKING:
+    from callboard.testing.cluster import ActorTestCluster  # which imports this module
+
+QUIET_MS_MIN = 60_000
+"""A cluster is quiet once it has not changed for so long, and for two failure timeouts."""
+OUT_OF_STEP_MS = 377
+"""The cluster waits this much longer between attempts to skip time. A message in flight prevents a skip, and attempts
+at whole minutes could each coincide with a periodic message."""
+
+
+async def skip_quiet_time(cluster: ActorTestCluster, failure_timeout_ms: int) -> None:
+    """Skip the quiet time of a cluster, until this task is cancelled."""
+    while True:
+        before = _capture_state(cluster)
+        await advance(max(QUIET_MS_MIN, 2 * failure_timeout_ms) + OUT_OF_STEP_MS)
+        if before is None or not cluster.settled():
+            continue
+        while (
+            _capture_state(cluster) == before and (left_s := _skip(cluster, 2 * failure_timeout_ms / 1000)) is not None
+        ):
+            await advance(1000 * left_s)
+
+
+def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
+    """Skip whole seconds until the next timer. If that is one of a host, return the seconds that remain.
+
+    Else leave the replicas `settling_s` before the timer, so that the test finds done whatever they still had to do.
+    """
+    loop = get_virtual_loop("a test cluster")
+    hosts = {cluster.processes[name]: host for name, host in cluster.hosts.items()}
+    replicas = [cluster.processes[name] for name in cluster.replicas]
+    timed = [cluster.log, cluster._router._watch._timeout, *(host.runner._timer for host in hosts.values())]
+    # asyncpg drops idle connections and statements after five minutes. If that counted as a timer of the test, the
+    # cluster would run for QUIET_MS_MIN after each use of a PostgresStore.
+    owners = (getattr(timer.callback, "__self__", None) for _, _, timer in loop._timers)
+    timed += [each for each in owners if type(each).__module__ in {"asyncpg.connection", "asyncpg.pool"}]
+    for process, host in hosts.items():
+        process.call(_wait_for_reminder, host.runtime.reminders._queue)
+    left_s, next_process = loop.find_next_timer(replicas, timed)
+    skipped_s = 0 if left_s == math.inf else int(max(0, left_s if next_process in hosts else left_s - settling_s))
+    if skipped_s:
+        loop.skip(skipped_s, replicas, timed)
+    for process, host in hosts.items():
+        process.call(host.runtime.reminders._queue._arm)
+        if skipped_s:
+            _hide_skipped_time(host.runner, 1000 * skipped_s)
+    return left_s - skipped_s if next_process in hosts else None
+
+
+def _wait_for_reminder(queue: ReminderQueue) -> None:
+    """Set the timer for the time of the next reminder. A host wakes every few seconds before, to compare its clocks."""
+    if queue._timer is not None and queue._heap:
+        queue._timer.cancel()
+        delay_ms = queue._heap[0][0] - queue._clock.wall_ms()
+        queue._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, queue._on_timer)
+
+
+def _capture_state(cluster: ActorTestCluster) -> object:
+    """What must stay the same in a quiet cluster; None while there is a fault."""
+    processes: list[Process] = list(cluster.processes.values())
+    if any(each.clock_rate != 1 or each.processor is not None for each in processes) or cluster._find_leader() is None:
+        return None
+    for name in cluster.processes:
+        if not all(
+            cluster._is_reachable(name, each) and cluster._is_reachable(each, name) for each in cluster.replicas
+        ):
+            return None
+    return processes, list(cluster.hosts.values()), cluster._find_leader(), cluster._get_namespace()
+
+
+def _hide_skipped_time(runner: HostRunner, skipped_ms: int) -> None:
+    """Keep skipped time from the protocol of a host. The runner's timer was put off by as much."""
+    connection: Any = runner.connection
+    if not isinstance(connection, _LateConnection):
+        connection = _LateConnection(connection)
+        runner.connection = cast("Connection", connection)
+    connection.late_ms += skipped_ms
+    runner._timer.due_ms += skipped_ms
+
+
+@define
+class _LateConnection:
+    """A `Connection` whose clock is `late_ms` behind that of its host."""
+
+    own: Connection
+    late_ms: int = 0
+
+    def handle(self, event: ConnectionEvent, now_ms: int) -> list[ConnectionEffect]:
+        return [
+            evolve(each, lease_expires_at_ms=each.lease_expires_at_ms + self.late_ms)
+            if isinstance(each, CancelTurns)
+            else each
+            for each in self.own.handle(event, now_ms - self.late_ms)
+        ]
+
+    def next_deadline_ms(self) -> int | None:
+        deadline_ms = self.own.next_deadline_ms()
+        return None if deadline_ms is None else deadline_ms + self.late_ms
+
+    @property
+    def host(self) -> _LateProtocol:
+        return _LateProtocol(self)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.own, name)
+
+
+@define
+class _LateProtocol:
+    """The `HostProtocol` of a late connection, with the methods to which the runtime gives the time."""
+
+    of: _LateConnection
+
+    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> object:
+        return self.of.own.host.admit(actor_type, slot, now_ms - self.of.late_ms, actor_id)
+
+    def admits_within(self, grant: HeldGrant, now_ms: int) -> bool:
+        return self.of.own.host.admits_within(grant, now_ms - self.of.late_ms)
+
+    def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:
+        return self.of.own.host.passes_lease_check(grant, now_ms - self.of.late_ms)
+
+    def lease_remaining_ms(self, now_ms: int) -> int | None:
+        return self.of.own.host.lease_remaining_ms(now_ms - self.of.late_ms)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.of.own.host, name)

@@ -1,0 +1,348 @@
+"""Tries actor classes with values that Hypothesis draws by their annotations. Needs `pip install hypothesis`.
+
+    def test_values_come_back() -> None:
+        check_values(Cart)
+
+    def test_a_rollback_loses_nothing() -> None:
+        check_releases(shop_1_4.Cart, Cart)
+
+Both checks use the code by which hosts load, save and send values. They run no method of the actor.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+import re
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from functools import lru_cache, partial
+from types import NoneType
+from typing import Any, ForwardRef, Literal, Union
+from uuid import UUID
+
+import msgspec
+
+from callboard.host.actor.base import Actor
+from callboard.host.actor.definition import ActorType
+from callboard.host.actor.state import Persistent
+from callboard.host.serialization.encoding import format_error, has_pydantic_rules
+from callboard.host.serialization.round_trip import Codec, find_difference
+from callboard.host.serialization.type_checks import CONTAINERS, INPUTS, generate_simple_samples, make_object
+from callboard.host.serialization.type_hints import Shape, get_attributes, is_model, is_subclass
+
+try:
+    from hypothesis import HealthCheck, given, reject, settings
+    from hypothesis import strategies as st
+    from hypothesis.errors import Unsatisfiable
+except ModuleNotFoundError as missing:
+    raise ModuleNotFoundError(f"{__name__} needs Hypothesis: pip install hypothesis") from missing
+
+Strategies = Mapping[Any, st.SearchStrategy[Any]]
+ITEMS_MAX = 3
+DEPTH_MAX = 6
+"""Lists and dicts deeper than this are empty, so that values of recursive classes end."""
+_PLAIN = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5)
+_ZONES: st.SearchStrategy[Any] = st.sampled_from([None, UTC, timezone(timedelta(hours=-5))])
+_SIMPLE: Strategies = {
+    Any: _PLAIN | st.lists(_PLAIN, max_size=2) | st.dictionaries(st.text(max_size=3), _PLAIN, max_size=2),
+    ForwardRef: st.integers(),  # within an alias that has itself as a part, as JSON has
+    bool: st.booleans(),
+    bytes: st.binary(max_size=8),
+    date: st.dates(),
+    time: st.times(timezones=_ZONES),
+    datetime: st.datetimes(datetime.min + timedelta(2), datetime.max - timedelta(2), timezones=_ZONES),  # noqa: DTZ901
+    timedelta: st.timedeltas(timedelta(-10_000), timedelta(10_000)),
+    UUID: st.uuids(version=4),
+}
+
+
+def check_values(
+    actor_class: type[Actor], *, strategies: Strategies | None = None, data: st.DataObject | None = None
+) -> None:
+    """Check that drawn values of an actor's state, arguments and results come back equal when they are stored or sent.
+
+    `strategies`: by annotation, for types whose validators accept too few of the drawn values. `data`: draw one example
+    from `st.data()` of a test that Hypothesis runs already; without it, 100 examples are drawn.
+
+    Raises:
+        AssertionError: a value is refused, or comes back as another one. The message names the field.
+        TypeError: no host can run the class.
+        ValueError: no value that the classes accept could be drawn.
+    """
+    kind = ActorType.from_class(actor_class)
+
+    def check(data: st.DataObject) -> None:
+        if (state := kind.persistent) is not None:
+            value = _draw(data, state.codec.shape, strategies)
+            with _label_failures(state.name):
+                _compare(value, state.decode(_encode_state(state, value)), state.codec)
+        for called in kind.methods.values():
+            title = f"{actor_class.__qualname__}.{called.name}"
+            arguments = {name: _draw(data, codec.shape, strategies) for name, codec in called.codecs.items()}
+            result = _draw(data, called.result.shape, strategies)
+            with _label_failures(title):
+                received = called.decode_arguments(called.encode_arguments((), arguments))
+                _compare(result, called.decode_result(called.encode_result(result)), called.result)
+            for name, codec in called.codecs.items():
+                with _label_failures(f"{title}({name})"):
+                    _compare(arguments[name], received[name], codec)
+
+    _run(check, data)
+
+
+def check_releases(
+    older: type[Actor], newer: type[Actor], *, strategies: Strategies | None = None, data: st.DataObject | None = None
+) -> None:
+    """Check that two releases of an actor class can take turns with one stored state, as in an update and a rollback.
+
+    One release stores a drawn state. The other one loads it, reorders, removes or copies its parts, and saves it. The
+    first one must find what it would have had if it had made these changes itself. If `newer` has a higher `version`,
+    which `older` refuses, only its `upgrade` is tried. `strategies`, `data` and the errors are those of `check_values`.
+    Also raises TypeError if the two classes have different type names, or one has no persistent attribute.
+    """
+    if (name := ActorType.from_class(older).name) != ActorType.from_class(newer).name:
+        raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')
+    old, new = (ActorType.from_class(each).persistent for each in (older, newer))
+    if old is None or new is None:
+        raise TypeError(f"{(older if old is None else newer).__qualname__} has no persistent attribute")
+    if old.version == new.version:
+        _compare_lengths(old.codec.shape, new.codec.shape, new.name, [*(strategies or ())])
+
+    def check(data: st.DataObject) -> None:
+        if old.version != new.version:
+            value = _draw(data, old.codec.shape, strategies)
+            with _label_failures(new.name, "the newer release cannot upgrade what the older one has stored: "):
+                _encode_state(new, new.decode(_encode_state(old, value)))
+            return
+        for own, other, who in ((new, old, "older"), (old, new, "newer")):
+            value = _draw(data, own.codec.shape, strategies)
+            changes = data.draw(st.lists(st.sampled_from(_CHANGES), min_size=1, max_size=3))
+            with _label_failures(own.name, f"after turns of the {who} release: "):
+                _take_turns(own, other, value, changes)
+
+    _run(check, data)
+
+
+def _compare_lengths(old: Shape, new: Shape, path: str, left_out: list[Any]) -> None:
+    """Raises AssertionError if two releases allow different lengths, which the short drawn values would not show.
+
+    `left_out`: annotations for which the caller has strategies, and pairs of shapes that have been compared.
+    """
+    if any(each in left_out for each in ((old, new), old.annotation, old.kind, new.annotation, new.kind)):
+        return
+    left_out.append((old, new))
+    for (one, before), (other, after) in zip(_list_members(old), _list_members(new), strict=False):
+        if any(each in left_out for each in (one.annotation, one.kind, other.annotation, other.kind)):
+            continue
+        if before != after:
+            text = f"{path}: max_length was {before} and is {after}"
+            raise AssertionError(f"{text}: one release refuses states of the other")
+        for key in filter(other.parts.__contains__, one.parts):
+            _compare_lengths(one.parts[key], other.parts[key], f"{path}.{key}" if one.has_fields else path, left_out)
+
+
+def _list_members(shape: Shape, outer: int | None = None) -> list[tuple[Shape, int | None]]:
+    """List the members of a union but None, or else the shape itself, each with its `max_length` or that of the union.
+
+    The list is sorted by kind. Classes with fields keep their order, since a release may rename them.
+    """
+    limit = _read_constraints(shape).get("max_length") if outer is None else outer
+    if shape.kind is not Union:
+        return [] if shape.kind is NoneType else [(shape, limit)]
+    members = [each for part in shape.parts.values() for each in _list_members(part, limit)]
+    return sorted(members, key=lambda each: "" if each[0].has_fields else str(each[0].kind))
+
+
+def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[str]) -> None:
+    stored = _encode_state(own, value)
+    loaded = other.decode(stored)
+    unknown = other.find_unknown_fields(loaded, stored)
+    for change in changes:
+        loaded, value = _mutate(loaded, value, change)
+        try:
+            stored = _encode_state(other, loaded)
+            _encode_state(own, value)
+        except (TypeError, ValueError):  # the classes do not allow this change: a list has a least length, for instance
+            return
+        if unknown is not None:
+            stored, unknown = other.restore_fields([unknown], loaded, stored)
+        _compare(value, own.decode(stored), own.codec)
+
+
+_CHANGES = ("nothing", "copy objects", "reverse lists", "drop first items")
+
+
+def _mutate(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
+    """Make one change at every depth of a value, and of its twin of the other release, in the parts that both have."""
+    if isinstance(value, list | tuple) and type(value) in (list, tuple) and type(twin) is type(value):
+        pairs = [_mutate(*pair, change) for pair in zip(value, twin, strict=True)]
+        if isinstance(value, list):
+            pairs = {"reverse lists": pairs[::-1], "drop first items": pairs[1:]}.get(change, pairs)
+        return type(value)(pair[0] for pair in pairs), type(value)(pair[1] for pair in pairs)
+    names, twin_names = get_attributes(value.__class__), get_attributes(twin.__class__)
+    if change == "copy objects" and (names is not None or isinstance(value, dict)):
+        value, twin = copy.copy(value), copy.copy(twin)
+    if isinstance(value, dict) and isinstance(twin, dict):
+        for key in value.keys() & twin.keys():
+            value[key], twin[key] = _mutate(value[key], twin[key], change)
+    for name in (names or {}).keys() & (twin_names or {}).keys():
+        for each, part in zip((value, twin), _mutate(getattr(value, name), getattr(twin, name), change), strict=True):
+            (msgspec.structs.force_setattr if isinstance(each, msgspec.Struct) else object.__setattr__)(
+                each, name, part
+            )
+    return value, twin
+
+
+def _encode_state(declared: Persistent, value: Any) -> bytes:
+    """What a host stores when a turn has given a new actor this state."""
+    encoded = declared.encode(value)
+    declared.check(value, encoded, declared.encode_baseline(None, None))
+    return encoded
+
+
+def _compare(value: Any, back: Any, codec: Codec) -> None:
+    if (problem := find_difference(value, back, codec.shape, stored=codec.stored)) is not None:
+        raise ValueError(f"`${problem}")
+
+
+@contextmanager
+def _label_failures(name: str, when: str = "") -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        text = format_error(name, error)
+        raise AssertionError(when + (text if name in text else f"{name}: {text}")) from error
+
+
+def _run(check: Callable[[st.DataObject], None], data: st.DataObject | None) -> None:
+    if data is not None:
+        check(data)
+        return
+    patient = settings(
+        deadline=None, database=None, suppress_health_check=list(HealthCheck), report_multiple_bugs=False
+    )
+    try:
+        patient(given(st.data())(check))()
+    except Unsatisfiable:
+        raise ValueError("the classes accept none of the drawn values: give `strategies` for their types") from None
+
+
+# -- values ------------------------------------------------------------------------------------------------------------
+
+
+def _draw(data: st.DataObject, shape: Shape, strategies: Strategies | None) -> Any:
+    return data.draw(_build_strategy(shape, tuple((strategies or {}).items()), 0))
+
+
+@lru_cache(maxsize=10_000)
+def _build_strategy(
+    shape: Shape, own: tuple[tuple[Any, st.SearchStrategy[Any]], ...], depth: int, in_model: bool = False
+) -> st.SearchStrategy[Any]:
+    """Values of an annotation. `own`: the caller's strategies, by annotation. `in_model`: a model validates them."""
+    for annotation, strategy in own:
+        if annotation in (shape.annotation, shape.kind):
+            return strategy
+    if depth > 2 * DEPTH_MAX:
+        return st.nothing()
+    validates = is_model(shape.kind) or (in_model and not shape.has_fields)
+    values = _build_composite_strategy(
+        shape, {name: _build_strategy(part, own, depth + 1, validates) for name, part in shape.parts.items()}, depth
+    )
+    has_rules = any(has_pydantic_rules(shape) or isinstance(mark, msgspec.Meta) for mark in shape.metadata)
+    if has_rules and not in_model:  # else no class would check the rules when it is made
+        return values.filter(partial(_fits, Codec(shape.annotation)))
+    return values
+
+
+def _fits(codec: Codec, value: Any) -> bool:
+    """Whether the rules of an annotation accept a value, and leave a text or a number as it is."""
+    with suppress(msgspec.ValidationError, ValueError):
+        return codec.decode(codec.encode(value)) == value or bool(codec.shape.parts)
+    return False
+
+
+def _build_composite_strategy(
+    shape: Shape, parts: dict[Any, st.SearchStrategy[Any]], depth: int
+) -> st.SearchStrategy[Any]:
+    """Values of an annotation, from those of its parts."""
+    kind = shape.kind
+    if shape.has_fields:
+        fields = st.fixed_dictionaries(parts)
+        return st.none().flatmap(lambda _: fields).map(partial(_build_object, kind))  # else its repr has all depths
+    if kind is Union:
+        return st.one_of(*parts.values())
+    if kind is tuple and ... not in parts:
+        return st.tuples(*parts.values())
+    limits = _read_constraints(shape)
+    least = limits.get("min_length", 0)
+    if kind in CONTAINERS or is_subclass(
+        kind, (dict, deque)
+    ):  # pydantic makes defaultdicts, counters and deques of these
+        made = CONTAINERS.get(kind, dict if is_subclass(kind, dict) else list)
+        sizes = {"min_size": least, "max_size": limits.get("max_length", least + ITEMS_MAX * (depth < DEPTH_MAX))}
+        parts = parts or {0: st.text(max_size=8)}  # a bare `deque` or `Counter` does not say what it holds
+        if made is dict:
+            return st.dictionaries(parts[0].filter(_is_key), parts.get(1, st.integers(0, 9)), **sizes)
+        if made in (set, frozenset):
+            return st.sets(parts[0].filter(_is_key), **sizes).map(made)
+        return st.lists(*parts.values(), **sizes).map(made)
+    if kind is str:
+        texts = st.text(min_size=least, max_size=limits.get("max_length", least + 8))
+        return _build_pattern_strategy(limits["pattern"]) if "pattern" in limits else texts
+    if kind in (int, float, Decimal):
+        return _build_number_strategy(kind, limits)
+    if kind is Literal or is_subclass(kind, enum.Enum):
+        return st.sampled_from(shape.choices or list(kind))
+    return _SIMPLE[kind] if kind in _SIMPLE else st.one_of(*map(st.just, generate_simple_samples(shape)))
+
+
+def _read_constraints(shape: Shape) -> dict[str, Any]:
+    """The constraints of an annotation, for which pydantic and msgspec have the same names."""
+    marks = [each for mark in shape.metadata for each in (mark, *getattr(mark, "metadata", ()))]
+    names = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern", "decimal_places")
+    return {name: limit for mark in marks for name in names if (limit := getattr(mark, name, None)) is not None}
+
+
+def _build_pattern_strategy(pattern: str) -> st.SearchStrategy[str]:
+    """Texts that match a pattern. Raises ValueError for syntax that pydantic knows, but Python does not."""
+    try:
+        return st.from_regex(re.compile(pattern), fullmatch=True)
+    except re.error as error:
+        raise ValueError(f"cannot draw texts for {pattern} ({error}): give `strategies` for their type") from None
+
+
+def _build_number_strategy(kind: Any, limits: dict[str, Any]) -> st.SearchStrategy[Any]:
+    low, high = limits.get("ge", limits.get("gt")), limits.get("le", limits.get("lt"))
+    if kind is not int:  # Hypothesis refuses limits that the type cannot represent exactly, as the float 0.01
+        low, high = (None if each is None else kind(str(each)) for each in (low, high))
+    numbers: st.SearchStrategy[Any]
+    if kind is Decimal:
+        # If the limits are less than 0.1 apart, few or no numbers with two decimal places lie between them.
+        needed = 0 if low is None or high is None else 1 - (high - low).adjusted()
+        places = limits.get("decimal_places", max(2, needed))
+        numbers = st.decimals(low, high, allow_nan=False, allow_infinity=False, places=places)
+    else:
+        numbers = st.integers(low, high) if kind is int else st.floats(low, high)
+    return numbers.filter(lambda number: number not in (limits.get("gt"), limits.get("lt")))
+
+
+def _is_key(value: Any) -> bool:
+    """Whether a set or a dict would find the value again, which it cannot for nan."""
+    return value.__hash__ is not None and value == value  # noqa: PLR0124
+
+
+def _build_object(kind: Any, fields: dict[str, Any]) -> Any:
+    """Make an object. Fields whose drawn values a pydantic model refuses get a made-up input, or their defaults."""
+    for instead in (*INPUTS, None):
+        try:
+            return make_object(kind, fields)
+        except Exception as error:  # noqa: BLE001  # whatever the class raises
+            rejected = {each["loc"][0] for each in getattr(error, "errors", list)() if each["loc"]}
+        fields = fields | dict.fromkeys(rejected, instead)
+    with suppress(Exception):
+        return make_object(kind, {name: value for name, value in fields.items() if name not in rejected})
+    return reject()

@@ -1,0 +1,439 @@
+"""Commands name the mistakes of operators: one that did nothing, or does not know, never says that all is well.
+Exit codes: 0 done, 1 refused, 2 wrong usage, 3 unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import itertools
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from itertools import product
+from pathlib import Path
+
+import click
+import pytest
+from attrs import evolve
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+
+from callboard.cli.files import write_durably
+from callboard.cli.main import main
+from callboard.cli.printing import format_timestamp, print_reply
+from callboard.consensus.interface import ReadFailed
+from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.protos.generated import admin_pb2
+from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
+from callboard.server.admin.service import SERVICE
+from callboard.server.replica import Replica
+from callboard.server.settings import HostServiceSettings
+from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError
+from harness.cluster.processes import REPOSITORY
+from tests.core.log_driver import two_namespaces
+from tests.server.support import LONG_TIMEOUTS, callboard, join, memory_settings, serving
+from tests.transport.worlds import served
+
+CARTS = "--namespace=carts"
+LONG_TIMEOUT_SETTINGS = evolve(memory_settings(), host_service=HostServiceSettings(handoff=LONG_TIMEOUTS))
+
+WRONG_USAGE: list[tuple[tuple[str, ...], str]] = [
+    (("status", "--timeout=0"), "0 is out of range: 1ms to 1h is allowed"),
+    (("status", "--timeout=5"), "'5' is not a duration such as 500ms, 8s or 1m30s"),
+    (("status", "--address="), "'' is not host:port"),
+    (("status", "--address=127.0.0.1"), "'127.0.0.1' is not host:port"),
+    (("status", "--address=127.0.0.1:1,"), "'' is not host:port"),
+    (("backup", "FILE", "--address=127.0.0.1:99999"), "'127.0.0.1:99999' is not host:port"),
+    (("status", "--tls-cert-file=x"), "--tls-cert-file has no effect without --tls-ca-file"),
+    (("status", "--tls-ca-file=nowhere.pem"), "cannot read the certificate authority file nowhere.pem"),
+    (("status", f"--tls-ca-file={__file__}"), "holds no PEM certificate"),
+    (("status", "--output=yaml"), "'yaml' is not one of 'table', 'json'"),
+    (("lookup", "Cart", ""), "'' is no name"),
+    (("lookup", "Cart"), "Missing argument 'ID'"),
+    (("lookup", "Cart", "alice", "--namespace="), "'' is no name"),
+    (("cordon", ""), "'' is no name"),
+    (("drain", "--wait"), "give either HOST or --label KEY=VALUE"),
+    (("drain", "h1", "--wait-timeout=-1s"), "'-1s' is not a duration"),
+    (("namespace", "create", "n", "--drain=0"), "0 is out of range: 1ms to 1000h is allowed"),
+    (("lookup", "Cart", "\udcff"), "is not UTF-8"),
+    (("namespace", "create", "n", "--max-isolation=1m"), "--max-isolation is for --policy eventual"),
+    (("namespace", "create", "n", "--max-isolation=2000h"), "2000h is out of range"),
+    (("drain", "--label=zone"), "zone is no KEY=VALUE"),
+    (("cordon", "--label=zone=a", "--label=zone=b"), "no host has both zone=a and zone=b"),
+    (("uncordon", "--label=zone=a", "--label=zone=b"), "no host has both zone=a and zone=b"),
+    (("cordon", "h1", "--label=a=b"), "give either HOST or --label KEY=VALUE"),
+    (("namespace", "create", "n", "--policy=nonsense"), "'nonsense' is not one of"),
+    (("weight", "h1"), "Missing argument 'WEIGHT'"),
+    (("weight", "h1", "10001"), "10001 is not in the range 0<=x<=10000"),
+    (("doctor", "--retired=Cart"), "'Cart' is not NAMESPACE/TYPE"),
+    (("remove", " "), "' ' is no name"),
+    (("restore", "nowhere.backup"), "cannot read nowhere.backup"),
+    (("resize", "/dev/null", "--to=127.0.0.1:1", "--yes"), "/dev/null is no file: it could not keep the last state"),
+    (("resize", "-", "--to=127.0.0.1:1", "--yes"), "- is no file: it could not keep the last state"),
+    (("replica", "ticket", "--data-dir=x", "--id=../x"), "replica id '../x' is not 1 to 253 letters, digits"),
+    (("serve", "--id=../x", "--initial-cluster=../x=127.0.0.1:8201"), "replica id '../x' is not"),
+    (("serve", "--initial-cluster=a=127.0.0.1:1,b=127.0.0.1:1,c=127.0.0.1:2"), "'a' and 'b' have one address"),
+    (("serve", "--listen-address=127.0.0.1:7"), "127.0.0.1:7 has a port: give 127.0.0.1 here, and 7 by the flag for"),
+    (("serve", "--healthz-listen-address=[::1]:7"), "[::1]:7 has a port"),
+    (("drian", "h1"), "No such command 'drian'"),
+]
+
+
+async def serves_browsers(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """As the port of the console does it."""
+    writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+    await reader.read()
+    writer.close()
+
+
+@pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.CANCELLED])
+async def test_a_change_that_nobody_answered_can_be_repeated_under_its_id(code: Code) -> None:
+    async def dies(_request: bytes, _call: ServerCall) -> bytes:
+        """As a replica that is killed after it has read the request."""
+        raise StatusError(code, "Socket closed")
+
+    service = Service(SERVICE, unary={"MarkHost": dies, "DeleteNamespace": dies})
+    async with served(service) as server:
+        address = f"--address=127.0.0.1:{server.port}"
+        given = await asyncio.to_thread(
+            CliRunner().invoke, main, ["cordon", "h1", "--before-start", address, "--request-id=one"]
+        )
+        generated = await asyncio.to_thread(CliRunner().invoke, main, ["namespace", "delete", "n", address])
+    console = await asyncio.start_server(serves_browsers, "127.0.0.1", 0)
+    address = f"--address=127.0.0.1:{console.sockets[0].getsockname()[1]}"
+    for_browsers = await asyncio.to_thread(CliRunner().invoke, main, ["status", address])
+    console.close()
+    with socket.socket() as nobody:  # keeps other servers from this port
+        nobody.bind(("127.0.0.1", 0))
+        address = f"--address=127.0.0.1:{nobody.getsockname()[1]}"
+        rejected = await asyncio.to_thread(CliRunner().invoke, main, ["cordon", "h1", address])
+        unanswered = await asyncio.to_thread(CliRunner().invoke, main, ["status", address])
+    assert (given.exit_code, generated.exit_code, rejected.exit_code, unanswered.exit_code) == (3, 3, 3, 3)
+    start = r"start the server there \(`callboard serve`, or `callboard dev` to develop\)"
+    assert re.fullmatch(rf"Error: no replica could answer: [\d.:]+: Connection refused: {start}\n", unanswered.stderr)
+    assert "if it is callboard's console, programs use another port" in for_browsers.output
+    assert "The change may have been made: repeat it with --request-id one" in given.output
+    assert re.search(r"repeat it with --request-id [0-9a-f]{32}$", generated.output, re.MULTILINE)
+    assert "may have been made" not in rejected.output, "there was no connection"
+
+
+async def test_a_change_may_have_been_made_if_any_replica_may_have_made_it() -> None:
+    replies = list[str]()
+
+    async def fails(_request: bytes, _call: ServerCall) -> bytes:
+        raise StatusError(Code.UNAVAILABLE, replies.pop(0))
+
+    service = Service(SERVICE, unary={"MarkHost": fails})
+    async with served(service) as first, served(service) as second:
+        command = ["cordon", "h1", "--before-start", f"--address=127.0.0.1:{first.port},127.0.0.1:{second.port}"]
+        for both in itertools.product(("Socket closed", NOTHING_CHANGED, ONLY_THE_LEADER), repeat=2):
+            replies[:] = both
+            result = await asyncio.to_thread(CliRunner().invoke, main, command)
+            assert (result.exit_code, "may have been made" in result.output) == (3, "Socket closed" in both), both
+
+
+async def test_a_restore_may_take_longer_than_a_question(tmp_path: Path) -> None:
+    """A cluster whose restore was broken off admits nobody."""
+
+    async def slowly(call: ServerCall) -> Status:
+        while await call.read() is not None:
+            pass
+        await asyncio.sleep(0.05)
+        await call.write(admin_pb2.RestoreReply(generation=7).SerializeToString())
+        return OK
+
+    write_durably(tmp_path / "backup", encode_state(two_namespaces().state))
+    async with served(Service(SERVICE, streams={"Restore": slowly})) as server:
+        command = ["restore", str(tmp_path / "backup"), f"--address=127.0.0.1:{server.port}", "--timeout=10ms"]
+        result = await asyncio.to_thread(CliRunner().invoke, main, command)
+    assert result.exit_code == 0, result.output
+
+
+@pytest.mark.parametrize("linked", [False, True])
+@pytest.mark.parametrize("mode", [None, 0o640])
+def test_a_written_file_keeps_its_links_and_its_mode(mode: int | None, linked: bool, tmp_path: Path) -> None:
+    file, link = tmp_path / "file", tmp_path / "link"
+    link.symlink_to(file)
+    if mode is not None:
+        file.touch()
+        file.chmod(mode)
+    write_durably(link if linked else file, b"new")
+    assert (file.read_bytes(), file.stat().st_mode & 0o777, link.is_symlink()) == (b"new", mode or 0o600, True)
+    assert sorted(tmp_path.iterdir()) == [file, link]
+
+
+def test_content_and_name_of_a_written_file_are_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, synced = tmp_path / "file", []
+    monkeypatch.setattr("os.fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, file.exists())))
+    write_durably(file, b"new")
+    assert synced == [(file.stat().st_ino, False), (tmp_path.stat().st_ino, True)]
+
+
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.EIO])
+def test_a_folder_that_cannot_be_synced_is_an_error_only_if_its_disk_fails(
+    number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sync(descriptor: int) -> None:
+        if os.fstat(descriptor).st_ino == tmp_path.stat().st_ino:
+            raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr("os.fsync", sync)
+    with pytest.raises(click.ClickException, match="Input/output") if number == errno.EIO else contextlib.nullcontext():
+        write_durably(tmp_path / "file", b"new")
+
+
+@pytest.mark.parametrize(("arguments", "text"), WRONG_USAGE, ids=lambda value: " ".join(value)[:40])
+def test_wrong_usage_is_named_before_anything_is_asked(arguments: Sequence[str], text: str) -> None:
+    result = CliRunner().invoke(main, list(arguments))
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert text in result.stderr
+
+
+@pytest.mark.parametrize("version", [4, 1_798_236_482 << 32 | 4], ids=["new", "restored"])
+def test_the_types_in_json_do_not_depend_on_the_values(version: int, capsys: pytest.CaptureFixture[str]) -> None:
+    reply = admin_pb2.StatusReply(namespaces=[admin_pb2.NamespaceStatus(name="7", version=version)])
+    print_reply(reply, "json", print)
+    (printed,) = json.loads(capsys.readouterr().out)["namespaces"]
+    assert (printed["name"], printed["version"], printed["table_bytes"]) == ("7", version, 0)
+
+
+@pytest.mark.parametrize("words", ["--help", "certificates certs --operator ada"])
+def test_output_that_does_not_fit_the_disk_is_one_line(words: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "callboard", *words.split()]
+    with Path("/dev/full").open("wb") as full:
+        done = subprocess.run(command, check=False, stdout=full, stderr=subprocess.PIPE, cwd=tmp_path)
+    assert (done.returncode, done.stderr) == (1, b"Error: cannot write the output: No space left on device\n")
+
+
+NOBODY = "All hosts of Cart, Lamp in namespace carts are cordoned or draining (h1, h2): they keep their actors"
+
+CASES: list[tuple[tuple[str, ...], int, str, str]] = [
+    # arguments, exit code, standard output, standard error
+    (("drain", "h11", "--wait", CARTS), 1, "", "no host h11 is a member of namespace carts: its members are h1, h2"),
+    (("drain", "h11", CARTS), 1, "", "no host h11 is a member of namespace carts: its members are h1, h2"),
+    (("drain", "--label=zone=x", "--wait", CARTS), 1, "", "no host with zone=x is a member of namespace carts"),
+    (("drain", "h1", "--wait", "--namespace=empty"), 1, "", "namespace empty: it has no members"),
+    (("drain", "h1", "--wait"), 1, "", "no namespace default; there are carts, empty"),
+    (("cordon", "h11", CARTS), 1, "", "nothing was changed: no host h11 is a member of namespace carts: its members"),
+    (("uncordon", "h11", CARTS), 1, "", "nothing was changed: no host h11 is a member of namespace carts"),
+    (("weight", "h11", "7", CARTS), 1, "", "If it starts later, add --before-start"),
+    (("weight", "h11", "5", "--before-start", CARTS), 0, "h11 has weight 5", ""),
+    (("weight", "h11", "7", CARTS), 0, "h11 has weight 7", "Warning: no host h11 is a member of namespace carts now"),
+    (("members", CARTS), 0, "marked, but no member of namespace carts: h11 (weight)", ""),
+    (("cordon", "--label=zone=x", CARTS), 1, "", "no member of namespace carts has labels zone=x"),
+    (("cordon", "h1", CARTS), 0, "h1 is cordoned\n", ""),
+    (("uncordon", "h1", CARTS), 0, "h1 may get slots again\n", ""),
+    (("remove", "h11", CARTS), 1, "", "nothing was removed: host h11 is no member"),
+    (("lookup", "Crat", "alice", CARTS), 1, "", "no host of namespace carts hosts actor type Crat"),
+    (("lookup", "Cart", "alice"), 1, "", "no namespace default; there are carts, empty"),
+    (("members", "--namespace=shpo"), 1, "", "no namespace shpo; there are carts, empty"),
+    (("members", "--namespace=empty"), 0, "no host is a member\n", ""),
+    (("handoff", "--namespace=shpo"), 1, "", "no namespace shpo; there are carts, empty"),
+    (("handoff", "--namespace=empty"), 0, "nothing is served in namespace empty: it has no hosts\n", ""),
+    (("handoff",), 0, "carts      h1           1024   ", ""),
+    (("namespace", "create", "a b"), 1, "", "namespace name 'a b' has spaces, slashes or control characters"),
+    (
+        ("namespace", "create", "carts", "--lease=9s"),
+        1,
+        "",
+        "carts exists with lease_ms 600000, which cannot change to",
+    ),
+    (("namespace", "create", "carts", "--slot-bits=4"), 1, "", "exists with slot_bits 10, which cannot change to 4"),
+    (("namespace", "create", "n", "--policy=barrier", "--lease=9s"), 1, "", "policy barrier has no slots and no times"),
+    (("namespace", "create", "carts"), 0, "namespace carts has policy exclusive (it was so already)\n", ""),
+    (
+        ("namespace", "create", "n", "--lease=1s", "--drain=1s", "--margin=500ms"),
+        1,
+        "",
+        "lease 1000 ms is not above drain 1000 + margin 500 + 2 x tick 100 = 1700 ms",
+    ),
+    (
+        ("namespace", "create", "n", "--policy=eventual", "--max-isolation=3s"),
+        1,
+        "",
+        "max isolation 3000 ms is not above",
+    ),
+    (("namespace", "create", "lamps", "--policy=eventual", "--lease=4s"), 0, "lamps has policy eventual\n", ""),
+    (("namespace", "create", "lamps", "--policy=eventual", "--lease=5s"), 1, "", "exists with lease_ms 4000, which"),
+    (("namespace", "list"), 0, "lamps", ""),
+    (("namespace", "delete", "lamps"), 0, "namespace lamps is deleted", "takes the state store of its first host"),
+    (("namespace", "delete", "lamps"), 0, "deleted before", "takes the state store"),
+    (("namespace", "delete", "carts"), 1, "", "namespace carts still has 2 members"),
+    (("namespace", "delete", "shpo"), 1, "", "no namespace shpo"),
+    (("namespace", "take-store", "shpo"), 1, "", "no native namespace shpo"),
+    (("cordon", "h1", "--namespace=shpo"), 1, "", "NOT_FOUND: no namespace shpo"),
+    (("namespace", "create", "n" * 300), 1, "", "name has 300 characters; the limit is 255"),
+    (("namespace", "create", "n", "--request-id", "x" * 65), 1, "", "request_id has 65 characters; the limit is 64"),
+    (("drain", "h1", CARTS), 0, "h1 is draining\n", ""),
+    (("drain", "h2", CARTS), 0, "h2 is draining\n", f"Warning: {NOBODY}"),
+    (("handoff", CARTS), 0, NOBODY, ""),
+    (("doctor",), 1, NOBODY.partition(" (")[0], ""),
+    (("namespace", "take-store", "carts"), 0, "carts takes its store as its hosts join", ""),
+    (("members", CARTS), 0, "no host is a member\n", ""),
+]
+
+
+async def test_slips_are_named_and_never_look_like_success() -> None:
+    with capture_logs():
+        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+            await two_hosts(replica)
+            for arguments, code, output, errors in CASES:
+                result = await callboard(replica, *arguments)
+                shown = f"{' '.join(arguments)} -> {result.exit_code}\n{result.stdout}\n{result.stderr}"
+                assert result.exit_code == code, shown
+                assert output in result.stdout, shown
+                assert bool(output) is bool(result.stdout), shown
+                assert errors in result.stderr, shown
+                assert bool(errors) is bool(result.stderr), shown
+                assert len(result.stderr.splitlines()) <= 1, shown
+
+
+COMMANDS_WITHOUT_QUORUM: list[tuple[tuple[str, ...], str]] = [
+    # arguments, and what standard output may show of what the replica knows by itself
+    (("status",), "r1"),
+    (("namespace", "list"), "carts"),
+    (("members", "--namespace=carts"), "h1"),
+    (("lookup", "Cart", "alice", "--namespace=carts"), "not known"),
+    (("members", "--namespace=shpo"), ""),
+    (("lookup", "Crat", "alice", "--namespace=carts"), ""),
+    (("handoff",), ""),
+    (("drain", "h1", "--wait", "--namespace=carts"), ""),
+    (("drain", "h11", "--wait", "--namespace=carts"), ""),
+    (("backup", "state.backup"), ""),
+    (("remove", "h11", "--namespace=carts"), ""),
+    (("cordon", "h1", "--namespace=nowhere"), ""),
+]
+
+
+async def test_without_a_quorum_no_command_says_that_all_is_well(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_quorum(*, timeout_ms: int) -> int:
+        raise ReadFailed(f"no majority within {timeout_ms} ms")
+
+    with capture_logs():
+        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+            await two_hosts(replica)
+            monkeypatch.setattr(replica.engine, "read_barrier", no_quorum)
+            for arguments, output in COMMANDS_WITHOUT_QUORUM:
+                result = await callboard(replica, *arguments)
+                shown = f"{' '.join(arguments)} -> {result.exit_code}\n{result.stdout}\n{result.stderr}"
+                assert result.exit_code == 3, shown
+                assert output in result.stdout, shown
+                assert bool(output) is bool(result.stdout), shown
+                assert len(result.stderr.splitlines()) == 1, shown
+
+
+async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -> None:
+    """As root, `callboard backup /dev/null` would leave a file there."""
+    link, kept, pipe = (directory / name for name in ("newest", "kept", "pipe"))
+    link.symlink_to(kept)
+    os.mkfifo(pipe)
+    reader = os.open(pipe, os.O_RDWR | os.O_NONBLOCK)
+    for file in (link, pipe):
+        result = await callboard(replica, "backup", str(file))
+        assert result.exit_code == 0, result.output
+    command = [sys.executable, "-m", "callboard", "backup", "/dev/stdout", f"--address=127.0.0.1:{replica.grpc_port}"]
+    for content in (
+        await asyncio.to_thread(subprocess.check_output, command),
+        os.read(reader, 1 << 16),
+        kept.read_bytes(),
+        (await callboard(replica, "backup", "-")).stdout_bytes,
+    ):
+        assert decode_state(content).native.keys() == replica.state.native.keys()
+    os.close(reader)
+    assert link.is_symlink()
+    assert pipe.is_fifo()
+
+
+async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tmp_path: Path) -> None:
+    file = tmp_path / "state.backup"
+    with capture_logs():
+        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+            empty = await callboard(replica, "backup", str(file))
+            assert empty.exit_code == 1
+            assert "there is nothing to back up" in empty.stderr
+            assert not file.exists()
+            (tmp_path / "empty").write_bytes(encode_state(replica.state))
+            nothing = await callboard(replica, "restore", str(tmp_path / "empty"))
+            assert nothing.exit_code == 1
+            assert "has no namespaces: there is nothing to restore" in nothing.stderr
+            await two_hosts(replica)
+            assert (await callboard(replica, "backup", str(tmp_path / "nowhere" / "file"))).exit_code == 1
+            assert replica.state.last_backup_ms == 0, "a backup that nobody has does not count"
+            made = json.loads((await callboard(replica, "backup", str(file), "-o", "json")).stdout)
+            made_ms = replica.state.last_backup_ms
+            facts = {"made": format_timestamp(made_ms), "namespaces": 2, "members": 2, "native_members": 2}
+            assert facts.items() <= made.items()
+            await no_device_and_no_link_is_replaced(replica, tmp_path)
+        assert made.items() <= json.loads(CliRunner().invoke(main, ["inspect", str(file), "-o", "json"]).stdout).items()
+        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+            cut = file.read_bytes()[:-1]
+            inspected = CliRunner().invoke(main, ["inspect", "-"], input=cut)
+            for damaged in (inspected, await callboard(replica, "restore", "-", stdin=cut)):
+                assert (damaged.exit_code, len(damaged.stderr.splitlines())) == (1, 1)
+                assert "is damaged" in damaged.stderr
+            restored = await callboard(replica, "restore", "-", "-o", "json", stdin=file.read_bytes())
+            assert facts.items() <= json.loads(restored.stdout).items()
+            assert "does not miss a host that never joins again" in restored.stderr
+            assert (await callboard(replica, "restore", str(file))).stdout.startswith("nothing changed")
+            assert (
+                replica.metrics.registry.get_sample_value("callboard_last_backup_timestamp_seconds") == made_ms / 1000
+            )
+
+
+async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> None:
+    """Each command that writes a file is tried with an earlier backup, and with a file of another kind."""
+    file = tmp_path / "precious"
+    async with (
+        serving(LONG_TIMEOUT_SETTINGS) as replica,
+        serving(evolve(LONG_TIMEOUT_SETTINGS, await_restore=True)) as new,
+    ):
+        await two_hosts(replica)
+        commands = {
+            "operate": ("backup",),
+            "resize": ("resize", "--yes", f"--to=127.0.0.1:{new.grpc_port}"),
+            "replace_replica": ("replica", "replace", "r2"),
+        }
+        modules = (REPOSITORY / "impl/callboard/cli").glob("*.py")
+        assert {each.stem for each in modules if "write_durably(" in each.read_text()} == {"files", *commands}
+        for command, content in product(commands.values(), (encode_state(replica.state), b"a journal")):
+            file.write_bytes(content)
+            result = await callboard(replica, *command, str(file))
+            assert (result.exit_code, file.read_bytes()) == (1, content), command
+            assert f"{file} exists" in result.stderr, command
+        assert (replica.state.successor, replica.state.last_backup_ms) == (None, 0)
+
+
+async def test_long_names_are_whole_in_a_pipe() -> None:
+    with capture_logs():
+        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+            name = "a-very-long-name-of-a-namespace-that-is-wider-than-all-that-fits-into-[eighty]-columns"
+            await callboard(replica, "namespace", "create", name)
+            for command in (("status",), ("namespace", "list")):
+                assert name in (await callboard(replica, *command)).stdout
+
+
+async def two_hosts(replica: Replica) -> None:
+    """Namespace `carts` with hosts h1 and h2, which have no stream, and namespace `empty`."""
+    for name in ("carts", "empty"):
+        assert (await callboard(replica, "namespace", "create", name)).exit_code == 0
+    await join(replica, "h1", "h2")
+
+
+def test_a_pipe_of_the_shell_gets_a_backup() -> None:
+    reading, writing = os.pipe()
+    write_durably(Path(f"/dev/fd/{writing}"), b"backup")
+    assert os.read(reading, 100) == b"backup"
+    os.close(reading)
+    os.close(writing)
+
+
+def test_a_backup_replaces_a_link_that_names_itself(tmp_path: Path) -> None:
+    (loop := tmp_path / "loop").symlink_to("loop")
+    write_durably(loop, b"new")
+    assert loop.read_bytes() == b"new"

@@ -1,0 +1,113 @@
+"""Parts of a `ProtocolNetwork`: clocks, processes with their turns, epochs, paths between them, log entries."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from attrs import Factory, define
+
+from callboard.core.hosts.host import HostProtocol
+from callboard.core.hosts.host_events import HeldGrant, HostEvent
+from callboard.core.hosts.leader import LeaderProtocol
+from callboard.core.hosts.leader_events import LeaderEvent
+from callboard.core.hosts.messages import HeldSpan, Hello, SlotRun
+from callboard.core.state.commands import Command, FenceSpan, SlotSpan
+from callboard.core.state.slot_records import HandoffSettings
+
+NAMESPACE = "shop"
+SLOT_BITS = 4
+RATE_ERROR_PPM = 50_000
+SETTINGS = HandoffSettings(
+    lease_ms=600, drain_ms=100, margin_ms=50, tick_ms=50, rate_error_ppm=RATE_ERROR_PPM, failure_timeout_ms=700
+)
+NAMES = ("a", "b", "c")
+KINDS = ("cart", "user")
+STEP_MS = 5
+
+Slot = tuple[str, int]
+
+
+def slots_of(*spans: SlotRun | HeldSpan | SlotSpan | FenceSpan) -> list[Slot]:
+    """List the slots of these spans one by one, each with its actor type."""
+    return [(span.actor_type, slot) for span in spans for slot in range(span.first, span.first + span.count)]
+
+
+class PlainHost(HostProtocol):
+    """Retains no actors of slots that move, as in the models."""
+
+    def _retains(self) -> bool:
+        return False
+
+
+@define
+class Clock:
+    """A monotonic clock in whole milliseconds with its own rate against true time (in millionths)."""
+
+    offset_ms: int
+    rate_ppm: int
+
+    def read(self, true_ms: int) -> int:
+        return self.offset_ms + true_ms * (1_000_000 + self.rate_ppm) // 1_000_000
+
+
+@define(eq=False)
+class Turn:
+    """A running turn. `stubborn`: it does not end when it is cancelled."""
+
+    grant: HeldGrant
+    admitted_ms: int
+    stubborn: bool
+    actor_id: str | None = None
+    cut_off: bool = False
+
+
+@define(eq=False)
+class Path:
+    """From one connection of a process to one leader protocol."""
+
+    stream_id: int
+    leader: LeaderEpoch
+    process: Process
+    connection: int
+    up: deque[LeaderEvent | None] = Factory(deque)
+    down: deque[HostEvent | None] = Factory(deque)
+    hello: Hello | None = None
+
+
+@define(eq=False)
+class Process:
+    """A host process: its protocol, its runtime of turns, and books of its own about its lease."""
+
+    name: str
+    kinds: tuple[str, ...]
+    clock: Clock
+    protocol: HostProtocol
+    paused: bool = False
+    crashed: bool = False
+    connections: int = 0
+    turns: list[Turn] = Factory(list)
+    draining: set[Slot] = Factory(set)
+    reports: list[HostEvent] = Factory(list)
+    """Events that the runtime is about to report, besides slots that have drained."""
+    version: int = 0
+    stopped: bool = False
+
+
+@define(eq=False)
+class LeaderEpoch:
+    """A leader epoch: the protocol, and what of the log is on its way to it."""
+
+    number: int
+    clock: Clock
+    protocol: LeaderProtocol
+    inbox: deque[LeaderEvent] = Factory(deque)
+    follows: bool = True
+
+
+@define
+class Entry:
+    """Something that an epoch put into the log. `command` None: a leadership check."""
+
+    leader_epoch: LeaderEpoch
+    number: int
+    command: Command | None

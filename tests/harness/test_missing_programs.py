@@ -1,0 +1,34 @@
+"""A test that this computer lacks a program for is not run, and the end of the tests names it; with CI set it fails."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from harness.cluster.processes import ENVIRONMENT
+
+TESTS = """
+from harness.cluster.programs import find_program
+def test_without_it(monkeypatch):
+    monkeypatch.delenv("CI", raising=False)
+    find_program("paternoster", "ask a museum")
+def test_without_it_where_ci_is_set(monkeypatch):
+    monkeypatch.setenv("CI", "1")
+    find_program("paternoster", "ask a museum")
+def test_with_it():
+    find_program("sh", "")
+"""
+
+
+def test_what_is_missing_is_named_at_the_end_and_fails_only_in_ci(tmp_path: Path) -> None:
+    (tmp_path / "test_lifts.py").write_text(TESTS)
+    options = ("-p", "tests.conftest", "-n1", "-ra", "--rootdir", str(tmp_path))
+    command = [sys.executable, "-m", "pytest", *options, str(tmp_path)]
+    environment = {**os.environ, **ENVIRONMENT}
+    ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert ended.returncode == 1, ended.stdout
+    assert "SKIPPED [1] test_lifts.py:1: no paternoster: ask a museum" in ended.stdout
+    assert "FAILED test_lifts.py::test_without_it_where_ci_is_set" in ended.stdout
+    assert "1 failed, 1 passed, 1 skipped" in ended.stdout

@@ -1,0 +1,552 @@
+"""Whatever is annotated comes back equal, or is refused with the name of the field: when the class is registered, or,
+if that depends on the value, when the value is saved or sent. tests/testing/test_property_checks.py tries drawn
+classes."""
+
+from __future__ import annotations
+
+import enum
+import math
+import re
+import types
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field, make_dataclass
+from datetime import date, datetime, time
+from decimal import Decimal
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeVar
+from zoneinfo import ZoneInfo
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel
+from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
+
+from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
+from callboard.host.actor.state import Persistent
+from callboard.host.serialization.round_trip import Codec
+from callboard.host.serialization.type_checks import build_codec
+from callboard.testing import ActorTestCluster
+
+T = TypeVar("T")
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+class Dog(BaseModel):
+    kind: Literal["dog"] = "dog"
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T] = []
+
+
+@dataclass
+class Pair(Generic[T]):
+    first: T
+
+
+class Row(NamedTuple):
+    price: Decimal
+
+
+class Dated(TypedDict):
+    day: date
+
+
+class Sku(str):
+    """A text with a class of its own."""
+
+    __slots__ = ()
+
+
+class Measured(float):
+    """A number with a class of its own, as numpy has them."""
+
+
+class Shown(BaseModel):
+    """Shows other names and values than it has."""
+
+    model_config = pydantic.ConfigDict(alias_generator=to_camel, extra="forbid", strict=True)
+    two_names: int = pydantic.Field(0, validation_alias="read", serialization_alias="written")
+    not_shown: int = pydantic.Field(0, exclude=True)
+    parts: list[Shown] = []
+
+    @pydantic.computed_field
+    def twice(self) -> int:
+        return 2 * self.two_names
+
+    @pydantic.field_serializer("not_shown")
+    def stars(self, _: int) -> str:
+        return "***"
+
+
+DAY = date(2026, 1, 2)
+COME_BACK: list[tuple[Any, Any]] = [
+    (pydantic.Json[list[int]], [1]),
+    (list[pydantic.Json[Any]], [{"a": 1}]),
+    (pydantic.Base64Str, "tea"),
+    (pydantic.SecretStr, pydantic.SecretStr("a")),
+    (pydantic.HttpUrl, pydantic.HttpUrl("https://example.com/a")),
+    (pydantic.AwareDatetime, datetime(2026, 1, 2, tzinfo=ZoneInfo("Asia/Tokyo"))),
+    (pydantic.ByteSize, pydantic.ByteSize(5)),
+    (pydantic.JsonValue, {"a": [1]}),
+    (pydantic.conlist(int, min_length=2), [1, 2]),
+    (pydantic.RootModel[list[date]], pydantic.RootModel[list[date]]([DAY])),
+    (list[Annotated[Cat | Dog, pydantic.Field(discriminator="kind")]], [Dog(), Cat()]),
+    (Shown, Shown.model_validate({"read": 5, "notShown": 6, "parts": [{"read": 7}]})),
+    (Page[date], Page[date](items=[DAY])),
+    (Page[dict[str, int]], Page(items=[{"a": 1}])),
+    (Pair[date], Pair(DAY)),
+    (Row, Row(Decimal(1))),
+    (Dated, {"day": DAY}),
+    (NewType("Day", date), DAY),
+    (dict[Path, IPv4Address], {Path("a"): IPv4Address(1)}),
+    (re.Pattern[str], re.compile("a", re.IGNORECASE)),
+    (float, Measured(1.5)),
+    (float, math.inf),
+    (dict[int, tuple[int, date]], {2**64: (-(10**30), DAY)}),
+    (object, {1: [2**64, b"a", None]}),
+]
+
+
+def everywhere(kind: Any, value: Any = None) -> list[tuple[Any, Any]]:
+    """An annotation with its value: by itself, as a field of a dataclass, and as a field of a pydantic model."""
+    plain, model = make_dataclass("Plain", [("part", kind)]), pydantic.create_model("Model", part=(kind, ...))
+    return [(kind, value), (plain, plain(value)), (model, model.model_construct(part=value))]
+
+
+@pytest.mark.parametrize(("kind", "value"), COME_BACK, ids=lambda each: type(each).__name__)
+def test_values_come_back_equal(kind: Any, value: Any) -> None:
+    for annotation, whole in everywhere(kind, value):
+        for codec in (build_codec(annotation), build_codec(annotation, stored=True)):
+            codec.check(whole)
+            assert codec.decode(codec.encode(whole)) == whole
+
+
+@pytest.mark.parametrize(("value", "shown"), [("secret", "***"), (1, 2), (2**70, 2), (1.5, 2.0)])
+def test_a_subclass_with_its_own_conversion_keeps_its_value(value: Any, shown: Any) -> None:
+    kind = type(value)
+    masked = type("Masked", (kind,), {f"__{kind.__name__}__": lambda _: shown})(value)
+    proxy = type("Lazy", (), {"__class__": kind, f"__{kind.__name__}__": lambda _: value})()
+    for codec in (build_codec(kind), build_codec(kind, stored=True)):
+        assert [codec.decode(codec.encode(each)) for each in (masked, proxy)] == [value, value]
+
+
+def test_an_entry_can_change_under_each_kind_of_key() -> None:
+    for kind, key in [*COME_BACK, (int, 2**64), (tuple[int, date], (1, DAY)), (frozenset[int], frozenset({1}))]:
+        if isinstance(key, Hashable):
+            declared = Persistent(dict[kind, int], 1, None)  # type: ignore[valid-type]
+            declared.check({key: 2}, declared.encode({key: 2}), declared.encode({key: 1}))
+
+
+def test_values_that_equality_says_little_about_come_back_too() -> None:
+    for kind, value in ((list[Any], [math.nan]), (Decimal, Decimal("nan")), (Sku, Sku("a"))):
+        codec = build_codec(kind, stored=True)
+        codec.check(value)
+        back = codec.decode(codec.encode(value))
+        assert (type(back), repr(back)) == (type(value), repr(value))
+
+
+class InEuros(BaseModel):
+    site: pydantic.HttpUrl
+    cents: int = 0
+
+    @pydantic.field_validator("cents", mode="before")
+    @classmethod
+    def from_euros(cls, euros: int) -> int:
+        return 100 * euros
+
+
+@dataclass
+class Counted:
+    made: int = 0
+
+    def __post_init__(self) -> None:
+        self.made += 1
+
+
+@dataclass
+class Computed:
+    total: int = field(default=0, init=False)
+
+
+class WithComputed(BaseModel):
+    computed: Computed = Computed()
+
+
+class Kitten(Cat):
+    """Has the fields of its base."""
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+
+
+class Size(enum.Enum):
+    SMALL = (1, 2)
+
+
+@dataclass(eq=False)
+class Entity:
+    number: int = 0
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Entity) and self.number == other.number
+
+    def __hash__(self) -> int:
+        return self.number
+
+
+@dataclass(eq=False)
+class Named(Entity):
+    name: str = "a"
+
+
+class Open(BaseModel, extra="allow"):
+    """Takes any fields."""
+
+
+@attrs.define
+class Hidden:
+    _count: int = 0
+
+
+@dataclass
+class Unannotated:
+    count = 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "message"),
+    [
+        (list[InEuros], r"`InEuros\.cents` is 700, and would come back as 70000"),
+        (dict[str, Counted | None], r"`Counted\.made` is 8, and would come back as 9"),
+        (WithComputed, r"`WithComputed\.computed\.total` is 7, and would come back as 0"),
+        (Hidden, r"Hidden\._count is not stored or sent"),
+        (Unannotated, r"Unannotated\.count is no field, and would not be stored"),
+        (Counter[str], "Counter would not come back as it was: use dict"),
+    ],
+)
+def test_classes_whose_values_change_are_refused(kind: Any, message: str) -> None:
+    with pytest.raises(TypeError, match=message):
+        build_codec(kind, stored=True)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        Decimal | str,
+        date | datetime,
+        Cat | Kitten,
+        Size,
+        Iterable[int],
+        Callable[[], int],
+        type[Cat],
+        pydantic.FutureDate,
+        Annotated[datetime, pydantic.FutureDatetime],
+        pydantic.FilePath,
+        dict[make_dataclass("Point", [("x", int)], frozen=True), int],  # type: ignore[misc]
+    ],
+)
+def test_a_refusal_names_the_field(kind: Any) -> None:
+    for annotation, _ in everywhere(kind)[1:]:
+        with pytest.raises(TypeError, match=r"\.part\b"):
+            build_codec(annotation, stored=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "message"),
+    [
+        (dict[str, Any], {"price": Decimal(1)}, r"\.price` has type Decimal, and would come back as str"),
+        (list[object], [(1, 2)], r"\[\.\.\.\]` has type tuple, and would come back as list"),
+        (Any, Colour.RED, "has type Colour, and would come back as str"),
+        (dict[Any, int], {DAY: 1}, r"has the key datetime\.date"),
+        (list[Cat], [Kitten()], "has type Kitten, and would come back as Cat"),
+        (list[Entity], [Named()], r"\.name` would be lost"),
+        (Open, Open.model_validate({"colour": Colour.RED}), "has type Colour, and would come back as str"),
+        (dict[str, int], defaultdict(int), "has type defaultdict, and would come back as dict"),
+        (time, time(9, tzinfo=ZoneInfo("Europe/Berlin")), "time of day with a named zone"),
+        (frozenset[time], frozenset({time(9, tzinfo=ZoneInfo("UTC")), time(9, tzinfo=ZoneInfo("CET"))}), "named zone"),
+    ],
+)
+def test_values_that_would_change_are_refused(kind: Any, value: Any, message: str) -> None:
+    for annotation, whole in everywhere(kind, value):
+        with pytest.raises(TypeError, match=message):
+            build_codec(annotation, stored=True).check(whole)
+
+
+def test_an_argument_may_arrive_as_the_type_that_its_annotation_names() -> None:
+    for kind, value in ((dict[str, Any], Counter("ab")), (list[Pair[int]], deque([{"first": 1}]))):
+        build_codec(kind).check(value)
+
+
+class Update(BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+class Box(Actor, Generic[T]):
+    kept = persistent(list[T])
+
+    @method
+    async def put(self, item: T) -> list[T]:
+        self.kept.append(item)
+        return self.kept
+
+    @method
+    async def put_own(self) -> None:
+        self.kept.append(DAY)
+
+
+class Boxes(Box[list[T]]):
+    """Passes its own type variable on."""
+
+
+class Days(Boxes[date]):
+    @method
+    async def given(self, update: Update) -> list[str]:
+        return list(update.model_dump(exclude_unset=True))
+
+
+async def test_values_in_calls_and_in_the_state_of_generic_actors() -> None:
+    async with ActorTestCluster(actors=[Box, Days], hosts=2) as cluster:
+        days, anything = cluster.client.actor(Days, "a"), cluster.client.actor(Box, "a")
+        await days.put([DAY])
+        await cluster.move(Days, "a")
+        assert await days.put([]) == [[DAY], []]
+        assert await days.given(Update(email=None)) == ["email"]
+        with pytest.raises(BadCallError, match=r"argument item of Box\.put: `item` has type date, and would come back"):
+            await anything.put(DAY)
+        with pytest.raises(BadCallError, match=r"type object cannot be encoded - at `item\.a\[\.\.\.\]`"):
+            await anything.put({"a": [object()]})
+        with pytest.raises(ActorFailedError, match=r"cannot be saved: `Box\.kept\[\.\.\.\]` has type date"):
+            await anything.put_own()
+        assert await anything.put(1) == [1]
+        with pytest.raises(TypeError, match=r"Box\[int\] is no class: write `class MyBox\(Box\[\.\.\.\]\)`"):
+            cluster.client.actor(Box[int], "a")
+
+
+class Room(BaseModel):
+    said: list[Pair[Any]] = []
+    by_user: dict[str, list[Any]] = {}
+    owners: list[int] | None = pydantic.Field(default=[1], min_length=1)
+
+
+CHANGES: dict[str, Callable[[Room, Any], Any]] = {
+    "append": lambda room, new: room.said.append(Pair(new)),
+    "insert": lambda room, new: room.said.insert(0, Pair(new)),
+    "shift": lambda room, new: setattr(room, "said", [*room.said[1:], Pair(new)]),
+    "edit": lambda room, new: setattr(room.said[50], "first", new),
+    "add a key": lambda room, new: room.by_user.update(new=[new]),
+    "append under a key": lambda room, new: room.by_user["7"].append(new),
+}
+
+
+def at_most_two(value: Any) -> Any:
+    assert len(getattr(value, "few", value)) <= 2, "at most 2 items"
+    return value
+
+
+def limited_classes() -> Iterable[Any]:
+    """Yield a class for each way to tell pydantic that the field `few` has at most two items."""
+    limit = pydantic.Field(max_length=2)
+    yield make_dataclass("InMetadata", [("few", list[int], field(metadata={"max_length": 2}))])
+    yield make_dataclass("InUnion", [("few", Annotated[list[int] | str, limit] | None)])
+
+    def body(hook: Any, name: str = "check") -> Callable[[dict[str, Any]], None]:
+        return lambda names: names.update({name: hook, "__annotations__": {"few": list[int]}, "__module__": __name__})
+
+    def schema(_: Any, source: Any, handler: Any) -> Any:
+        return pydantic.AfterValidator(at_most_two).__get_pydantic_core_schema__(source, handler)
+
+    of_field = body(pydantic.field_validator("few")(at_most_two))
+    own_schema = body(classmethod(schema), "__get_pydantic_core_schema__")
+    for base in (
+        dataclass(types.new_class("OfField", (), {}, of_field)),
+        dataclass(types.new_class("OfObject", (), {}, body(pydantic.model_validator(mode="after")(at_most_two)))),
+        dataclass(types.new_class("OwnSchema", (), {}, own_schema)),
+        types.new_class("ModelWithSchema", (BaseModel,), {}, own_schema),
+        types.new_class("InTypedDict", (TypedDict,), {}, of_field),
+    ):
+        yield base
+        yield types.new_class(f"Inherited{base.__name__}", (base,))
+
+
+@pytest.mark.parametrize("inner", list(limited_classes()))
+def test_a_save_checks_each_kind_of_constraint_on_the_whole_value(inner: Any) -> None:
+    outer: Any = pydantic.create_model("Outer", inner=(inner, inner(few=[])))
+    declared, value = Persistent(outer, 1, None), outer(inner=inner(few=[1, 2]))
+    former = declared.encode(value)
+    getattr(value.inner, "__dict__", value.inner)["few"].append(3)
+    with pytest.raises(Exception, match="at most 2 items"):
+        declared.check(value, declared.encode(value), former)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_save_checks_what_has_changed_and_little_else(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    declared, checked, check = Persistent(Room, 1, None), [], Codec.check
+
+    def counting(codec: Codec, value: Any) -> None:
+        checked.append(len(codec.encode(value)))
+        check(codec, value)
+
+    def save(new: Any) -> None:
+        texts = [str(number) for number in range(1000)]
+        room = Room(said=list(map(Pair, texts)), by_user={str(user): texts[user:][:100] for user in range(10)})
+        former = declared.encode(room)
+        CHANGES[change](room, new)
+        declared.check(room, declared.encode(room), former)
+
+    monkeypatch.setattr(Codec, "check", counting)
+    save("3")
+    assert 0 < sum(checked) < 70, "bytes, of 15,000"
+    with pytest.raises(TypeError, match="has type Decimal"):
+        save(Decimal(3))  # whose encoding another item has already
+
+
+class Listed(NamedTuple):
+    items: list[int]
+
+
+@dataclass(unsafe_hash=True)
+class Changeable:
+    count: int = 0
+
+
+@attrs.frozen
+class Fixed:
+    part: Changeable | None = None
+
+
+def with_default(library: str, annotation: Any, default: Any) -> Any:
+    """Declare a class with the one field `value`."""
+    bases: dict[str, Any] = {"NamedTuple": (NamedTuple,), "msgspec": (msgspec.Struct,), "pydantic": (BaseModel,)}
+    body = {"__module__": __name__, "__annotations__": {"value": annotation}, "value": default}
+    kind = types.new_class("State", bases.get(library, ()), exec_body=lambda namespace: namespace.update(body))
+    return attrs.define(kind) if library == "attrs" else dataclass(kind) if library == "dataclass" else kind
+
+
+@pytest.mark.parametrize("library", ["attrs", "dataclass", "NamedTuple", "msgspec", "pydantic"])
+def test_a_state_is_refused_exactly_if_its_objects_share_a_mutable_default(library: str) -> None:
+    mutable: list[Any] = [[], {}, set(), bytearray(), Listed([]), Changeable(), Fixed(Changeable())]
+    for default in (*mutable, 1, "a", (1,), frozenset({1}), Path("a"), Fixed()):
+        try:
+            kind = with_default(library, type(default), default)
+        except (TypeError, ValueError, RuntimeError):  # the library itself refuses the default, or its type
+            continue
+        if default in mutable and kind().value is kind().value:
+            with pytest.raises(TypeError, match=r"State\.value has the mutable default"):
+                build_codec(kind, stored=True)
+        else:
+            build_codec(kind, stored=True)
+
+
+def test_a_factory_or_a_converter_gives_each_state_its_own_default() -> None:
+    defaults: list[Any] = [attrs.Factory(list), attrs.field(default=[], converter=list), attrs.field()]
+    for default in defaults:
+        build_codec(with_default("attrs", list[int], default), stored=True)
+
+
+def test_a_default_that_is_copied_only_in_part_is_refused() -> None:
+    defaults: dict[str, list[int]] = {"a": []}
+    declared = [("required", int), ("value", dict[str, list[int]], field(default_factory=defaults.copy))]
+    with pytest.raises(TypeError, match=r"State\.value has the mutable default \[\]"):
+        build_codec(make_dataclass("State", declared), stored=True)  # type: ignore[arg-type]
+
+
+def test_containers_in_models_lose_neither_order_nor_factory() -> None:
+    with pytest.raises(TypeError, match=r"State\.value: OrderedDict would not come back as it was"):
+        build_codec(with_default("pydantic", OrderedDict[str, int], OrderedDict()))
+    with pytest.raises(TypeError, match=r"State\.value` is a defaultdict, which would come back with another factory"):
+        build_codec(with_default("pydantic", defaultdict[str, int], defaultdict(lambda: 100)), stored=True)
+    for factory in (int, lambda: 0):
+        build_codec(with_default("pydantic", defaultdict[str, int], defaultdict(factory)), stored=True)
+
+
+def _positive(number: int) -> int:
+    if number <= 0:
+        raise ValueError("not positive")
+    return number
+
+
+HOLDERS: dict[str, Callable[[Any], Any]] = {
+    "dict": lambda kind: dict.__class_getitem__((str, kind)),
+    "dataclass": lambda kind: make_dataclass("Holder", [("n", kind)]),
+    "pydantic model": lambda kind: pydantic.create_model("Holder", n=kind),
+    "pydantic dataclass": lambda kind: pydantic.dataclasses.dataclass(make_dataclass("Holder", [("n", kind)])),
+    "attrs": lambda kind: attrs.make_class("Holder", {"n": attrs.field(type=kind)}),
+    "msgspec": lambda kind: msgspec.defstruct("Holder", [("n", kind)]),
+}
+RULES = {
+    "Meta": Annotated[int, msgspec.Meta(gt=0)],
+    "PositiveInt": pydantic.PositiveInt,
+    "Field": Annotated[int, pydantic.Field(gt=0)],
+    "conint": pydantic.conint(gt=0),
+    "validator": Annotated[int, pydantic.AfterValidator(_positive)],
+}
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_no_constraint_is_ignored(holder: str, rule: str) -> None:
+    kind = HOLDERS[holder](RULES[rule])
+    if holder.startswith("pydantic" if rule == "Meta" else ("attrs", "msgspec")):
+        with pytest.raises(TypeError, match=r"Holder\.n: pydantic"):
+            build_codec(kind)
+        return
+    codec = build_codec(kind)
+    codec.check(codec.decode(codec.encode({"n": 5})))
+    with pytest.raises((ValueError, msgspec.ValidationError)):
+        codec.decode(codec.encode({"n": -5}))
+
+
+@pytest.mark.parametrize("mark", [pydantic.Field(description="pieces"), pydantic.PlainSerializer(str), "pieces"])
+def test_a_mark_that_checks_nothing_fits_each_class(mark: Any) -> None:
+    build_codec(HOLDERS["attrs"](Annotated[int, mark]))
+
+
+def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
+    @pydantic.dataclasses.dataclass
+    class Newer:
+        tags: list[str] = pydantic.Field(default_factory=list)
+        since: date = pydantic.Field(default_factory=date.today)
+
+    declared = Persistent(Newer, 1, None)
+    loaded = declared.decode(stored := declared.encode({}))
+    assert loaded.tags == []
+    assert declared.encode_baseline(loaded, stored) != declared.encode(loaded)
+
+
+@pytest.mark.parametrize(
+    "default", [pydantic.Field(1, gt=0), field(default=1), attrs.field(), attrs.Factory(int), msgspec.field(default=1)]
+)
+def test_the_declaration_of_a_field_is_no_default_of_a_parameter(default: Any) -> None:
+    class Account(Actor):
+        @method
+        async def withdraw(self, n: int = default) -> None: ...
+
+    with pytest.raises(TypeError, match="withdraw: the default of `n` declares a field"):
+        ActorTestCluster([Account])
+
+
+def test_pydantic_applies_the_field_of_a_method_that_it_validates() -> None:
+    class Account(Actor):
+        @method
+        @pydantic.validate_call
+        async def withdraw(self, n: int = pydantic.Field(1, gt=0)) -> None: ...
+
+    ActorTestCluster([Account])
+
+
+@pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct])
+def test_a_field_of_pydantic_is_refused_where_nothing_applies_it(make: Any) -> None:
+    kind = make("Holder", [("n", int, pydantic.Field(1, gt=0))])
+    with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded - at `Holder\.n`"):
+        build_codec(kind)

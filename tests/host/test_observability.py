@@ -1,0 +1,153 @@
+"""Hosts can be observed from outside by metrics, spans of calls and warnings."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import aiohttp
+import pytest
+from attrs import evolve
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from prometheus_client import CollectorRegistry
+
+from callboard.host import Actor, ActorFailedError, CallError, Host, HostSettings, MemoryStore, method
+from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import compute
+from harness.cluster.processes import HOST, PortLease
+from tests.server.support import memory_settings, serving
+
+
+class Stock(Actor):
+    @method
+    async def take(self, fail: bool = False) -> int:
+        if fail:
+            raise LookupError("sold out")
+        return 1
+
+
+class Order(Actor):
+    @method
+    async def place(self, fail: bool = False) -> int:
+        return await self.context.actor(Stock, "tea").take(fail)
+
+    @method
+    async def work(self, duration_ms: int) -> None:
+        await asyncio.sleep(duration_ms / 1000)
+
+    @method
+    async def resist(self) -> None:
+        """Take no notice of the end of the call."""
+        ends = asyncio.get_running_loop().time() + 100
+        while (left := ends - asyncio.get_running_loop().time()) > 0:
+            try:
+                await asyncio.sleep(left)
+            except asyncio.CancelledError:
+                continue
+
+    @method
+    async def later(self) -> None:
+        self.context.start_timer("stock", self.place, due_ms=1000)
+
+
+async def test_a_host_answers_prometheus() -> None:
+    ports = PortLease(3)
+    cluster, listen, metrics = (f"{HOST}:{port}" for port in ports.ports)
+    settings, store = HostSettings(metrics=metrics), MemoryStore()
+    host = Host(listen=listen, cluster=cluster, actors=[Order, Stock], store=store, settings=settings)
+    registry = CollectorRegistry()
+    registry.register(host.metrics)
+    assert registry.get_sample_value("callboard_host_connected") == 0
+    async with serving(evolve(memory_settings(), port=ports.ports[0])), host, aiohttp.ClientSession() as browser:
+        assert await host.client.actor(Order, "a").place() == 1
+        with pytest.raises(ActorFailedError):
+            await host.client.actor(Order, "a").place(fail=True)
+        async with browser.get(f"http://{metrics}/metrics") as reply:
+            text = await reply.text()
+        assert 'callboard_host_turn_seconds_count{actor_type="Order",method="place"} 2.0' in text
+        assert 'callboard_host_failed_turns_total{actor_type="Stock",method="take"} 1.0' in text
+        assert 'callboard_host_active_actors{actor_type="Order"} 1.0' in text
+        assert "callboard_host_connected 1.0" in text
+        lease_s = registry.get_sample_value("callboard_host_lease_remaining_seconds")
+        assert lease_s is not None
+        assert lease_s > 0
+    with pytest.raises(aiohttp.ClientConnectionError):
+        async with aiohttp.ClientSession() as browser, browser.get(f"http://{metrics}/metrics"):
+            pass
+    ports.release()
+
+
+async def test_waiting_calls_are_counted() -> None:
+    async with ActorTestCluster(actors=[Order, Stock]) as cluster:
+        order = cluster.client.actor(Order, "a")
+        works = [asyncio.ensure_future(order.work(100)) for _ in range(3)]  # take 300 ms
+        await cluster.advance(50)
+        (host,) = cluster.hosts.values()
+        stats = host.runtime.stats.types["Order"]
+        assert (stats.waiting, stats.active) == (2, 1)
+        await cluster.advance(300)
+        assert all(work.done() for work in works)
+        assert (stats.waiting, sum(stats.waits.counts)) == (0, 2)
+        assert stats.waits.total_s == pytest.approx(0.3)
+        assert stats.methods["work"].runs.total_s == pytest.approx(0.3)
+
+
+@pytest.fixture
+def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
+    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
+    yield exporter
+    provider.shutdown()
+
+
+async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> None:
+    async with ActorTestCluster(actors=[Order, Stock], hosts=4) as cluster:
+        order = cluster.client.actor(Order, "a")
+        await order.place()
+        found = {(span.name, span.kind.name): span for span in spans.get_finished_spans()}
+        chain = [(name, kind) for name in ("Order/place", "Stock/take") for kind in ("CLIENT", "SERVER")]
+        assert found.keys() == set(chain)
+        parents = [None, *(found[name].context.span_id for name in chain[:-1])]
+        assert [span.parent and span.parent.span_id for span in map(found.__getitem__, chain)] == parents
+        spans.clear()
+        with pytest.raises(CallError):
+            await order.place(fail=True)
+        errors = [(span.attributes or {})["error.type"] for span in spans.get_finished_spans()]
+        assert errors == ["LookupError", "LookupError", "ActorFailedError", "ActorFailedError"], "innermost first"
+        spans.clear()
+        await order.later()
+        await cluster.advance(2000)
+        named = {span.name: span for span in spans.get_finished_spans() if span.kind.name == "SERVER"}
+        assert named["Order/timer"].parent is None, "what a turn has started is no part of its trace"
+
+
+async def test_a_turn_that_ignores_the_end_of_its_call_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorTestCluster(actors=[Order, Stock]) as cluster:
+        with pytest.raises(CallError):
+            await cluster.client.actor(Order, "a", timeout_ms=1000).resist()
+        await cluster.advance(20_000)
+        (line,) = [record.getMessage() for record in caplog.records if "long after the deadline" in record.message]
+        assert "turn='test/Order/a.resist'" in line
+        await cluster.advance(100_000)
+
+
+async def test_a_host_that_stood_still_says_whether_it_computed_or_was_frozen(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorTestCluster(actors=[Order, Stock]) as cluster:
+        process = cluster.processes["host-1"]
+        await cluster.advance(3_000)
+        process.call(compute, 4_000)
+        await cluster.advance(10_000)
+        process.freeze()
+        await cluster.advance(4_000)
+        process.thaw()
+        await cluster.advance(1_000)
+    computed, frozen = [
+        record.getMessage() for record in caplog.records if "the event loop stood still" in record.message
+    ]
+    assert "cpu_seconds=0.0" not in computed
+    assert "code outside of turns computes" in computed
+    assert "cpu_seconds=0.0 times_in_10_minutes=2 cause='the process was frozen" in frozen

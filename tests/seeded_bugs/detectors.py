@@ -1,0 +1,295 @@
+"""Runs the checks that can find a seeded bug, each with a limit: machines beside models, traces, scenarios, the
+simulator, fault runs of real processes, TLC.
+
+A finder gets one bug, puts it in, looks for a failure, and says how much work that took. The same finders pass without
+the bug (that is what `make test` shows). Machines and TLC have to name a property that the bug is registered to break.
+In whole clusters one broken property leads to others, so that any counts. Traces name none: TLC compares them with the
+specification step by step. Nor do scenarios: each was written for its bug.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import tomllib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from itertools import product
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NoReturn
+
+import pytest
+from attrs import evolve, frozen
+
+from callboard.core.state.versions import Policy
+from harness.conformance.gather import SUBJECTS, TraceSet
+from harness.faults.campaign import find
+from harness.faults.scenarios import CONTROLS
+from harness.modelcheck.traces import validate_traces
+from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
+from harness.simulation.plan import draw
+from harness.simulation.run import run_plan
+from tests.consensus.test_engine_faults import CAUGHT_BY, test_a_story_finds_the_bug
+from tests.properties.reference.support import NotFoundError, SideBySide, search, steps_of
+from tests.simulation.test_seeded_bugs import CASES, test_a_seeded_bug_is_found
+
+ROOT = Path(__file__).resolve().parents[2]
+MACHINES = {
+    "membership": ("membership_machine", "MembershipMachine"),
+    "slots": ("table_machine", "TableMachine"),
+    "tables": ("table_machine", "TableMachine"),
+    "barrier": ("barrier_machine", "BarrierMachine"),
+    "handoff": ("exclusive_machine", "ExclusiveMachine"),
+    "connection": ("connection_machine", "ConnectionMachine"),
+    "actors": ("actor_machine", "ActorMachine"),
+    "stores": ("store_machine", "StoreMachine"),
+}
+"""Which machine of tests/properties/reference runs which part beside its model."""
+TRACED = {
+    "membership": ("Membership",),
+    "barrier": ("BarrierDissemination",),
+    "handoff": ("ExclusiveHandoff", "Leases"),
+    "engine": ("RaftMembership",),
+    "tables": ("EventualDissemination",),
+}
+"""The specifications whose traces may show a bug of a part."""
+LIVENESS = {"EventuallyServed", "Convergence"}
+"""What never happens shows in no finite trace."""
+OWN_TESTS = {
+    "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
+    "pauses_do_not_grow": "tests/simulation/test_simulator.py",
+    "models_are_read_by_aliases": "tests/testing/test_property_checks.py",
+    "unknown_fields_are_dropped": "tests/testing/test_property_checks.py",
+    "sizes_are_estimated": "tests/core/test_entry_sizes.py",
+    "services_admit_everybody": "tests/transport/test_contract.py",
+    "callers_compare_addresses": "tests/transport/test_contract.py",
+}
+TRACES_PER_RUN = 4
+FIRST_RUNS = 2
+SEED_CPU_S = 30.0
+"""A simulated run that takes longer is one that a bug keeps busy for ever."""
+
+
+@frozen
+class Limits:
+    """The limits within which finders look for one bug."""
+
+    examples: int = 2000
+    """Of a machine. Most bugs show within ten, the rarest one took 200."""
+    seeds: int = 20
+    """Simulated runs."""
+
+
+@frozen
+class Finding:
+    """`found`: None if the finder does not look at this part. `effort`: in the finder's own units. `named`: the
+    property that broke, or the checker that saw it."""
+
+    found: bool | None
+    effort: str = ""
+    named: str = ""
+
+    def __str__(self) -> str:
+        if self.found is None:
+            return "-"
+        if not self.found:
+            return f"no ({self.effort})"
+        return f"{self.effort}: {self.named}" if self.named else self.effort
+
+
+Detector = Callable[[Bug, Limits], Finding]
+NOT_ITS_BUSINESS = Finding(None)
+
+
+def has_machine(bug: Bug) -> bool:
+    """Return whether a machine of tests/properties/reference looks at what the bug breaks. The other policy has walks
+    only."""
+    return bug.part in MACHINES and bug.policy is Policy.EXCLUSIVE and bug.needs is Scope.PART
+
+
+def machine_of(bug: Bug) -> type[SideBySide]:
+    """Return the machine that looks at the part which has the bug."""
+    module, name = MACHINES[bug.part]
+    machine: type[SideBySide] = getattr(import_module(f"tests.properties.reference.{module}"), name)
+    return machine
+
+
+def machines(bug: Bug, limits: Limits) -> Finding:
+    """Hypothesis machines that run code and model side by side."""
+    if not has_machine(bug):
+        return NOT_ITS_BUSINESS
+    machine = machine_of(bug)
+    with inject_bug(bug):
+        try:
+            steps = steps_of(machine)
+            effort, named = search(machine, examples=limits.examples, steps=steps, properties=bug.properties)
+        except NotFoundError:
+            return Finding(False, f"{limits.examples} examples")
+    return Finding(True, f"{effort.examples} examples", named)
+
+
+def traces(bug: Bug, limits: Limits) -> Finding:
+    """Traces of small simulated clusters, judged by TLC against the trace specifications."""
+    if bug.part not in TRACED or set(bug.properties) <= LIVENESS or bug.policy is not Policy.EXCLUSIVE:
+        return NOT_ITS_BUSINESS
+    count = 0
+    # Most bugs that traces find show in the first runs.
+    for seeds, name in product((range(limits.seeds)[:FIRST_RUNS], range(limits.seeds)[FIRST_RUNS:]), TRACED[bug.part]):
+        subject, found = SUBJECTS[name], TraceSet()
+        for seed in seeds:
+            with inject_bug(bug):
+                records = subject.run(seed).records
+            with suppress(KeyError, ValueError):  # what broken code did may make no sense at all
+                subject.project(records, f"seed {seed}", TRACES_PER_RUN, found)
+        count += len(found.traces)
+        if found.traces and (rejected := len(found.traces) - len(validate_traces(subject.spec, found.traces).accepted)):
+            return Finding(True, f"{rejected} of {count} traces")
+    return Finding(False, f"{count} traces")
+
+
+def scenarios(bug: Bug, _limits: Limits) -> Finding:
+    """The scenario that a test has for the bug: the engine alone, or a small simulated cluster, with certain faults; or
+    a test of its own, whose name has the bug's."""
+    if bug.name in OWN_TESTS:
+        command = [sys.executable, "-m", "pytest", "-q", OWN_TESTS[bug.name], "-k", bug.name]
+        return Finding(subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0, "1 test")
+    if bug.name not in CAUGHT_BY.keys() | CASES.keys():
+        return NOT_ITS_BUSINESS
+    with pytest.MonkeyPatch.context() as patched:
+        try:
+            if bug.name in CAUGHT_BY:
+                test_a_story_finds_the_bug(bug.name, patched)
+            else:
+                test_a_seeded_bug_is_found(bug.name)
+        except pytest.fail.Exception:
+            return Finding(False, "1 scenario")
+    return Finding(True, "1 scenario")
+
+
+def simulator(bug: Bug, limits: Limits) -> Finding:
+    """Whole clusters on virtual time, until a property breaks. A run that the bug breaks off counts as work only."""
+    if bug.needs is Scope.PROCESSES:
+        return NOT_ITS_BUSINESS
+    with inject_bug(bug):
+        for seed in range(1, limits.seeds + 1):
+            plan = draw(seed, embedded=bug.part == "engine")
+            if bug.policy is not Policy.EXCLUSIVE:
+                plan = evolve(plan, policy=bug.policy)
+            try:
+                with _limited():
+                    violated = run_plan(plan).violated
+            except (Exception, KeyboardInterrupt):  # noqa: BLE001, S112 - broken code raises whatever it likes
+                continue
+            if violated:
+                return Finding(True, f"seed {seed}", violated)
+    return Finding(False, f"{limits.seeds} seeds")
+
+
+@contextmanager
+def _limited() -> Iterator[None]:
+    def stop(*_: object) -> NoReturn:
+        raise KeyboardInterrupt
+
+    before = signal.signal(signal.SIGVTALRM, stop)
+    signal.setitimer(signal.ITIMER_VIRTUAL, SEED_CPU_S)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.signal(signal.SIGVTALRM, before)
+
+
+def processes(bug: Bug, _limits: Limits) -> Finding:
+    """Real processes that have the bug, under the faults that show it (harness/faults/scenarios.py has them)."""
+    control = next((control for control in CONTROLS if control.name == bug.name), None)
+    if control is None:
+        return NOT_ITS_BUSINESS
+    with TemporaryDirectory() as directory:
+        reports = asyncio.run(find(control, Path(directory), say=lambda _: None))
+    passed, count = reports[-1].passed, len(reports)
+    return Finding(passed, f"run {count}" if passed else f"{count} runs", reports[-1].caught_by)
+
+
+def tlc(bug: Bug, _limits: Limits) -> Finding:
+    """A mutant of the same name in the manifests of tla/, which `make model-check` kills by a property of the bug."""
+    for path in sorted((ROOT / "tla").glob("*/*.toml")):
+        for mutant in tomllib.loads(path.read_text(encoding="utf-8")).get("mutant", []):
+            if mutant["name"] == bug.name and mutant["killed_by"] in bug.properties:
+                return Finding(True, str(mutant["config"]), str(mutant["killed_by"]))
+    return NOT_ITS_BUSINESS
+
+
+DETECTORS: dict[str, Detector] = {
+    "machines": machines,
+    "traces": traces,
+    "scenarios": scenarios,
+    "simulator": simulator,
+    "processes": processes,
+    "TLC": tlc,
+}
+
+
+REQUIRED_DETECTORS = {
+    "machines": tuple(name for name, bug in BUGS.items() if has_machine(bug)),
+    "traces": (
+        "grant_ignores_pending",
+        "answered_without_a_round",
+        "lease_from_receipt",
+        "lease_from_newest_renewal",
+        "release_while_serving",
+        "replies_are_forgotten",
+        "expired_sessions_come_back",
+        "version_never_rises",
+        "generation_keeps_counters",
+        "any_epoch_may_write",
+        "removal_ignores_incarnation",
+        "incarnations_start_again",
+        "rounds_are_restarted",
+        "unlock_without_update",
+        "update_before_all_have_locked",
+        "table_of_the_version_before",
+        "push_of_an_old_version",
+        "timeout_cuts_everyone",
+        "replies_leave_before_the_sync",
+        "leader_commits_alone",
+        "success_is_reported_early",
+        "ranges_are_lost",
+    ),
+    "scenarios": tuple(CASES),
+}
+"""Bugs that a finder is known to find: if it does not any more, it has become weaker."""
+
+
+def is_found(row: Mapping[str, str], *detectors: str) -> bool:
+    """Return whether one of these finders has found a bug. `row`: what each finder has said of it."""
+    return any(row.get(detector, "-") != "-" and not row[detector].startswith("no (") for detector in detectors)
+
+
+def missed(name: str, row: Mapping[str, str]) -> list[str]:
+    """Return a line for each finder that has to find this bug and did not, and one if all have looked in vain."""
+    weaker = [
+        detector for detector in row if name in REQUIRED_DETECTORS.get(detector, ()) and not is_found(row, detector)
+    ]
+    # TLC looks at the specification's own mutant, not at the code.
+    nobody = row.keys() == DETECTORS.keys() and not is_found(row, *DETECTORS.keys() - {"TLC"})
+    return [f"{name}: {detector} found it before, and does not" for detector in weaker] + [
+        f"{name}: found by nobody"
+    ] * nobody
+
+
+def run_detectors(name: str, detectors: Sequence[str], limits: Limits, *, quick: bool) -> tuple[str, dict[str, str]]:
+    """Have finders look for a bug. Returns its name, and the result of each finder.
+
+    With `quick`, once the bug is found, only the finders that have to find it still run. That cannot change what
+    `missed` returns, and avoids most unsuccessful searches, which take the longest.
+    """
+    row = dict.fromkeys(detectors, "-")
+    required = [detector for detector in detectors if name in REQUIRED_DETECTORS.get(detector, ())]
+    for detector in dict.fromkeys([*required, *detectors]):
+        if not quick or detector in required or not is_found(row, *row.keys() - {"TLC"}):
+            row[detector] = str(DETECTORS[detector](BUGS[name], limits))
+    return name, row

@@ -1,0 +1,177 @@
+"""Effects on calls that only gRPC has."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from callboard.transport import OK, Code, ServerCall, ServerLimits, Service, Status, StatusError, grpc_transport, tls
+from callboard.transport.grpc_transport import GrpcTransport
+from callboard.transport.identity import ReplicaIdentity
+from callboard.transport.tls import CertificateReloader
+from harness.cluster.certificates import DAY, CertificateAuthority, replica_identity
+from harness.cluster.processes import wait_until
+from tests.transport.worlds import Relay, answered, served
+
+
+async def echo(message: bytes, _call: ServerCall) -> bytes:
+    return message
+
+
+async def test_connections_ignore_proxies_and_name_a_server_without_tls(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Companies set these variables on all their computers, and gRPC obeys them."""
+    for name in ("http_proxy", "https_proxy", "grpc_proxy"):
+        monkeypatch.setenv(name, "http://127.0.0.1:1")
+
+    service = Service("test.Echo", unary={"Say": echo})
+    server = GrpcTransport().bind("127.0.0.1", 0, [service], ServerLimits(message_bytes=1000), flag="port")
+    await server.start()
+    address, certificates = (
+        f"127.0.0.1:{server.port}",
+        CertificateReloader(CertificateAuthority().write(tmp_path, replica_identity("r"))),
+    )
+    channel = GrpcTransport().dial(address, message_bytes=1000)
+    assert await channel.unary("/test.Echo/Say", b"hello", timeout_ms=60_000) == b"hello"
+    await channel.close()
+    channel = GrpcTransport().dial(address, message_bytes=1000, certificates=certificates)
+    with pytest.raises(StatusError, match=r"^UNAVAILABLE: the server has no TLS$"):
+        await channel.unary("/test.Echo/Say", b"hello", timeout_ms=60_000)
+    await channel.close()
+    await server.stop(0)
+
+
+async def test_a_server_has_stopped_only_when_the_methods_of_its_cancelled_calls_have_ended() -> None:
+    """gRPC logs a traceback for a method that outlasts the event loop, as when a replica stops while cut off."""
+    running = asyncio.Queue[asyncio.Task[object] | None]()
+
+    async def endless(_: ServerCall) -> Status:
+        running.put_nowait(asyncio.current_task())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for _step in range(1000):
+                await asyncio.sleep(0)
+        return OK
+
+    async with served(Service("S", streams={"Endless": endless})) as server:
+        channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000)
+        stream = channel.stream("/S/Endless")
+        task = await running.get()
+        await server.stop(0)
+        has_ended = task is not None and task.done()
+        stream.close()
+        await channel.close()
+    assert has_ended
+
+
+async def test_nothing_is_left_of_a_closed_call_whose_write_failed_and_whose_messages_are_unread() -> None:
+    """A host that was frozen for long has such a call when it wakes up."""
+    before = asyncio.all_tasks()
+
+    async def serve(call: ServerCall) -> Status:
+        await call.write(b"1")
+        await call.write(b"2")
+        return Status(Code.ABORTED, "enough")
+
+    async with served(Service("S", streams={"Serve": serve})) as server:
+        channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000)
+        stream = channel.stream("/S/Serve")
+        with suppress(StatusError):
+            while True:
+                await stream.write(b"")
+        stream.close()
+        await channel.close()
+    await wait_until(lambda: asyncio.all_tasks() <= before, what="the end of all tasks of gRPC")
+
+
+@pytest.mark.parametrize("loss", ["renewed certificates", "reset"])
+async def test_a_client_replaces_its_connection_more_often_than_it_may_have_connections(
+    loss: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grpc_transport, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(tls, "POLL_INTERVAL_S", 0)
+    ca = CertificateAuthority()
+    own, theirs = (CertificateReloader(ca.write(tmp_path / name, replica_identity(name))) for name in "ab")
+    async with served(Service("S", {"Echo": echo}, callers=(ReplicaIdentity,)), certificates=theirs) as server:
+        relay = Relay(server.port)
+        channel = GrpcTransport().dial(f"127.0.0.1:{await relay.start()}", message_bytes=1000, certificates=own)
+        for _ in range(4):
+            await answered(channel)
+            assert len(channel._open) == 1
+            if loss == "reset":
+                relay.reset()
+            else:
+                ca.write(tmp_path / "a", replica_identity("a"))
+        await channel.close()
+        await relay.close()
+
+
+async def test_a_server_lets_streams_wait_beyond_the_limit_of_their_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpc_transport, "STREAMS_PER_CONNECTION_MAX", 2)
+    running = list[ServerCall]()
+
+    async def count(call: ServerCall) -> Status:
+        running.append(call)
+        await call.write(bytes([len(running)]))
+        await call.read()
+        running.remove(call)
+        return OK
+
+    async with served(Service("S", {"Echo": echo}, {"Count": count})) as server:
+        channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000)
+        await answered(channel)  # now the client knows the limit
+        streams = [channel.stream("/S/Count") for _ in range(3)]
+        assert [await stream.read() for stream in streams[:2]] == [b"\1", b"\2"]
+        await streams[0].end_writing()
+        assert await streams[2].read() == b"\2"
+        for stream in streams:
+            stream.close()
+        await channel.close()
+
+
+async def test_a_channel_keeps_no_connection_that_its_server_has_refused(tmp_path: Path) -> None:
+    """gRPC would dial it again each second, with the expired certificate, also after the files were renewed."""
+    ca, rejections = CertificateAuthority(), []
+    own = CertificateReloader(ca.write(tmp_path / "server", replica_identity("r")))
+    expired = CertificateReloader(ca.write(tmp_path / "client", replica_identity("c"), valid=-DAY / 2))
+    server = GrpcTransport().bind(
+        "127.0.0.1",
+        0,
+        [],
+        ServerLimits(1000),
+        flag="port",
+        certificates=own,
+        rejected=lambda *why: rejections.append(why),
+    )
+    await server.start()
+    channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000, certificates=expired)
+    text = grpc_transport.NO_CONNECTION
+    while text == grpc_transport.NO_CONNECTION:  # a busy computer needs longer for the handshakes
+        with pytest.raises(StatusError) as rejected:
+            await channel.unary("/test.Echo/Say", b"", timeout_ms=60_000)
+        text = rejected.value.text
+    assert "'replica c'" in rejections[0][1]
+    assert not channel._open
+    await channel.close()
+    await server.stop(0)
+
+
+async def test_a_connection_that_ends_during_the_handshake_has_a_reason(tmp_path: Path) -> None:
+    """A proxy ends connections so when the replica behind it is dead."""
+
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1 << 16)
+        writer.close()
+
+    certificates = CertificateReloader(CertificateAuthority().write(tmp_path, replica_identity("r")))
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as proxy:
+        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        channel = GrpcTransport().dial(address, message_bytes=1000, certificates=certificates)
+        with pytest.raises(StatusError, match="the connection ended during the TLS handshake"):
+            await channel.unary("/test.Echo/Say", b"hello", timeout_ms=60_000)
+        await channel.close()

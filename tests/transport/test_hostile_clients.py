@@ -1,0 +1,254 @@
+"""At each port of replicas and hosts a stranger costs a bounded number of files, seconds and lines of log, and what the
+stranger sends appears in the log only in quotes. Each attack is tried at each port."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import select
+import socket
+import ssl
+import struct
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+from attrs import frozen
+
+from callboard.consensus.pysyncobj_engine.identity import PROTOCOL_NAME, PROTOCOL_VERSION
+from callboard.host.client.stream import EXCHANGE
+from callboard.protos.generated import actors_pb2, admin_pb2, host_pb2
+from callboard.transport import Channel, Code, StatusError
+from callboard.transport.grpc_transport import GrpcTransport
+from callboard.transport.identity import ANY_REPLICA, HostIdentity
+from callboard.transport.listener import raise_descriptor_limit
+from callboard.transport.tls import CertificateReloader, ClientTlsFiles
+from harness.cluster.processes import DEADLINE_S, REPOSITORY, wait_until
+from tests.consensus.test_links import framed
+from tests.server.support import METHOD, ending, report_of, streamed
+from tests.transport.attack_target import FILES, Port
+
+pytestmark = pytest.mark.process
+
+MARK = "FORGED"
+TEXTS = (f"\n{MARK} replica cannot go on\r\n", f"\x1b[2J{MARK}\x9b\u202e")
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"
+POST = (
+    "POST /console/state HTTP/1.1\r\nHost: 127.0.0.1\r\nOrigin: http://127.0.0.1\r\nContent-Type: application/json\r\n"
+)
+QUOTED = re.compile(r"""(?<!\w)(['"])(?:\\.|(?!\1).)*\1""")
+
+
+def hello(replica_id: str, cluster_id: str = "") -> bytes:
+    """The first frame at a consensus port."""
+    return framed(
+        msgspec.msgpack.encode(
+            [PROTOCOL_NAME, PROTOCOL_VERSION, replica_id, cluster_id, ["a", "b", "c"], 1, cluster_id, ""]
+        )
+    )
+
+
+def garbage(text: str) -> dict[str, bytes]:
+    """What strangers send over a connection, with `text` wherever a server may repeat it."""
+    return {
+        "nothing": b"",
+        "random bytes": Random(text).randbytes(2000),
+        "half a handshake": b"\x16\x03\x01\x02\x00\x01",
+        "a broken frame of HTTP/2": PREFACE + b"\xff" * 64,
+        "two names": b"GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n",
+        "a forged path": f"GET /{text} HTTP/1.1\r\nHost: a\r\n\r\n".encode(),
+        "a forged name": f"GET /metrics HTTP/1.1\r\nHost: {text}\r\n\r\n".encode(),
+        "an impossible address": b"GET http://[:x/ HTTP/1.1\r\nHost: [\r\n\r\n",
+        "a wrong chunk": f"{POST}Transfer-Encoding: chunked\r\n\r\n{text}\r\n\r\n".encode(),
+        "a wrong encoding": f"{POST}Content-Encoding: gzip\r\nContent-Length: 9\r\n\r\n{text}".encode(),
+        "half a body": f"{POST}Content-Length: 900\r\n\r\n{text}".encode(),
+        "a forged replica": hello(f"A{text}"),
+        "a peer of a forged cluster": hello("b", text),
+        "a forged refusal": framed(msgspec.msgpack.encode(["refused", text])),
+    }
+
+
+def first_messages(text: str) -> dict[str, bytes]:
+    """What strangers send to gRPC services, by method."""
+    messages = {
+        METHOD: report_of(text, "dapr.internal.x.y.workflow", id=text, namespace=text),
+        "/callboard.host.v1.Placement/Session": host_pb2.HostMessage(hello=host_pb2.Hello(namespace=text, name=text)),
+        "/callboard.host.v1.Placement/Watch": host_pb2.WatchRequest(namespace=text),
+        "/callboard.admin.v1.Admin/RemoveHost": admin_pb2.RemoveHostRequest(namespace=text, host=text),
+        EXCHANGE: actors_pb2.CallerMessage(namespace=text),
+    }
+    return {method: message.SerializeToString() for method, message in messages.items()}
+
+
+@frozen
+class Besieged:
+    """The process of attack_target.py."""
+
+    pid: int
+    ports: list[Port]
+    directory: Path
+
+    def patient(self) -> list[Port]:
+        return [port for port in self.ports if not port.hurried]
+
+    def log(self) -> str:
+        return (self.directory / "log").read_bytes().decode()
+
+    def certificates(self) -> CertificateReloader:
+        files = (self.directory / "stranger" / f"{name}.pem" for name in ("ca", "certificate", "key"))
+        return CertificateReloader(ClientTlsFiles(*files))
+
+    def dial(self, port: Port) -> Channel | None:
+        """A channel, if the port is one of gRPC."""
+        kind, _, name = port.name.partition(" ")
+        if kind not in {"replica", "host"}:
+            return None
+        return GrpcTransport().dial(
+            f"127.0.0.1:{port.number}",
+            message_bytes=1 << 20,
+            certificates=self.certificates() if port.tls else None,
+            expects=HostIdentity("default", name) if name else ANY_REPLICA,
+        )
+
+
+@pytest.fixture(scope="module")
+def besieged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Besieged]:
+    raise_descriptor_limit()
+    directory = tmp_path_factory.mktemp("besieged")
+    command, pipe = [sys.executable, "-m", "tests.transport.attack_target", str(directory)], subprocess.PIPE
+    with (
+        (directory / "log").open("wb") as log,
+        subprocess.Popen(command, cwd=REPOSITORY, stdin=pipe, stdout=pipe, stderr=log) as process,
+    ):
+        assert process.stdout is not None
+        ports = process.stdout.readline()
+        assert ports, (directory / "log").read_text()
+        yield Besieged(process.pid, msgspec.json.decode(ports, type=list[Port]), directory)
+
+
+def connect(port: Port, tls: ssl.SSLContext | None = None, machine: str = "127.0.0.1") -> socket.socket:
+    connection = socket.create_connection(("127.0.0.1", port.number), DEADLINE_S, source_address=(machine, 0))
+    return connection if tls is None else tls.wrap_socket(connection)
+
+
+def at_most_open(count: int, connections: list[socket.socket]) -> bool:
+    """Whether the server has ended all connections but `count`."""
+    ends = select.poll()
+    for connection in connections:
+        ends.register(connection, select.POLLRDHUP)
+    return len(connections) - len(ends.poll(0)) <= count
+
+
+def test_no_port_is_left_out(besieged: Besieged) -> None:
+    """A new port of replicas or hosts belongs into attack_target.py."""
+    process, own = Path(f"/proc/{besieged.pid}"), set()
+    for descriptor in (process / "fd").iterdir():
+        with suppress(FileNotFoundError):
+            own.add(os.fspath(descriptor.readlink()))
+    sockets = [line.split() for table in (process / "net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    listening = {int(each[1][-4:], 16) for each in sockets if each[3] == "0A" and f"socket:[{each[9]}]" in own}
+    assert listening == {port.number for port in besieged.ports}
+
+
+async def test_a_flood_takes_half_of_the_files_at_most_and_keeps_no_other_computer_out(besieged: Besieged) -> None:
+    for port in besieged.patient():
+        with ExitStack() as stack:
+            flood = [stack.enter_context(connect(port, machine="127.0.0.2")) for _ in range(FILES // 2 + 10)]
+            await wait_until(partial(at_most_open, FILES // 2, flood), what=f"{port} ends connections")
+            if port.tls:
+                connect(port, besieged.certificates().current().client).close()
+            for connection in flood:  # the next port needs the files
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_WR)
+            await wait_until(partial(at_most_open, 0, flood), what=f"{port} closes connections")
+    assert "Too many open files" not in besieged.log()
+    assert "serves only 37 clients at once: let the process open more files" in besieged.log()
+
+
+async def test_a_stranger_that_stops_talking_is_cut_off(besieged: Besieged) -> None:
+    hurried = [port for port in besieged.ports if port.hurried]
+    client = besieged.certificates().current().client
+    with ExitStack() as stack:
+        connections = []
+        for port in hurried:
+            for tls in {None, client if port.tls else None}:
+                for said in (b"", b"\x16", PREFACE, f"{POST}Content-Length: 9\r\n\r\n".encode()):
+                    with suppress(OSError):  # the time was over during the handshake
+                        connections.append(stack.enter_context(connect(port, tls)))
+                        connections[-1].sendall(said)
+        await wait_until(partial(at_most_open, 0, connections), what="all connections are ended")
+    for port in hurried:
+        if not port.tls and (channel := besieged.dial(port)) is not None:
+            streams = [channel.stream(method) for method in first_messages("")]
+            async with asyncio.timeout(DEADLINE_S):
+                assert Code.OK not in {(await ending(stream)).code for stream in streams}
+            await channel.close()
+
+
+def send(port: Port, tls: ssl.SSLContext | None, payload: bytes, *, reset: bool) -> None:
+    """Send the payload, and reset the connection, or end it and wait for the server's end."""
+    with suppress(OSError), connect(port, tls) as connection:
+        connection.sendall(payload)
+        if reset:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        else:
+            select.select([connection], [], [], 0.002)  # most servers drop a request whose end has arrived with it
+            connection.shutdown(socket.SHUT_WR)
+            while connection.recv(1 << 16):
+                pass
+
+
+async def attack(besieged: Besieged, port: Port, *, reset: bool) -> None:
+    """Send all garbage to a port: if it has TLS, also with a certificate that gives no right there."""
+    client = besieged.certificates().current().client if port.tls else None
+    for text in TEXTS[:1] if reset else TEXTS:
+        for payload in garbage(text).values():
+            for tls in {None, client}:
+                send(port, tls, payload, reset=reset)
+    for number in range(10):
+        send(port, client, hello("b", str(number)), reset=False)
+    if (channel := besieged.dial(port)) is not None:
+        for text in TEXTS:
+            for method, message in first_messages(text).items():
+                with suppress(StatusError):
+                    await ending(await streamed(channel, method, message))
+        await channel.close()
+
+
+async def test_garbage_and_resets_leave_few_lines_in_the_log(besieged: Besieged) -> None:
+    for port in besieged.patient():
+        before, began_s = len(besieged.log()), time.monotonic()
+        await attack(besieged, port, reset=True)
+        lines = besieged.log()[before:].splitlines()
+        assert len(lines) <= 3 * (1 + time.monotonic() - began_s), (port, lines)
+        assert not [line for line in lines if "[error" in line]
+
+
+async def test_what_strangers_send_is_logged_in_quotes_and_without_a_traceback(besieged: Besieged) -> None:
+    (besieged.directory / "verbose").touch()
+    for port in besieged.patient():
+        await attack(besieged, port, reset=False)
+    (besieged.directory / "verbose").unlink()
+    log = besieged.log()
+    assert MARK in log
+    assert "another program than callboard speaks there" in log
+    assert "Traceback" not in log
+    assert [line for line in log.split("\n") if not line.isprintable() or MARK in QUOTED.sub("", line)] == []
+
+
+@pytest.mark.parametrize("name", ["evil.example", "localhost", "127.0.0.1:1", socket.gethostname()])
+def test_pages_of_other_sites_read_no_metrics(name: str, besieged: Besieged) -> None:
+    """A site can let its own name point to 127.0.0.1."""
+    for port in besieged.patient():
+        if not port.tls and port.name.startswith(("health", "metrics")):
+            with connect(port) as connection:
+                connection.sendall(f"GET /metrics HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
+                assert connection.recv(12) == (b"HTTP/1.1 403" if name == "evil.example" else b"HTTP/1.1 200"), port
