@@ -47,7 +47,8 @@ class Operation:
     """One operation of one client.
 
     `returned_ns` is None if no answer came. `key` names the object (an actor, a mark of a host): operations of
-    different keys are independent."""
+    different keys are independent. `replica` is set if the request went to one replica only. `abandoned_ns` is when
+    the client stopped waiting for an operation of unknown outcome."""
 
     number: int
     process: int
@@ -60,6 +61,8 @@ class Operation:
     returned_ns: int | None
     phase: Phase
     error: str = ""
+    replica: str = ""
+    abandoned_ns: int | None = None
 
 
 @frozen
@@ -131,20 +134,24 @@ class Recorder:
         self._processes += 1
         return self._processes
 
-    def invoke(self, process: int, function: str, key: str, argument: Any = None) -> int:
+    def invoke(self, process: int, function: str, key: str, argument: Any = None, replica: str = "") -> int:
         """Record a call before it is made; returns its number."""
         number = len(self.operations)
         now_ns = self.now_ns()
-        called = Operation(number, process, function, key, argument, Outcome.INFO, None, now_ns, None, self.phase)
+        called = Operation(
+            number, process, function, key, argument, Outcome.INFO, None, now_ns, None, self.phase, replica=replica
+        )
         self.operations.append(called)
         self._notify("calls", number, function, key, argument)
         return number
 
     def complete(self, number: int, outcome: Outcome, result: Any = None, *, error: str = "") -> None:
         """Record how an operation ended for its caller."""
-        returned_ns = None if outcome is Outcome.INFO else self.now_ns()
+        returned_ns, abandoned_ns = (None, self.now_ns()) if outcome is Outcome.INFO else (self.now_ns(), None)
         called = self.operations[number]
-        self.operations[number] = evolve(called, outcome=outcome, result=result, returned_ns=returned_ns, error=error)
+        self.operations[number] = evolve(
+            called, outcome=outcome, result=result, returned_ns=returned_ns, abandoned_ns=abandoned_ns, error=error
+        )
         self._notify(outcome.value, number, result, error)
 
     def note(self, kind: str, *, at_ns: Any = None, **fields: Any) -> None:

@@ -133,10 +133,11 @@ def describe(operation: Operation) -> str:
     """One line for people."""
     returned = "no answer" if operation.returned_ns is None else f"{operation.returned_ns / 1e6:.3f}"
     argument = "" if operation.argument is None else f"{operation.argument!r}"
+    replica = f" at {operation.replica}" if operation.replica else ""
     ended = f"{operation.outcome.value} {abbreviate(operation.result)}"
     return (
         f"[{operation.called_ns / 1e6:.3f}, {returned}] ms process {operation.process}: "
-        f"{operation.function}({argument}) on {operation.key} -> {ended}"
+        f"{operation.function}({argument}) on {operation.key}{replica} -> {ended}"
     )
 
 

@@ -1,5 +1,4 @@
-"""Sequential specifications of one object each, for the linearizability checkers. `LinearizableMembership` is a history
-of writes and reads of the marks of hosts that `Register` accepts."""
+"""Sequential specifications of one object each, for the linearizability checkers."""
 
 from __future__ import annotations
 
@@ -64,3 +63,32 @@ class AppendList:
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read"
+
+
+class MemberSet:
+    """The members of a namespace, as a sorted tuple of names. Begins empty.
+
+    Functions: `join(name)`, `leave(name)`, `remove(name) -> whether it was a member`, `evict(name)`, `list() -> names`.
+    """
+
+    initial: State = ()
+
+    def step(self, state: State, operation: Operation) -> State:
+        assert isinstance(state, tuple)
+        name = operation.argument
+        others = tuple(each for each in state if each != name)
+        match operation.function:
+            case "join":
+                return tuple(sorted((*others, name)))
+            case "leave":
+                return others
+            case "remove":
+                return others if operation.result in {None, name in state} else ILLEGAL
+            case "evict":
+                return others if name in state else ILLEGAL
+            case "list":
+                return state if tuple(sorted(operation.result)) == state else ILLEGAL
+        raise ValueError(f"a member set has no function {operation.function!r}")
+
+    def is_read(self, operation: Operation) -> bool:
+        return operation.function == "list"

@@ -1,4 +1,4 @@
-"""The verdicts of checkers: valid, invalid, or unknown. Unknown is not a pass."""
+"""The verdicts of checkers."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from attrs import Factory, frozen
 
 
 class Verdict(StrEnum):
-    """Tri-state, so that a checker that ran out of time cannot look like one that found nothing."""
+    """A checker that ran out of time (unknown) or saw nothing relevant (not exercised) never says valid."""
 
     VALID = "valid"
     INVALID = "invalid"
     UNKNOWN = "unknown"
+    NOT_EXERCISED = "not exercised"
 
 
 @frozen
@@ -31,8 +32,7 @@ class CheckResult:
 
 
 def pass_if_exercised(checker: str, count: str, stats: Mapping[str, int], nothing: str) -> CheckResult:
-    """The verdict of a checker that found nothing: valid, but unknown (because of `nothing`) if the figure `count` says
-    that there was nothing to look at."""
+    """Return valid if `stats[count]` is positive; otherwise not exercised, with `nothing` as the reason."""
     if stats[count]:
         return CheckResult(checker, Verdict.VALID, (), stats)
-    return CheckResult(checker, Verdict.UNKNOWN, (nothing,), stats)
+    return CheckResult(checker, Verdict.NOT_EXERCISED, (nothing,), stats)

@@ -1,12 +1,13 @@
 """Links: proxies of a real toxiproxy server between the processes of a run, one for each ordered pair (who dials, who
 listens).
 
-What the server cannot do: lose single packets, or a dial. Who dials through a silent link is connected, and hears
-nothing."""
+Toxiproxy works on TCP streams, so it cannot drop single packets or connection attempts: a client that dials through a
+black hole connects and receives nothing. If the server is down, that connection is closed even in a black hole."""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -22,6 +23,18 @@ from harness.cluster.programs import find_program
 REPLY_S = 1.5
 GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")
 """The first bytes of every client of gRPC: the server answers with its settings."""
+PING, PING_ACK = (bytes.fromhex(f"00000806{flags}00000000") + bytes(8) for flags in ("00", "01"))
+POSTGRES_GREETING = bytes.fromhex("0000000804d2162f")
+"""An SSLRequest, which PostgreSQL answers with one byte."""
+STORE = "store"
+"""The target of links to PostgreSQL."""
+UPSTREAM, DOWNSTREAM = BOTH_WAYS = ("upstream", "downstream")
+"""The directions of a link: from its source to its target, and back."""
+FOREVER_MS = 86_400_000
+SLICE_PAUSE_MS = 2
+BUFFERING_TOXICS = frozenset({"latency", "bandwidth", "slicer"})
+FLUSH_S = 0.3
+HEAL_TIMEOUT_S = 60.0
 
 SESSION = requests.Session()
 """Of the client library, which by itself takes errors of the server for success."""
@@ -47,11 +60,33 @@ class Link:
         """End open connections and refuse new ones."""
         self.proxy.disable()
 
-    def silence(self) -> None:
-        """Let nothing through, of open connections and new ones. All of them end when the link is healed, so that none
-        goes on with a hole in its data."""
-        for stream in ("upstream", "downstream"):
-            self.proxy.add_toxic(type="timeout", stream=stream, attributes={"timeout": 0})
+    def add_toxic(self, toxic: str, streams: Iterable[str] = BOTH_WAYS, **attributes: int) -> None:
+        """Apply one of toxiproxy's toxics to open and new connections, until the heal."""
+        for stream in streams:
+            self.proxy.add_toxic(type=toxic, stream=stream, attributes=attributes)
+
+    def silence(self, streams: Iterable[str] = BOTH_WAYS) -> None:
+        """Make the link a black hole: drop all data and hold back connection closes.
+
+        The heal closes all connections, so that none continues with a gap in its data.
+        """
+        for stream in streams:
+            # The heal removes toxics in this order. In the other order, slow_close would outlive the heal.
+            self.add_toxic("slow_close", [stream], delay=FOREVER_MS)
+            self.add_toxic("timeout", [stream], timeout=0)
+
+    def delay(self, latency_ms: int, jitter_ms: int = 0, stream: str = DOWNSTREAM) -> None:
+        """Delay one direction, and so each round trip, by `latency_ms` plus or minus `jitter_ms`."""
+        self.add_toxic("latency", [stream], latency=latency_ms, jitter=jitter_ms)
+
+    def throttle(self, rate_kb_s: int) -> None:
+        """Limit each connection to so many kilobytes a second in each direction."""
+        self.add_toxic("bandwidth", rate=rate_kb_s)
+
+    def slice(self, size_bytes: int) -> None:
+        """Deliver data in pieces of at most `size_bytes` (3 or more), SLICE_PAUSE_MS apart."""
+        # Toxiproxy 2.3 panics on a variation of 0.
+        self.add_toxic("slicer", average_size=size_bytes - 1, size_variation=1, delay=1000 * SLICE_PAUSE_MS)
 
     def end_by_resets(self) -> None:
         """Let connections that begin from now on end with a TCP reset, whoever ends them."""
@@ -69,10 +104,28 @@ class Link:
         async with asyncio.timeout(REPLY_S):
             reader, writer = await asyncio.open_connection(*self.address.split(":"))
             try:
-                writer.write(GREETING)
+                writer.write(POSTGRES_GREETING if self.target == STORE else GREETING)
                 return await reader.read(count_bytes)
             finally:
                 writer.transport.abort()
+
+    async def ping(self, padding_bytes: int = 0) -> float | None:
+        """Time an HTTP/2 ping to the gRPC server behind the link, sent after up to 16 KiB of padding.
+
+        Unlike the server's first bytes, the reply needs both directions. Returns seconds, or None without a reply.
+        """
+        padding = padding_bytes.to_bytes(3) + b"\xbb" + bytes(5 + padding_bytes)  # servers skip unknown frame types
+        with suppress(OSError, asyncio.IncompleteReadError):
+            async with asyncio.timeout(REPLY_S):
+                reader, writer = await asyncio.open_connection(*self.address.split(":"))
+                try:
+                    sent_s = time.monotonic()
+                    writer.write(GREETING + padding + PING)
+                    await reader.readuntil(PING_ACK)
+                    return time.monotonic() - sent_s
+                finally:
+                    writer.transport.abort()
+        return None
 
     async def is_responsive(self) -> bool:
         """Return whether the server behind the link answers soon."""
@@ -88,7 +141,27 @@ async def to_each(links: Iterable[Link], act: Callable[[Link], None]) -> None:
 
 async def heal() -> None:
     """Undo everything on every link. All faults of links are in one lane, so that none undoes another."""
-    await asyncio.to_thread(Toxiproxy().reset)
+    try:
+        async with asyncio.timeout(HEAL_TIMEOUT_S):
+            await asyncio.to_thread(_flush_toxics)
+            await asyncio.to_thread(Toxiproxy().reset)
+    except TimeoutError:
+        raise TimeoutError(f"toxiproxy did not remove its toxics within {HEAL_TIMEOUT_S:g} s") from None
+
+
+def _flush_toxics() -> None:
+    """Deliver delayed data. Toxiproxy 2.3 deadlocks if it removes a toxic that holds data for a closed connection."""
+    api = toxiproxy.api.APIConsumer
+    paths = [
+        f"/proxies/{name}/toxics/{toxic['name']}"
+        for name, proxy in api.get("/proxies").json().items()
+        for toxic in proxy["toxics"]
+        if toxic["type"] in BUFFERING_TOXICS
+    ]
+    for path in paths:
+        api.post(path, json={"toxicity": 0})
+    if paths:
+        time.sleep(FLUSH_S)  # toxiproxy does not report when its buffers are empty
 
 
 @asynccontextmanager

@@ -95,7 +95,7 @@ class RunReport:
             nothing += f" that says {self.schedule.finding!r}" if self.schedule.finding else ""
             return [] if self.caught_by else [nothing, *self.failures]
         # A run that was broken off leaves many checkers with nothing to look at.
-        silent = {Verdict.VALID, Verdict.UNKNOWN} if self.failures else {Verdict.VALID}
+        silent = {Verdict.VALID, Verdict.NOT_EXERCISED} if self.failures else {Verdict.VALID}
         findings = [result.checker for result in self.results if result.verdict not in silent]
         return [*self.failures, *findings, *([] if self.failures else self.unexercised)]
 

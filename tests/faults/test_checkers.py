@@ -1,4 +1,4 @@
-"""Every checker passes right histories, catches seeded bugs, and says unknown if there is nothing to look at."""
+"""Every checker passes right histories, catches seeded bugs, and says "not exercised" of an empty history."""
 
 from __future__ import annotations
 
@@ -137,7 +137,9 @@ def test_seeded_bugs_are_found(
 
 
 def test_nothing_passes_by_looking_at_nothing() -> None:
-    assert {result.checker for result in run_checkers(History()) if result.verdict is not Verdict.UNKNOWN} == {"logs"}
+    assert {result.checker for result in run_checkers(History()) if result.verdict is not Verdict.NOT_EXERCISED} == {
+        "logs"
+    }
 
 
 def test_the_store_has_times_only_until_a_clock_is_wrong() -> None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from harness.cluster.processes import HOST
-from harness.faults.links import Link, heal, run_proxies
+from harness.faults.links import DOWNSTREAM, FOREVER_MS, UPSTREAM, Link, heal, run_proxies
 
 pytestmark = pytest.mark.process
 
@@ -62,3 +62,44 @@ async def test_connections_end_with_a_reset(link: Link) -> None:
         await reader.read(1)
     writer.close()
     assert await link.is_responsive(), "new connections are welcome"
+
+
+@pytest.mark.parametrize("stream", [UPSTREAM, DOWNSTREAM])
+async def test_a_black_hole_holds_back_a_close_in_its_direction_until_the_heal(stream: str, tmp_path: Path) -> None:
+    accepted = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]()
+    async with (
+        await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), HOST, 0) as server,
+        run_proxies(tmp_path, {("a", "b"): f"{HOST}:{server.sockets[0].getsockname()[1]}"}) as links,
+    ):
+        ends = [await asyncio.open_connection(*links["a", "b"].address.split(":")), await accepted.get()]
+        (muted_reader, muted), (reader, writer) = ends if stream == UPSTREAM else reversed(ends)
+        links["a", "b"].silence([stream])
+        writer.write(b"1")
+        assert await muted_reader.read(1) == b"1", "the other direction works"
+        muted.write(b"2")
+        muted.close()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reader.read(1), 0.5)
+        await heal()
+        assert await reader.read() == b""
+        writer.close()
+
+
+@pytest.mark.parametrize(
+    "degrade",
+    [lambda link: link.delay(FOREVER_MS, 1000), lambda link: link.throttle(1), lambda link: link.slice(3)],
+    ids=["latency", "bandwidth", "slicer"],
+)
+async def test_a_degraded_link_delivers_everything_after_the_heal(link: Link, degrade: Callable[[Link], None]) -> None:
+    sent = bytes(range(256)) * 100
+    degrade(link)
+    reader, writer = await asyncio.open_connection(*link.address.split(":"))
+    _, abandoned = await asyncio.open_connection(*link.address.split(":"))
+    for each in (writer, abandoned):
+        each.write(sent)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(reader.readexactly(len(sent)), 0.3)
+    abandoned.transport.abort()
+    await heal()
+    assert await reader.readexactly(len(sent)) == sent
+    writer.close()

@@ -459,7 +459,7 @@ def report(*results: tuple[str, Verdict], expect: tuple[str, ...] = (), failure:
 
 
 def test_a_run_fails_by_what_broke_it_or_by_findings_and_gates() -> None:
-    checked = ("tables", Verdict.VALID), ("fences", Verdict.INVALID), ("logs", Verdict.UNKNOWN)
+    checked = ("tables", Verdict.VALID), ("fences", Verdict.INVALID), ("logs", Verdict.NOT_EXERCISED)
     assert report(*checked).problems == ["fences", "logs", "no read"]
     assert report(*checked, failure="r1 does not run").problems == ["r1 does not run", "fences"]
     assert report(*checked, expect=("tables", "fences")).caught_by == "fences"
@@ -535,7 +535,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert main([str(tmp_path)]) == 1
     said = capsys.readouterr().out
     assert said.startswith(f"{tmp_path / 'bad'}: failed: ")
-    assert "tables is unknown:\n  " in said, "a checker that had nothing to look at says so"
+    assert "tables is not exercised:\n  " in said, "a checker that had nothing to look at says so"
     assert said.count("a turn under an older fence after one under a newer") == 1
     assert f"again: .venv/bin/python -m pytest tests/faults/test_live.py -m live --fault-schedule {tmp_path}" in said
     assert max(map(float, re.findall(r"\d+\.\d{3}\b", said))) < 1000, "milliseconds since the run began"
