@@ -40,7 +40,7 @@ Look for bugs
   make faults              1 min  a real cluster under faults
                                   ONLY=clock selects; ONLY=list lists
   make faults TIME=10m    15 min  a campaign: JOBS=1 SEED= ONLY=
-  make fault-controls     14 min  seeded bugs under real faults: JOBS=1 ONLY=
+  make fault-controls     25 min  seeded bugs under real faults: JOBS=1 ONLY=
   make seeded-bugs           2 h  which checks find each seeded bug: JOBS=1
   make real-sidecars      12 min  Dapr sidecars under faults: DAPRD=path
 
@@ -118,8 +118,8 @@ explore: setup-model
 	@$(PYTHON) -m harness.modelcheck.explore
 
 LIVE := $(PYTHON) -m pytest tests/faults/test_live.py $(if $(DIR),--fault-dir $(DIR))
-# With JOBS, the next test goes to whoever is free: each takes about a minute.
-LIVE += $(if $(JOBS),-v -n $(JOBS) --maxschedchunk 1,-q -s)
+# Campaigns run under pytest-xdist. Each run takes about a minute, so workers take one at a time.
+LIVE += $(if $(TIME)$(SEED)$(JOBS),-v -n $(or $(JOBS),1) --maxschedchunk 1,-q -s)
 
 faults: setup-faults
 	@$(LIVE) -m live $(if $(TIME)$(SEED)$(JOBS),--fault-time $(or $(TIME),10m) \

@@ -9,6 +9,12 @@ from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult
 
 
+def check_marks(history: History, search_s: float) -> CheckResult:
+    """Check that the mark of each host is a linearizable register, searching for at most `search_s` seconds."""
+    marks = history.group_by_key(["write", "read"], "mark/")
+    return linearizability.check(marks, models.Register(), time_limit_s=search_s, checker="linearizability_mark")
+
+
 def check_calls(history: History, functions: list[str], search_s: float) -> Iterator[CheckResult]:
     """Yield the verdicts on what callers saw.
 
@@ -18,8 +24,8 @@ def check_calls(history: History, functions: list[str], search_s: float) -> Iter
         search_s: the limit of each search for an order. Beyond it the verdict is unknown.
     """
     yield activations.check_turn_based(history)
-    marks, lists = history.group_by_key(["write", "read"], "mark/"), history.group_by_key(functions, "list/")
-    yield linearizability.check(marks, models.Register(), time_limit_s=search_s, checker="linearizability_mark")
+    yield check_marks(history, search_s)
+    lists = history.group_by_key(functions, "list/")
     yield linearizability.check(lists, models.AppendList(), time_limit_s=search_s, checker="linearizability_list")
     final = {note.fields["key"]: note.fields["value"] for note in history.iter_notes("final")}
     appended = history.group_by_key(["append"], "list/")

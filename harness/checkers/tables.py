@@ -26,3 +26,12 @@ def check_tables(history: History) -> CheckResult:
             return CheckResult("tables", Verdict.INVALID, (problem,), stats)
         newest[who] = version
     return pass_if_exercised("tables", "installed", stats, "no table was installed")
+
+
+def check_barrier_order(history: History) -> CheckResult:
+    """`BarrierOrder`: each stream of a sidecar receives lock, update and unlock of one version, in this order."""
+    orders = list(history.iter_notes("order"))
+    stats = {"orders": len(orders)}
+    if violations := [line for note in orders for line in note.fields["violations"]]:
+        return CheckResult("barrier_order", Verdict.INVALID, tuple(violations[:20]), stats)
+    return pass_if_exercised("barrier_order", "orders", stats, "no sidecar received an order")

@@ -44,7 +44,8 @@ def main(arguments: list[str]) -> int:
             print(f"{directory}: the control did not find its bug; its next run counts")
             continue
         failed += not results["passed"]
-        print(f"{directory}:", "passed" if results["passed"] else f"failed: {explain_failure(directory, results)}")
+        passed = f"expected failure: {report.expected_failure}" if report.expected_failure else "passed"
+        print(f"{directory}:", passed if results["passed"] else f"failed: {explain_failure(directory, results)}")
     return int(failed > 0)
 
 

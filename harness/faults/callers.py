@@ -18,12 +18,15 @@ from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.transport import StatusError
 from harness.checkers.activations import DEFINITE
 from harness.checkers.history import Outcome, Phase, Recorder
+from harness.checkers.membership import MEMBERS
+from harness.checkers.placement import PLACEMENT
 from harness.cluster.processes import ADMIN, open_channel, wait_until
 from harness.faults.cluster import FaultCluster
+from harness.faults.samples import SAMPLE_PERIOD_S, sample_client
+from harness.faults.schedules import CALL_TIMEOUT_MS
 from harness.faults.web_servers import WORKERS, post
 from harness.faults.workload_host import NAMESPACE, Journal
 
-CALL_TIMEOUT_MS = 4000
 REQUEST_S = 5.0
 """How long a caller waits for a worker that makes a call."""
 REJECTED_BY_STORE = frozenset({"StaleFenceError", "VersionConflictError", "StoreUnavailableError"})
@@ -58,10 +61,10 @@ class Caller:
         self._process = self.recorder.new_process()
 
     async def record_operation(
-        self, function: str, key: str, argument: Any, call: Callable[[str], Awaitable[Any]]
+        self, function: str, key: str, argument: Any, call: Callable[[str], Awaitable[Any]], replica: str = ""
     ) -> Outcome:
         """Record one operation around `call`, which is given its token."""
-        number = self.recorder.invoke(self._process, function, key, argument)
+        number = self.recorder.invoke(self._process, function, key, argument, replica)
         try:
             self.result = await call(str(number))
         except NotExecutedError as error:
@@ -117,30 +120,49 @@ class Callers:
     _current: dict[tuple[str, int], Key] = Factory(dict)
     _numbers: itertools.count[int] = Factory(lambda: itertools.count(1))
     _tasks: list[asyncio.Future[None]] = Factory(list)
-    _stopping: bool = False
+    stopping: bool = False
     _longest_wait_ns: int = 0
 
     async def start(self) -> None:
-        """Wait until the router's table has all hosts, so that `_pick_key` spreads actors evenly. Then begin to
-        call."""
-        for source in self.cluster.clients:
+        """Begin to write marks, and to call actors if the hosts run any."""
+        if self.cluster.runs_actors:
+            await self._start_routers()
+            for place, source in itertools.product(range(LISTS), self.cluster.clients):
+                self.spawn(self._work("list", place, source, self._call_actor))
+        for place, source in itertools.product(range(MARKS), self.cluster.clients):
+            self.spawn(self._work("mark", place, source, self._mark_host))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a task that returns once `stopping` is set. Its failure ends the run."""
+        self._tasks.append(asyncio.ensure_future(work))
+
+    async def _start_routers(self) -> None:
+        """Wait until the router's table has all hosts, so that `_pick_key` spreads actors evenly."""
+        for name, source in self.cluster.routers.items():
             calls = CallSettings(timeout_ms=CALL_TIMEOUT_MS, dial=self.cluster.host_addresses(source))
             router = Router(cluster=",".join(self.cluster.addresses(source)), namespace=NAMESPACE, calls=calls)
             self._routers[source] = await router.__aenter__()
+            self.spawn(self._sample_router(name, router))
         names = [f"k{number}" for number in range(NAMES)]
         with suppress(TimeoutError):  # if the service assigns no slots, the checkers report that
             await wait_until(
                 lambda: len(self._pick_actor_per_host(names)) >= len(self._list_hosts()), what="a table of all hosts"
             )
-        for kind, count, work in (("list", LISTS, self._call_actor), ("mark", MARKS, self._mark_host)):
-            for place, source in itertools.product(range(count), self.cluster.clients):
-                self._tasks.append(asyncio.ensure_future(self._work(kind, place, source, work)))
+
+    async def _sample_router(self, name: str, router: Router) -> None:
+        last = None
+        while not self.stopping:
+            if (view := router.view) is not None and view != last:
+                last = view
+                self.recorder.note("table", host=name, incarnation=0, version=view.version, digest=view.digest.hex())
+                self.recorder.note(PLACEMENT, process=name, serves=[], **sample_client(router.client))
+            await asyncio.sleep(SAMPLE_PERIOD_S)
 
     async def _work(
         self, kind: str, place: int, source: str, call: Callable[[Caller, str, str], Coroutine[Any, Any, Outcome]]
     ) -> None:
         caller, outcome = Caller(self.recorder), Outcome.OK
-        while not self._stopping:
+        while not self.stopping:
             key = self._pick_key(kind, place)
             if outcome is Outcome.OK:
                 since_ns = self.recorder.now_ns()
@@ -168,6 +190,8 @@ class Callers:
 
     def _pick_actor_per_host(self, names: list[str]) -> dict[str, str]:
         """Return for each host the first of these actors that it owns, by the table of the first router."""
+        if not self._routers:
+            return {}
         client = self._routers[self.cluster.clients[0]].client
         return {owner.name: name for name in reversed(names) if (owner := client.owner(Journal.__name__, name))}
 
@@ -215,7 +239,7 @@ class Callers:
     async def write_mark(self, caller: Caller, source: str, key: str) -> Outcome:
         """Operation `write`: weigh a name that no host has, at each replica until one does it or may have done it."""
         weight = self.random.randint(1, 10_000)
-        request = admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=key.partition("/")[2], weight=weight)
+        request = admin_pb2.MarkHostRequest(namespace=MEMBERS, host=key.partition("/")[2], weight=weight)
 
         async def call(_token: str) -> None:
             last = ""
@@ -234,7 +258,7 @@ class Callers:
 
     async def read_mark(self, caller: Caller, source: str, key: str, replica: str) -> Outcome:
         """Operation `read` of a weight; None if the name has none."""
-        request = admin_pb2.ListMembersRequest(namespace=NAMESPACE, linearizable=True)
+        request = admin_pb2.ListMembersRequest(namespace=MEMBERS, linearizable=True)
 
         async def call(_token: str) -> int | None:
             try:
@@ -254,11 +278,13 @@ class Callers:
 
     def list_missing(self, phase: Phase) -> list[str]:
         """Name the kinds of operations that never succeeded in a phase."""
-        wanted = {("append", "list"), ("read", "list"), ("write", "mark"), ("read", "mark")}
+        wanted = {("write", "mark"), ("read", "mark"), ("join", MEMBERS), ("list", MEMBERS)}
+        if self.cluster.runs_actors:
+            wanted |= {("append", "list"), ("read", "list")}
         for one in self.recorder.operations:
             if one.phase is phase and one.outcome is Outcome.OK:
                 wanted.discard((one.function, one.key.partition("/")[0]))
-        return [f"{function} of a {kind}" for function, kind in sorted(wanted)]
+        return [f"{function} ({kind})" for function, kind in sorted(wanted)]
 
     def find_error(self) -> BaseException | None:
         """Return the error that ended a task, if one did: a fault of the harness, never of the service."""
@@ -309,7 +335,7 @@ class Callers:
 
     async def stop(self) -> None:
         """Let each operation end, raise what a task died of, and read every list and mark once more."""
-        self._stopping = True
+        self.stopping = True
         await asyncio.gather(*self._tasks)
         semaphore, source = asyncio.Semaphore(FINAL_CONCURRENCY), self.cluster.clients[0]
 
@@ -324,7 +350,7 @@ class Callers:
 
     async def close(self) -> None:
         """End everything at once. Idempotent."""
-        self._stopping = True
+        self.stopping = True
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

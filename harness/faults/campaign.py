@@ -11,17 +11,20 @@ from itertools import chain, zip_longest
 from math import ceil, isinf
 from pathlib import Path
 from random import Random
+from statistics import median
+from textwrap import wrap
 from typing import Any
 
 from attrs import evolve
 
 from callboard.core.durations import parse_duration_ms
-from harness.faults.report.run import PAGE
+from harness.faults.generator import COVERING_SEEDS, DURATION_S, draw
+from harness.faults.report.run import PAGE, list_settings
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
-from harness.faults.schedules import DURATION_S, Schedule, check, draw, format_replay_command, load
-from harness.faults.verdicts import MEANING
-from harness.faults.world import KINDS
+from harness.faults.schedules import Schedule, format_replay_command, load
+from harness.faults.validation import check
+from harness.faults.verdicts import HEADLINE
 from harness.seeded_bugs import BUGS
 
 LINE_MAX = 240
@@ -33,27 +36,35 @@ SEEDS = re.compile(r"(\d+)(-?)(\d*)")
 
 
 def select_schedules(options: argparse.Namespace) -> list[Schedule]:
-    """What a session's options ask for: stored schedules, or scenarios and drawn schedules by turns, in an order that
-    the first seed decides. Raises ValueError."""
+    """Return the stored schedules that the options name, or else a campaign. Raises ValueError.
+
+    A campaign begins with the seeds that cover all policies, engines and stores. Scenarios, in an order that the first
+    seed decides, then alternate with the remaining seeds.
+    """
     stored = [load(Path(path)) for path in options.fault_schedule]
     for schedule in stored or SCENARIOS:
         if not re.fullmatch(r"\w[\w. -]*", schedule.name):
             raise ValueError(f"name {schedule.name!r} cannot be the name of the run's folder")
         if [each.name for each in stored].count(schedule.name) > 1:
             raise ValueError(f"two schedules have the name {schedule.name!r}, and would share one folder")
-        check(schedule, KINDS)
+        check(schedule)
         if schedule.bug and schedule.bug not in BUGS:
             shown = f"live runs show these: {', '.join(sorted(each.bug for each in CONTROLS if each.bug))}"
             raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is none of harness/seeded_bugs; {shown}")
-        if schedule.finding and not schedule.expect:
-            raise ValueError(f"{schedule.name}: finding {schedule.finding!r} needs a checker in expect")
-        if unknown := set(schedule.expect) - MEANING.keys():
-            raise ValueError(f"{schedule.name}: expect {min(unknown)!r} is none of: {', '.join(MEANING)}")
     if stored:
         return stored
     seeds = parse_seeds(options.fault_seeds, parse_time_budget(options))
     scenarios = Random(f"scenarios/{seeds.start}").sample(SCENARIOS, len(SCENARIOS))
-    return list(filter(None, chain.from_iterable(zip_longest(scenarios, map(draw, seeds)))))
+    rest = chain.from_iterable(zip_longest(scenarios, map(draw, seeds[COVERING_SEEDS:])))
+    return [*map(draw, seeds[:COVERING_SEEDS]), *filter(None, rest)]
+
+
+def is_out_of_time(schedule: Schedule, directory: Path, options: argparse.Namespace) -> bool:
+    """Return whether a campaign should skip this schedule. The covering seeds run however short the budget is."""
+    budget_s = parse_time_budget(options)
+    if schedule.generated and schedule.seed in parse_seeds(options.fault_seeds, budget_s)[:COVERING_SEEDS]:
+        return False
+    return bool(summarize(directory).get("live_s", 0) >= budget_s)
 
 
 def parse_seeds(text: str, live_s: float) -> range:
@@ -68,7 +79,7 @@ def parse_seeds(text: str, live_s: float) -> range:
         raise ValueError(f"--fault-seeds {text} has no end: give --fault-time too")
     if last and int(last) < int(first):
         raise ValueError(f"--fault-seeds {text} has no seed: {first} is above {last}")
-    end = int(last or first) + 1 if last or not dash else int(first) + ceil(live_s / DURATION_S)
+    end = int(last or first) + 1 if last or not dash else int(first) + max(COVERING_SEEDS, ceil(live_s / DURATION_S))
     return range(int(first), end)
 
 
@@ -80,18 +91,45 @@ def parse_time_budget(options: argparse.Namespace) -> float:
 def summarize(directory: Path) -> dict[str, Any]:
     """Add up the results of all runs in a campaign's folder."""
     runs = {path.parent.name: json.loads(path.read_text()) for path in sorted(directory.glob(f"*/{RESULTS}"))}
+    settings = [list_settings(each["schedule"]) for each in runs.values()]
     summary: dict[str, Any] = {
+        **{
+            name: dict(
+                Counter(one["verdict"] for each in runs.values() for one in each["results"] if one["checker"] == name)
+            )
+            for name in HEADLINE
+        },
         "runs": len(runs),
         "failed": {name: each["problems"] for name, each in runs.items() if not each["passed"]},
+        "expected failures": [name for name, each in runs.items() if each["expected_failure"]],
+        **{
+            name: dict(Counter(each[name] for each in settings if name in each))
+            for name in ("policy", "engine", "store")
+        },
+        "recovery_s": {},
         "scenarios": [name for name, each in runs.items() if each["schedule"]["about"]],
     }
     for results in runs.values():
+        for name, times_s in results["recovery_s"].items() if not results["expected_failure"] else ():
+            summary["recovery_s"][name] = sorted([*summary["recovery_s"].get(name, ()), *times_s])
         for name, value in results["stats"].items():
             if isinstance(value, dict):
                 summary[name] = dict(Counter(summary.get(name, {})) + Counter(value))
             else:
                 summary[name] = round(summary.get(name, 0) + value, 1)
     return summary
+
+
+def describe_campaign(summary: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a summary in 80 columns, ending with the distribution of recovery times."""
+    for name, value in summary.items():
+        if name != "recovery_s":
+            yield from wrap(f"{name}: {format_stat(value)}", 80, subsequent_indent="  ", break_on_hyphens=False)
+    yield ""
+    yield f"{'recovery time (s)':18}" + "".join(f"{name:>8}" for name in ("count", "min", "median", "p90", "max"))
+    for name, times_s in summary["recovery_s"].items():
+        points = (times_s[0], median(times_s), times_s[ceil(0.9 * len(times_s)) - 1], times_s[-1]) if times_s else ()
+        yield f"{name:18}{len(times_s):8}" + "".join(f"{each:8.1f}" for each in points)
 
 
 def explain_failure(directory: Path, results: Mapping[str, Any]) -> str:

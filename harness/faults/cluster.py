@@ -15,18 +15,24 @@ from typing import Self
 
 from attrs import Factory, define, field
 
+from callboard.core.state.slot_records import SLOT_BITS_MIN
+from callboard.core.state.versions import Policy
+from callboard.protos.generated import admin_pb2
+from callboard.transport import StatusError
+from harness.checkers.membership import MEMBERS
 from harness.cluster.etcd import EtcdCluster, EtcdMember
 from harness.cluster.hosts import HostProcess
+from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ServerProcess, kill_all, wait_until
-from harness.faults.links import Link, heal, run_proxies
-from harness.faults.schedules import Schedule, serve_flags
+from harness.faults.links import STORE, Link, heal, run_proxies
+from harness.faults.postgres_log import install_access_log
+from harness.faults.schedules import SLOT_BITS, Schedule, serve_flags
 from harness.faults.web_servers import WebServer
 from harness.faults.workload_host import NAMESPACE
 
 RAFT = ".raft"
 ETCD = ".etcd"
-ELECTION_MS = 3000
-"""The longest of both engines."""
+LEADER_RETRIES = 4
 WARN = {"PYTHONWARNINGS": "default"}
 """For processes: they write into their logs, which are checked, what was never closed."""
 
@@ -44,6 +50,9 @@ class FaultCluster:
     clients: tuple[str, ...] = ("c1", "c2")
     """Ends from which the run's own callers dial."""
     links: dict[tuple[str, str], Link] = Factory(dict)
+    minority: set[str] = Factory(set)
+    """The replicas that a partition now separates from every quorum."""
+    postgres: PostgresServer | None = None
     _etcd: EtcdCluster = field(init=False)
     _cleanup: AsyncExitStack = Factory(AsyncExitStack)
 
@@ -61,6 +70,33 @@ class FaultCluster:
         )
         self.replicas = {server.name: server for server in self.group.servers}
 
+    @property
+    def runs_actors(self) -> bool:
+        """Whether the hosts are Python hosts, and not simulated sidecars."""
+        return self.schedule.policy is not Policy.BARRIER
+
+    @property
+    def uses_sqlite(self) -> bool:
+        """Whether the hosts share a SQLite file."""
+        return self.runs_actors and self.postgres is None
+
+    @property
+    def members_policy(self) -> Policy:
+        """The policy of the namespace for marks and the membership workload. Dapr's protocol acknowledges no leave."""
+        return self.schedule.policy if self.runs_actors else Policy.EVENTUAL
+
+    @property
+    def routers(self) -> dict[str, str]:
+        """The names of the callers' routers, each with the end that it dials from."""
+        return {f"router-{source}": source for source in self.clients if self.runs_actors}
+
+    @property
+    def watches(self) -> dict[str, str]:
+        """The names of the suite's table watches, each with the address that it dials."""
+        addresses = {name: replica.address for name, replica in self.replicas.items()}
+        addresses |= {source: self.addresses(source)[0] for source in self.clients}
+        return {f"watch-{name}": address for name, address in addresses.items() if self.runs_actors}
+
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self.group.close)
@@ -72,19 +108,48 @@ class FaultCluster:
                 for member in etcd.members:
                     member.start()
                 await asyncio.to_thread(etcd.wait_healthy)
+            if self.schedule.store == "postgres":
+                self.postgres = stack.enter_context(PostgresServer())
+                await install_access_log(self.postgres)
             lease = PortLease(self.schedule.hosts)
             stack.callback(lease.release)
-            addresses = {f"h{number}": f"{HOST}:{port}" for number, port in enumerate(lease.ports, start=1)}
+            addresses = {
+                name: f"{HOST}:{port}" for name, port in zip(self.schedule.host_names, lease.ports, strict=True)
+            }
             self.links = await stack.enter_async_context(run_proxies(self.directory, self._map_upstreams(addresses)))
             for replica in self.replicas.values():
                 replica.command += self._dial_flags(replica)
             self.hosts = {name: self._make_host(name, addresses) for name in addresses}
             await self.group.__aenter__()
+            await self._create_namespace(MEMBERS, self.members_policy, SLOT_BITS_MIN)
+            if self.schedule.policy is Policy.EVENTUAL:  # under the other policies, the first host creates it
+                await self._create_namespace(
+                    NAMESPACE, Policy.EVENTUAL, SLOT_BITS, self.schedule.times.max_isolation_ms
+                )
             self._cleanup = stack.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._cleanup.aclose()
+
+    async def _create_namespace(self, name: str, policy: Policy, slot_bits: int, max_isolation_ms: int = 0) -> None:
+        request = admin_pb2.CreateNamespaceRequest(name=name, policy=policy, slot_bits=slot_bits, request_id=name)
+        request.settings.max_isolation_ms = max_isolation_ms
+        await self._ask_leader("CreateNamespace", request.SerializeToString())
+
+    async def read_version(self) -> int:
+        """Return the committed version of the hosts' table."""
+        reply = await self._ask_leader("Status", admin_pb2.StatusRequest(linearizable=True).SerializeToString())
+        return next(
+            each.version for each in admin_pb2.StatusReply.FromString(reply).namespaces if each.name == NAMESPACE
+        )
+
+    async def _ask_leader(self, method: str, request: bytes) -> bytes:
+        """Send an idempotent request, again if the leader changes. Raises the StatusError of the last attempt."""
+        for _ in range(LEADER_RETRIES):
+            with suppress(StatusError):
+                return await (await self.group.leader()).call_admin(method, request)
+        return await (await self.group.leader()).call_admin(method, request)
 
     def _map_upstreams(self, hosts: Mapping[str, str]) -> dict[tuple[str, str], str]:
         """Return the address of the second of each pair of ends that talk to each other: who dials, who listens."""
@@ -97,8 +162,10 @@ class FaultCluster:
                     upstream[source, name + RAFT] = f"{HOST}:{replica.ports.consensus}"
         for name, member in zip(replicas, self.etcd.values(), strict=False):
             upstream |= {(source, name + ETCD): member.endpoint for source in replicas}
-        for name, address in hosts.items():
+        for name, address in hosts.items() if self.runs_actors else ():
             upstream |= {(source, name): address for source in exclude([*hosts, *self.clients], name)}
+        if self.postgres:
+            upstream |= {(name, STORE): f"{HOST}:{self.postgres.port}" for name in hosts}
         return upstream
 
     def _dial_flags(self, replica: ServerProcess) -> list[str]:
@@ -114,8 +181,16 @@ class FaultCluster:
         return flags
 
     def _make_host(self, name: str, addresses: Mapping[str, str]) -> HostProcess:
-        options = {"cluster": ",".join(self.addresses(name)), "store": str(self.directory / "state.db")}
+        options = {"cluster": ",".join(self.addresses(name))}
         bug, port = self.schedule.bug, int(addresses[name].rpartition(":")[2])
+        if not self.runs_actors:
+            module = ["harness.faults.workload_sidecar"]
+            return HostProcess(name, port, self.directory, module=module, options=options, environment=WARN)
+        options |= {"policy": self.schedule.policy, "store": str(self.directory / "state.db")}
+        if self.postgres:
+            options["store"] = self.postgres.dsn("postgres").replace(
+                f"{HOST}:{self.postgres.port}", self.dial_address(name, STORE)
+            )
         if self.schedule.web_server:
             return WebServer(self.schedule.web_server, name, port, self.directory, options | {"bug": bug})
         options["dial"] = ",".join(
@@ -169,10 +244,14 @@ class FaultCluster:
                 members = await (await self.group.leader(deadline_s=2)).members(NAMESPACE)
                 wanted = {name for host in self.hosts.values() for name in host.members()}
                 if {member.name for member in members} == wanted:
+                    if not self.runs_actors:  # sidecars do not learn their incarnations
+                        ready = [await self.ready(host) for host in self.hosts.values()]
+                        return all(ready) and all(each.state == "connected" for each in members)
+                    if not all(each.state == "connected" and each.heard_ago_ms < waited_ms for each in members):
+                        return False
                     lines = (line for host in self.hosts.values() for line in host.trace(host.started_ns))
                     running = {line["incarnation"] for line in lines if line["kind"] == "table"}
-                    heard = all(each.state == "connected" and each.heard_ago_ms < waited_ms for each in members)
-                    return heard and all(member.incarnation in running for member in members)
+                    return all(member.incarnation in running for member in members)
             return False
 
         await wait_until(joined, what=f"members {', '.join(self.hosts)}")

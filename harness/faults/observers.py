@@ -8,7 +8,7 @@ import re
 import sqlite3
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -18,9 +18,11 @@ from callboard.protos.convert import PROTOCOL_VERSION
 from callboard.protos.generated import host_pb2
 from callboard.transport import StatusError
 from harness.checkers.history import Recorder
+from harness.checkers.placement import PLACEMENT
 from harness.checkers.processes import LEAKS
 from harness.cluster.processes import ServerProcess, open_channel
 from harness.faults.cluster import FaultCluster
+from harness.faults.postgres_log import read_access_log
 from harness.faults.workload_host import COLUMNS, NAMESPACE
 
 AGAIN_S = 0.3
@@ -39,9 +41,8 @@ async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
         tasks.create_task(watch_processes(cluster, recorder))
         for replica in cluster.replicas.values():
             tasks.create_task(poll(replica, recorder))
-            tasks.create_task(watch_tables(replica.address, replica.name, recorder))
-        for source in cluster.clients:
-            tasks.create_task(watch_tables(cluster.addresses(source)[0], f"watch-{source}", recorder))
+        for name, address in cluster.watches.items():
+            tasks.create_task(watch_tables(address, name, recorder))
 
 
 async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
@@ -59,6 +60,7 @@ async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
                     if update.HasField("table"):
                         table = {"version": update.table.to_version, "digest": update.table.digest.hex()}
                         recorder.note("table", host=name, incarnation=connection, **table)
+                        recorder.note(PLACEMENT, process=name, version=table["version"], owners=None, serves=[])
         await asyncio.sleep(AGAIN_S)
 
 
@@ -112,27 +114,31 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     """Append what host processes and the store wrote themselves, in the order of time, and errors in logs."""
     note_ends(cluster, recorder)
     recorder.note("watched", processes=[process.name for process in cluster.processes() if process.started_ns])
+    _collect_store(cluster, recorder)  # first: a rejection in a trace must follow the access that caused it
     lines = [line for host in cluster.hosts.values() for line in host.trace()]
     for line in sorted(lines, key=lambda line: int(line["at_ns"])):
         recorder.note(str(line.pop("kind")), **line)
-    store = cluster.directory / "state.db"
-    if store.exists():
-        _collect_store(store, recorder)
     for process in (*cluster.replicas.values(), *cluster.hosts.values()):
         for bad in find_bad_lines(process.log_path) if process.started_ns else ():
             recorder.note("log", process=process.name, line=bad)
 
 
-def _collect_store(store: Path, recorder: Recorder) -> None:
+def _read_accesses(cluster: FaultCluster) -> Sequence[Sequence[Any]]:
+    if cluster.postgres:
+        return read_access_log(cluster.postgres)
+    if not (path := cluster.directory / "state.db").exists():
+        return []
+    with closing(sqlite3.connect(path)) as connection:
+        return connection.execute(f"SELECT {COLUMNS} FROM access ORDER BY number").fetchall()  # noqa: S608
+
+
+def _collect_store(cluster: FaultCluster, recorder: Recorder) -> None:
     now_ns = time.monotonic_ns()  # read first: a pause before the next line then makes no save look late
     between_ns = time.time_ns() - now_ns
-    with closing(sqlite3.connect(store)) as connection:
-        for at_ms, actor, fence, accepted, access, host, incarnation, appended in connection.execute(
-            f"SELECT {COLUMNS} FROM access ORDER BY number"  # noqa: S608
-        ):
-            who = {"host": host, "incarnation": incarnation, "access": access, "appended": appended}
-            at_ns = at_ms * 1_000_000 - between_ns
-            recorder.note("store", at_ns=at_ns, actor=actor, fence=fence, accepted=bool(accepted), **who)
+    for at_ms, actor, fence, accepted, access, host, incarnation, appended in _read_accesses(cluster):
+        who = {"host": host, "incarnation": incarnation, "access": access, "appended": appended}
+        at_ns = at_ms * 1_000_000 - between_ns
+        recorder.note("store", at_ns=at_ns, actor=actor, fence=fence, accepted=bool(accepted), **who)
 
 
 @contextmanager

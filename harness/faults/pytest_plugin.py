@@ -75,11 +75,15 @@ def pytest_terminal_summary(
         for each in SCENARIOS if config.option.markexpr == "live" else CONTROLS:
             about = textwrap.wrap(each.about, 76) if config.option.keyword == "list" else []
             terminalreporter.write_line("\n    ".join([f"  {each.name}", *about]))
+        if (config.option.keyword, config.option.markexpr) == ("list", "live"):
+            from harness.faults.nemesis.registry import describe_nemeses
+
+            terminalreporter.section("nemeses")
+            terminalreporter.write_line("\n".join(describe_nemeses()))
     directory = Path(config.option.fault_dir)
     if not directory.is_dir():
         return
-    from harness.faults.campaign import describe_detections, format_stat, summarize
-    from harness.faults.report.run import iter_remarks
+    from harness.faults.campaign import describe_campaign, describe_detections, summarize
     from harness.faults.report.terminal import describe_run
 
     if controls := "\n".join(describe_detections(directory)):
@@ -89,12 +93,11 @@ def pytest_terminal_summary(
     if not runs:
         return
     command = shlex.join([".venv/bin/python", "-m", "pytest", *map(str, config.invocation_params.args)])
-    summary = {"command": command} | summarize(directory)
+    summary = summarize(directory) | {"command": command}
     (directory / "campaign.json").write_text(json.dumps(summary, indent=2) + "\n")
     if len(runs) == 1:
         title, lines = runs[0].parent.name, [*describe_run(runs[0].parent)]
     else:
-        title, lines = "campaign", [f"{name}: {format_stat(value)}" for name, value in summary.items()]
-        lines += [*iter_remarks(summary), f"more in {directory}"]
+        title, lines = "campaign", [*describe_campaign(summary), f"more in {directory}"]
     terminalreporter.section(title)
     terminalreporter.write_line("\n".join(lines))

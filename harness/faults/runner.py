@@ -22,41 +22,40 @@ from typing import Any, Self
 
 from attrs import asdict, define, evolve
 
+from callboard.core.state.versions import Policy
 from harness.checkers.activations import group_turns
 from harness.checkers.history import NOBODY, Fault, History, Outcome, Phase, Recorder, load, save
-from harness.checkers.processes import FAILURE, check_recovery
+from harness.checkers.placement import check_convergence, measure_duplicates
+from harness.checkers.processes import FAILURE
+from harness.checkers.recovery import find_host_failovers, find_lost_minorities
 from harness.checkers.verdict import CheckResult, Verdict
 from harness.cluster.processes import DEADLINE_S, ProcessError, kill_all
 from harness.cluster.programs import MissingProgramError
 from harness.faults.callers import Callers
-from harness.faults.cluster import ELECTION_MS, FaultCluster
-from harness.faults.nemesis import disk, network, process, worker
+from harness.faults.cluster import FaultCluster
+from harness.faults.convergence import record_convergence
+from harness.faults.membership import MembershipWorkload
+from harness.faults.nemesis import NEMESES, process
+from harness.faults.nemesis.registry import INJECTORS, NoEffectError
 from harness.faults.observers import capture_caller_logs, collect, observe
 from harness.faults.report.run import PAGE, describe_cluster, run_page
 from harness.faults.report.view import View
-from harness.faults.schedules import LASTING, OF_LINKS, FaultSpec, Schedule, draw, format_replay_command
+from harness.faults.schedules import FaultSpec, Schedule, format_replay_command
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
-from harness.faults.verdicts import run_checkers
-from harness.faults.world import KINDS, NoEffectError, World
+from harness.faults.verdicts import AVAILABILITY, FAULT_DEPENDENT, run_checkers
+from harness.faults.world import World
 from harness.seeded_bugs import BUGS, inject_bug
 
-MODULES = (disk, network, process, worker)
-"""Their import registers the kinds of faults."""
 QUIET_S = 2.0
 """How long callers call before the faults, and after the heal, at least."""
 HISTORY = "history.json"
 RESULTS = "results.json"
 SCHEDULE = "schedule.json"
-TIMEOUT_S = 420.0
+TIMEOUT_S = 480.0
 """What a run may take besides its faults: to start, and to settle."""
 OVERHEAD_S = 15.0
 """What a run allows each fault besides its duration: for its proof, and until its processes are ready again."""
-REQUEST_MS = 4000
-"""What a client gives one request to one replica."""
-GRANTED_MS = 3500
-"""The leader has so long to grant the slots of a silent host to another host, once these slots may move."""
-MOVING = {"kill", "restart", "host_removed", "blocked", "hung", "crashed", "reloaded"}
 Say = Callable[[str], None]
 
 
@@ -78,8 +77,8 @@ class RunReport:
             directory,
             schedule,
             history,
-            run_checkers(history),
-            [*list_unexercised(history), *find_gaps(history, schedule)],
+            run_checkers(history, schedule.policy),
+            [*list_unexercised(history, schedule.policy), *find_gaps(history, schedule)],
         )
 
     @property
@@ -94,10 +93,20 @@ class RunReport:
             nothing = f"nothing found by {', '.join(self.schedule.expect)}"
             nothing += f" that says {self.schedule.finding!r}" if self.schedule.finding else ""
             return [] if self.caught_by else [nothing, *self.failures]
-        # A run that was broken off leaves many checkers with nothing to look at.
-        silent = {Verdict.VALID, Verdict.NOT_EXERCISED} if self.failures else {Verdict.VALID}
-        findings = [result.checker for result in self.results if result.verdict not in silent]
+        findings = [result.checker for result in self.results if self._is_finding(result)]
         return [*self.failures, *findings, *([] if self.failures else self.unexercised)]
+
+    def _is_finding(self, result: CheckResult) -> bool:
+        if result.verdict is Verdict.NOT_EXERCISED:
+            # An aborted run leaves many checkers with nothing to check.
+            return not self.failures and result.checker not in FAULT_DEPENDENT.difference(self.schedule.require)
+        return result.verdict is not Verdict.VALID and not (result.checker == AVAILABILITY and self.expected_failure)
+
+    @property
+    def expected_failure(self) -> str:
+        """The schedule's known availability defect if it occurred in this run; otherwise empty."""
+        occurred = any(each.checker == AVAILABILITY and each.verdict is Verdict.INVALID for each in self.results)
+        return self.schedule.expected_failure if occurred else ""
 
     @property
     def failures(self) -> list[str]:
@@ -120,18 +129,22 @@ class RunReport:
         results = {
             "passed": self.passed,
             "problems": self.problems,
+            "expected_failure": self.expected_failure,
             "schedule": asdict(self.schedule),
             "results": [
                 asdict(one) | {"explanation": [*map(view.make_times_relative, one.explanation)]} for one in self.results
             ],
             "stats": compute_stats(self.history),
+            "recovery_s": measure_recovery(self.history),
         }
         (self.directory / PAGE).write_text(run_page(results, self.history, self.directory))
-        (self.directory / RESULTS).write_text(json.dumps(results, indent=2) + "\n")
+        # Other pytest-xdist workers read the results at any time.
+        (unfinished := self.directory / f"{RESULTS}.tmp").write_text(json.dumps(results, indent=2) + "\n")
+        unfinished.replace(self.directory / RESULTS)
         return results
 
 
-def list_unexercised(history: History) -> list[str]:
+def list_unexercised(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[str]:
     """Name what the run did not exercise; nothing for a run that counts."""
     unexercised = [
         f"no {what} succeeded" for note in history.iter_notes("missing") for what in note.fields["operations"]
@@ -144,8 +157,9 @@ def list_unexercised(history: History) -> list[str]:
     proved = [fault for fault in history.faults if fault.effect]
     if history.faults and not any(fault.effect or fault.problem for fault in history.faults):
         unexercised.append("no fault found a target")
-    moving = [fault.kind for fault in proved if fault.kind in MOVING and fault.target.startswith("h")]
-    if moving and not count_moves(history):
+    restarting = {kind for kind, nemesis in NEMESES.items() if nemesis.restarts}
+    moving = [fault.kind for fault in proved if fault.kind in restarting and fault.target.startswith("h")]
+    if moving and policy is not Policy.BARRIER and not count_moves(history):
         unexercised.append(f"no actor moved, in spite of {', '.join(moving)}")
     # Checkers of turns see only what hosts noted, and a host notes no turn that ends after its lease.
     noted = {note.fields.get("token") for note in history.iter_notes("turn")}
@@ -177,17 +191,27 @@ def compute_stats(history: History) -> dict[str, Any]:
     """Counts of what was done and seen, which a campaign adds up: numbers, and dictionaries of numbers."""
     first_ns, last_ns = history.span_ns()
     epochs = {note.fields["epoch"] for note in history.iter_notes("replica") if note.fields.get("leads")}
-    checked = check_recovery(history).stats
+    duplicated_ids, duplicated_s = measure_duplicates(history)
     return {
         "live_s": round((last_ns - first_ns) / 1e9, 1),
         "operations": Counter(one.outcome.value for one in history.operations),
         "stale accesses refused": sum(not note.fields["accepted"] for note in history.iter_notes("store")),
         "moves of actors": count_moves(history),
         "new leader epochs": max(0, len(epochs) - 1),
-        "failovers of hosts judged": checked["failovers"],
-        "failovers of replicas or etcd judged": checked["lost_minorities"],
-        "stalls of the computer": sum(1 for _ in history.iter_notes("stall")),
+        "sampled ids with two owners": duplicated_ids,
+        "seconds with two owners": round(duplicated_s, 1),
+        "harness stalls": sum(1 for _ in history.iter_notes("stall")),
         "faults": Counter(fault.kind for fault in history.faults if fault.effect),
+    }
+
+
+def measure_recovery(history: History) -> dict[str, list[float]]:
+    """Return the seconds that each failover took, and that placement took to converge after the heal."""
+    converged = check_convergence(history)
+    return {
+        "replica failover": [each.took_ms / 1000 for each in find_lost_minorities(history)],
+        "host failover": [each.took_ms / 1000 for each in find_host_failovers(history)],
+        "convergence": [converged.stats["took_ms"] / 1000] if converged.verdict is Verdict.VALID else [],
     }
 
 
@@ -277,11 +301,11 @@ class _Run:
         for host in cluster.hosts.values():
             host.start()
         await cluster.wait_members()
-        # An election that has to be repeated, and a client's request to each replica that does not answer.
-        writes_within_ms = 2 * ELECTION_MS + (self.schedule.replicas // 2 + 1) * REQUEST_MS
+        writes_within_ms, failover_ms = self.schedule.replica_failover_ms, self.schedule.host_failover_ms
         await callers.start()
+        MembershipWorkload(callers, random.Random(f"members/{self.schedule.seed}")).start()
+        initial_version = await cluster.read_version()
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
-        failover_ms = max(self.schedule.times.failure_timeout_ms, self.schedule.times.wait_ms()) + GRANTED_MS
         for group in filter(None, (list(cluster.replicas), list(cluster.etcd))):
             self.recorder.note(
                 "group", members=group, serves_within_ms=writes_within_ms, recovers_within_ms=failover_ms
@@ -294,6 +318,8 @@ class _Run:
         self.say("healing")
         await cluster.heal()
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
+        self.say("waiting until placement converges")
+        await record_convergence(cluster, self.recorder, initial_version, world.healed_ns or self.recorder.now_ns())
         self.say("waiting until everything works again")
         waits_for = "not all replicas were ready"
         try:
@@ -308,6 +334,7 @@ class _Run:
             raise UnsettledError(f"after the heal not everything works again: {why}") from None
         self.recorder.note("settled", actors=actors)
         await self._run_for(Phase.AFTER, QUIET_S, callers)
+        self.recorder.note("stopping")
         self.say("reading everything once more")
         await callers.stop()
 
@@ -347,14 +374,15 @@ class _Run:
         """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads. A fault
         has to hit each process that its target names. Only in a drawn schedule may a fault hit nobody."""
         label, named = "", {name for name in spec.target.split(",") if name[-1].isdigit()}
-        due_ns = time.monotonic_ns()
+        nemesis, due_ns = NEMESES[spec.kind], time.monotonic_ns()
+        spec = nemesis.add_defaults(spec)
         if spec.target == "leader":
             leader = await world.leader()
             spec, label = evolve(spec, target=leader or "one"), " (leader)" if leader else " (no replica led)"
         begun_ns, target, effect, problem = time.monotonic_ns(), "", "", ""
         try:
             async with (
-                aclosing(KINDS[spec.kind](spec, world)) as course,
+                aclosing(INJECTORS[spec.kind](spec, world)) as course,
                 asyncio.timeout(spec.duration_s + DEADLINE_S) as limit,
             ):
                 target = await anext(course)
@@ -362,19 +390,20 @@ class _Run:
                 target += label if target else ""
                 late_s = (begun_ns - due_ns) // 1_000_000_000
                 self.say(f"{spec.kind}: {target or NOBODY}" + f", {late_s} s later than scheduled" * (late_s > 0))
-                if not target and self.schedule.faults != draw(self.schedule.seed).faults:
+                if not target and not self.schedule.generated:
                     named = named or {spec.target}
                 if missed := named - set(target.split(",")):
-                    why = "has no link to cut" if spec.kind in OF_LINKS else "was down, or in another fault"
+                    why = "has no link to cut" if nemesis.hits == "links" else "was down, or in another fault"
                     raise NoEffectError(f"target {min(missed)!r} {why}")
                 until = time.monotonic() + spec.duration_s
                 if target:
                     world.begun.add((spec.kind, spec.lane))
                     effect = await anext(course)
                     limit.reschedule(None)
-                    if spec.kind in LASTING:
+                    if not nemesis.restarts:
                         until = time.monotonic() + spec.duration_s
                     await asyncio.sleep(max(0.0, until - time.monotonic()))
+                    world.healed_ns = time.monotonic_ns()
         except (NoEffectError, TimeoutError, ProcessError) as error:
             if effect:  # the fault could not be undone
                 raise

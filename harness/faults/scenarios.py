@@ -9,7 +9,9 @@ from __future__ import annotations
 from attrs import evolve
 
 from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.state.versions import Policy
 from harness.faults.schedules import FaultSpec, Schedule
+from harness.faults.verdicts import HEADLINE
 from harness.faults.web_servers import SERVERS
 
 
@@ -32,6 +34,23 @@ REMOVED = Schedule(
     times=HandoffSettings(lease_ms=15_000, failure_timeout_ms=16_000),
 )
 """With the usual short times a lease is over before its host is removed, and no leader has to wait."""
+DEFAULT = Schedule(
+    "leaders-and-hosts-fail",
+    20,
+    49,
+    (
+        # Plain `make faults` runs this scenario. The first and the last fault are long and alone, so that
+        # `failover` checks a failover of each sort.
+        on("replicas", "pause", "leader", 0.5, 15),
+        on("hosts", "pause", "h1", 17, 9),
+        on("replicas", "kill", "leader", 18, 3),
+        on("network", "partition", "leader", 26, 6, style="black_hole"),
+        on("hosts", "kill", "h2", 30, 3),
+        on("network", "partition", "h3", 40, 9, style="refuse"),
+    ),
+    "Leaders and hosts are frozen, killed and cut off, alone and together",
+    require=(*HEADLINE, "failover"),
+)
 SCENARIOS = (
     Schedule(
         "akka-28093-old-leader-writes-late",
@@ -108,7 +127,7 @@ SCENARIOS = (
             f"leader-stays-away-on-{engine}",
             22,
             50,
-            # `recovery` judges the freeze only after the killed replica is back and the cluster had time to recover.
+            # `failover` checks the freeze only after the killed replica is back and the cluster had time to recover.
             (on("replicas", "kill", "leader", 1, 18), on(lane, "pause", target, 31, 18)),
             f"The leader crashes, and later {frozen} freezes: each stays away, and the others have to serve meanwhile",
             engine=engine,
@@ -133,21 +152,55 @@ SCENARIOS = (
         "PostHog #76169: several frozen hosts wake up after their leases, one after the other's successor",
     ),
     REMOVED,
+    DEFAULT,
+    *(
+        Schedule(
+            f"duplicate-owners-under-{policy}",
+            31,
+            22,
+            (on("network", "partition", "h1,c1", 0.5, 10), on("network", "partition", "leader", 13, 5)),
+            f"A partitioned host keeps serving, as policy {policy} allows; placement must converge after the heal",
+            policy=policy,
+            require=HEADLINE,
+        )
+        for policy in (Policy.EVENTUAL, Policy.BARRIER)
+    ),
     Schedule(
-        "leaders-and-hosts-fail",
-        20,
-        49,
+        "postgres-outages",
+        32,
+        26,
         (
-            # Plain `make faults` runs this scenario. The first and the last fault are long and alone, so that
-            # `recovery` judges a failover of each sort.
-            on("replicas", "pause", "leader", 0.5, 15),
-            on("hosts", "pause", "h1", 17, 9),
-            on("replicas", "kill", "leader", 18, 3),
-            on("network", "partition", "leader", 26, 6, style="black_hole"),
-            on("hosts", "kill", "h2", 30, 3),
-            on("network", "partition", "h3", 40, 9, style="refuse"),
+            on("network", "store_outage", "h1", 0.5, 7, mode="late_writes"),
+            on("network", "store_outage", "h2", 11, 5, mode="lost_replies"),
+            on("network", "store_outage", "all", 19, 5),
         ),
-        "Leaders and hosts are frozen, killed and cut off, alone and together",
+        "Writes reach PostgreSQL after their host's lease, commits go unacknowledged, and the database is unreachable",
+        store="postgres",
+    ),
+    Schedule(
+        "harsh-network",
+        33,
+        40,
+        (
+            on("network", "slicer", "leader", 0.5, 3, size_bytes=16),
+            on("network", "bandwidth", "leader", 5, 3, rate_kb_s=2),
+            on("network", "slow", "h1", 10, 4, latency_ms=2500, jitter_percent=50),
+            on("network", "one_way", "leader", 17, 5, drop="inbound"),
+            on("network", "bridge", "follower", 25, 5),
+            on("network", "one_way", "h2", 33, 5, drop="outbound"),
+        ),
+        "Slicing, a bandwidth limit, latency around the lease, one-way partitions and a bridge",
+        require=HEADLINE,
+    ),
+    Schedule(
+        "slow-leader",
+        34,
+        36,
+        (on("network", "slow", "leader", 1, 33, latency_ms=1500),),
+        "Round trips to the leader take 1.5 s longer, with default timeouts and two healthy followers",
+        times=HandoffSettings(),
+        require=("failover",),
+        expected_failure="a slow leader keeps its leadership, although requests and renewals time out",
     ),
     *(
         Schedule(
@@ -178,10 +231,35 @@ def control(bug: str, checkers: tuple[str, ...], duration_s: float, *faults: Fau
 
 def without_bug(control: Schedule) -> Schedule:
     """The schedule of a control for the code of this checkout, which has to pass it."""
-    return evolve(control, name=f"{control.name}-without-the-bug", bug="", expect=(), finding="")
+    return evolve(
+        control,
+        name=f"{control.name}-without-the-bug",
+        bug="",
+        expect=(),
+        finding="",
+        require=tuple(name for name in control.expect if name in HEADLINE),
+    )
 
 
 CONTROLS = (
+    control("followers_list_no_members", ("membership_linearizable",), DEFAULT.duration_s, *DEFAULT.faults),
+    control(
+        "minority_acknowledges_removals", ("minority_unavailable",), 7, on("network", "partition", "leader", 0.5, 6)
+    ),
+    control("only_the_newest_watch_is_told", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
+    control("routers_keep_their_first_table", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
+    evolve(
+        control(
+            "rounds_are_restarted",
+            ("barrier_order",),
+            5,
+            on("h1", "pause", "h1", 0.5, 4),
+            on("h2", "kill", "h2", 1, 3),
+            on("h3", "kill", "h3", 2, 2),
+        ),
+        policy=Policy.BARRIER,
+        hosts=4,
+    ),
     evolve(control("a_task_is_lost", ("logs",), 2), finding="seeded: nobody takes this"),
     evolve(control("always_the_turn", ("turn_based",), 3), long_turns=0.7),
     evolve(
@@ -190,7 +268,7 @@ CONTROLS = (
         blocking_turns=0.8,
     ),
     evolve(
-        control("elections_need_every_replica", ("recovery",), 21, on("replicas", "kill", "leader", 0.5, 20)),
+        control("elections_need_every_replica", ("failover",), 21, on("replicas", "kill", "leader", 0.5, 20)),
         finding="without replica",
     ),
     control("fences_do_not_rise", ("grants",), 2, on("hosts", "kill", "h1", 0.2, 1.5)),
@@ -212,7 +290,7 @@ CONTROLS = (
     control("replicas_deal_differently", ("replicas", "tables"), 7, on("hosts", "kill", "h1", 0.5, 6)),
     control("restarted_replicas_forget_replies", ("replicas",), 9, on("replicas", "kill", "leader", 0.5, 2)),
     control("saves_are_dropped", ("saves",), 2),
-    evolve(control("the_silent_stay", ("recovery",), 10, on("hosts", "pause", "h1", 1, 9)), finding="no other host"),
+    evolve(control("the_silent_stay", ("failover",), 10, on("hosts", "pause", "h1", 1, 9)), finding="no other host"),
     evolve(
         control(
             "unknown_outcomes_retried",

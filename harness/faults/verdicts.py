@@ -1,47 +1,81 @@
-"""Runs all checkers on the history of a live run."""
+"""Chooses the checkers that a policy's guarantees call for, and runs them on the history of a live run."""
 
 from __future__ import annotations
 
-from harness.checkers import activations, calls, effects, grants, processes, tables
+from callboard.core.state.versions import Policy
+from harness.checkers import activations, calls, effects, grants, membership, placement, processes, recovery, tables
 from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult
 
 SEARCH_LIMIT_S = 120.0
+HEADLINE = ("membership_linearizable", "minority_unavailable", "placement_converges")
+"""The verdicts that reports show first."""
+FAULT_DEPENDENT = frozenset({"minority_unavailable", "placement_converges", "failover"})
+"""Only some faults exercise these checkers. Every run must exercise all others."""
+AVAILABILITY = "failover"
+"""The only checker whose failure a schedule can declare as expected."""
 MEANING = {
+    "membership_linearizable": "membership changes and lists fit one order",
+    "minority_unavailable": "a partitioned minority acknowledges nothing",
+    "placement_converges": "after the heal, all hold the newest table",
     "turn_based": "an actor runs one method at a time",
-    "linearizability_mark": "operators read what was written last",
-    "linearizability_list": "an actor's answers fit one order of the calls",
-    "acknowledged_once": "what was acknowledged happened once, what surely failed did not",
-    "one_turn": "a call runs at most once, and never if its error is definite",
+    "linearizability_mark": "admin reads are linearizable",
+    "linearizability_list": "an actor's replies fit one order of the calls",
+    "acknowledged_once": "acknowledged writes apply once, rejected ones never",
+    "one_turn": "a call runs at most once, and never if it was rejected",
     "exactly_one": "after the faults every actor runs, in one host",
     "single_activation": "no two hosts with leases run one actor at once",
-    "fence_monotonic": "the state store takes nothing from a former owner",
-    "saves": "each change was in the state store before its answer",
-    "grants": "no right to actors is given to two hosts",
-    "lease_check": "no host touches the state of an actor that it has no right to",
-    "tables": "hosts and watches see the same tables, and never go back",
-    "replicas": "replicas agree, and forget nothing that they have promised",
-    "logs": "no replica, host or caller wrote of a bug in itself",
-    "processes": "no process ended by itself",
-    "recovery": "no judged failover was late, and calls succeed after the heal",
+    "fence_monotonic": "the store rejects stale fencing tokens",
+    "saves": "each change was stored before its reply",
+    "grants": "no slot is granted to two hosts",
+    "lease_check": "no host accesses the store without a lease",
+    "barrier_order": "sidecars receive lock, update and unlock in order",
+    "tables": "a version is the same table everywhere, and versions only rise",
+    "replicas": "replicas agree, and never forget a vote",
+    "logs": "no process logged a traceback or a leak",
+    "processes": "no process exited unexpectedly",
+    "recovery": "requests succeed after the heal",
+    "failover": "service resumes in time during a long, isolated fault",
 }
 """What holds if a checker says valid."""
 
 
-def run_checkers(history: History) -> list[CheckResult]:
-    """All verdicts. A checker that has nothing to look at says unknown."""
+def run_checkers(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[CheckResult]:
+    """Return the verdicts on everything that `policy` guarantees, HEADLINE first."""
+    results = [
+        membership.check_membership(history, SEARCH_LIMIT_S),
+        membership.check_minority(history),
+        placement.check_convergence(history),
+    ]
+    if policy is Policy.BARRIER:
+        results += [calls.check_marks(history, SEARCH_LIMIT_S), tables.check_barrier_order(history)]
+    else:
+        # Under `eventual`, a duplicate activation may serve stale reads. The store's version check still orders writes.
+        ordered = ["append", "read"] if policy is Policy.EXCLUSIVE else ["append"]
+        results += calls.check_calls(history, ordered, SEARCH_LIMIT_S)
+        results += [
+            activations.check_one_turn(history),
+            activations.check_exactly_one(history),
+            effects.check_saves(history),
+        ]
+    if policy is Policy.EXCLUSIVE:
+        results += [
+            activations.check_single_activation(history),
+            effects.check_fences(history),
+            grants.check_grants(history),
+            grants.check_leases(history),
+        ]
     return [
-        *calls.check_calls(history, ["append", "read"], SEARCH_LIMIT_S),
-        activations.check_one_turn(history),
-        activations.check_exactly_one(history),
-        activations.check_single_activation(history),
-        effects.check_fences(history),
-        effects.check_saves(history),
-        grants.check_grants(history),
-        grants.check_leases(history),
+        *results,
         tables.check_tables(history),
         processes.check_replicas(history),
         processes.check_logs(history),
         processes.check_processes(history),
-        processes.check_recovery(history),
+        recovery.check_recovery(history),
+        recovery.check_failover(history),
     ]
+
+
+def list_checkers(policy: Policy) -> list[str]:
+    """Return the names of the checkers that apply to a policy."""
+    return [result.checker for result in run_checkers(History(), policy)]

@@ -35,8 +35,9 @@ async def lifespan(_app: Starlette) -> AsyncIterator[None]:
     with ExitStack() as broken:
         if options.bug:
             bugs = import_module("harness.seeded_bugs")  # which imports all of callboard: only controls wait for that
-            broken.enter_context(bugs.put_in(bugs.BUGS[options.bug]))
+            broken.enter_context(bugs.inject_bug(bugs.BUGS[options.bug]))
         async with make_host(options):
+            Journal.host.trace_placement()
             yield
 
 

@@ -24,6 +24,8 @@ from attrs import Factory, asdict, define
 
 from callboard.core.hosts.connection import ConnectionEffect
 from callboard.core.hosts.host_events import Ended, EndReason, Granted, HeldGrant, Retained, TableInstalled
+from callboard.core.state.slot_records import slot_of
+from callboard.core.state.versions import Policy
 from callboard.host import (
     Actor,
     ActorKey,
@@ -33,12 +35,15 @@ from callboard.host import (
     HostSettings,
     SqliteStore,
     StaleFenceError,
+    StateStore,
     Stored,
     StoreError,
     method,
 )
 from callboard.host.runtime.context import ActivationContext
+from callboard.host.stores.postgres import PostgresStore
 from callboard.system import SystemClock
+from harness.faults.samples import ACTOR_TYPE, SAMPLE_PERIOD_S, SAMPLED_IDS, sample_client
 
 NAMESPACE = "actors"
 LEAVE_TIMED_OUT = 3
@@ -112,10 +117,50 @@ class Trace:
         os.write(self.descriptor, json.dumps(line, separators=(",", ":")).encode() + b"\n")
 
 
-class TracedStore(SqliteStore):
-    """The store under test, with a log of accesses beside it."""
+class TracedStore(StateStore):
+    """Mixin for a store that traces each access that passed the host's lease check."""
 
     host: TracedHost
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        self._record_lease_check(key, fence, "load")
+        return await super().load(key, fence)  # type: ignore[safe-super]
+
+    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+        self._record_lease_check(key, fence, "save")
+        return await super().save(key, value, expected_version=expected_version, fence=fence)  # type: ignore[safe-super]
+
+    def _record_lease_check(self, key: ActorKey, fence: int, access: str) -> None:
+        """An access has passed the host's gate, which was asked after `asked_ns`."""
+        asked_ns = ASKED_NS.get()
+        if asked_ns:
+            incarnation = self.host.runner.protocol.incarnation
+            fields = {"host": self.host.name, "incarnation": incarnation, "fence": fence, "access": access}
+            self.host.trace.write("passed", actor=f"{key.actor_type}/{key.actor_id}", asked_ns=asked_ns, **fields)
+
+
+class TracedPostgresStore(TracedStore, PostgresStore):
+    """Traces rejected accesses, whose transactions roll back. `postgres_log` has the accepted ones."""
+
+    def _compare(self, key: ActorKey, fence: int, row: Any) -> None:
+        who = {
+            "actor": f"{key.actor_type}/{key.actor_id}",
+            "host": self.host.name,
+            "incarnation": self.host.incarnation,
+        }
+        trace = partial(self.host.trace.write, "store", fence=fence, access="either", appended=None, **who)
+        try:
+            super()._compare(key, fence, row)
+        except StaleFenceError:
+            trace(accepted=False)
+            raise
+        if 0 < fence < row["fence"]:
+            trace(accepted=True)
+
+
+class TracedSqliteStore(TracedStore, SqliteStore):
+    """Keeps a log of accesses in the store's own file."""
+
     rejections: ClassVar[ThreadPoolExecutor] = ThreadPoolExecutor(1, thread_name_prefix="refusals")
 
     async def open(self) -> str:
@@ -126,22 +171,6 @@ class TracedStore(SqliteStore):
 
     def _second_connection(self) -> sqlite3.Connection:
         return sqlite3.connect(self.path, timeout=LOCK_S, isolation_level=None)
-
-    async def load(self, key: ActorKey, fence: int) -> Stored:
-        self._record_lease_check(key, fence, "load")
-        return await super().load(key, fence)
-
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        self._record_lease_check(key, fence, "save")
-        return await super().save(key, value, expected_version=expected_version, fence=fence)
-
-    def _record_lease_check(self, key: ActorKey, fence: int, access: str) -> None:
-        """An access has passed the host's gate, which was asked after `asked_ns`."""
-        asked_ns = ASKED_NS.get()
-        if asked_ns:
-            incarnation = self.host.runner.protocol.incarnation
-            fields = {"host": self.host.name, "incarnation": incarnation, "fence": fence, "access": access}
-            self.host.trace.write("passed", actor=f"{key.actor_type}/{key.actor_id}", asked_ns=asked_ns, **fields)
 
     def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
         """Check the fence, and log each access under an old fence. Fences only rise, so the log may come later.
@@ -197,6 +226,15 @@ class TracedHost(Host):
             self._write("admits", asked_ns=asked_ns, grants=grants)
         asyncio.get_running_loop().call_later(GRANTS_PERIOD_S, self.trace_grants)
 
+    def trace_placement(self) -> None:
+        """Periodically trace the table that this host routes by, and the sampled actors that it would serve."""
+        if (view := self.view) is not None:
+            admit, now_ms = self.runner.protocol.admit, SystemClock().now_ms()
+            replies = (admit(ACTOR_TYPE, slot_of(ACTOR_TYPE, each, view.slot_bits), now_ms) for each in SAMPLED_IDS)
+            serves = [number for number, reply in enumerate(replies) if isinstance(reply, HeldGrant)]
+            self.trace.write("placement", process=self.name, serves=serves, **sample_client(self.client))
+        asyncio.get_running_loop().call_later(SAMPLE_PERIOD_S, self.trace_placement)
+
     def _write(self, kind: str, **fields: Any) -> None:
         incarnation = self._holder if kind == "ended" else self.runner.protocol.incarnation
         self.trace.write(kind, host=self.name, incarnation=incarnation, **fields)
@@ -209,6 +247,7 @@ class State:
     values: list[int] = Factory(list)
     host: str = ""
     incarnation: int = 0
+    fence: int = 0
 
 
 class Journal(Actor):
@@ -250,7 +289,7 @@ class Journal(Actor):
             await asyncio.sleep(hold_ms / 2000)
             state, self.state = self.state or await self._load(), None
             if added:
-                state = State([*state.values, *added], self.host.name, incarnation)
+                state = State([*state.values, *added], self.host.name, incarnation, self.context.fence)
                 time.sleep(block_ms / 1000)  # noqa: ASYNC251 - what a turn does that computes for long
                 ASKED_NS.set(real_ns())
                 await self.context.save(json.dumps(asdict(state)).encode())
@@ -316,13 +355,18 @@ async def find_leaked_tasks() -> set[asyncio.Task[Any]]:
 
 def make_host(options: argparse.Namespace) -> TracedHost:
     """Make the one host of this process."""
-    store = TracedStore(Path(options.store), timeout_ms=int(LOCK_S * 1000))
+    store: TracedStore
+    if options.store.startswith("postgresql:"):
+        store = TracedPostgresStore(options.store)
+    else:
+        store = TracedSqliteStore(Path(options.store), timeout_ms=int(LOCK_S * 1000))
     host = TracedHost(
         listen=options.listen,
         cluster=options.cluster,
         actors=[Journal],
         name=options.name,
         namespace=NAMESPACE,
+        policy=Policy(options.policy),
         store=store,
         settings=HostSettings(calls=CallSettings(dial=parse_dial(options.dial))),
     )
@@ -342,6 +386,7 @@ async def run(options: argparse.Namespace) -> int:
         print(f"host {options.name}: {error}", file=sys.stderr)
         return 1
     host.trace_grants()
+    host.trace_placement()
     await host.serve_until_signal()
     if clock is not None:
         clock.cancel()
@@ -354,7 +399,7 @@ async def run(options: argparse.Namespace) -> int:
 def main() -> int:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
-    for name in ("name", "listen", "cluster", "trace", "store"):
+    for name in ("name", "listen", "cluster", "trace", "store", "policy"):
         parser.add_argument(f"--{name}", required=True)
     parser.add_argument("--dial", default="")
     return asyncio.run(run(parser.parse_args()))

@@ -1,12 +1,11 @@
-"""What faults act on, and how one fault goes. Each kind of fault is a function of the modules NAME_faults (see
-`Course`)."""
+"""The running cluster that nemeses act on."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import signal
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
@@ -16,15 +15,10 @@ from attrs import define, field
 from harness.checkers.history import Recorder
 from harness.cluster.processes import Process, ProcessError, wait_until
 from harness.faults.cluster import FaultCluster
-from harness.faults.schedules import FaultSpec
 from harness.faults.workload_host import LEAVE_TIMED_OUT
 
 LEADER_S = 8.0
 P = TypeVar("P", bound=Process)
-
-
-class NoEffectError(Exception):
-    """Nothing shows that a fault had an effect; the message says what was seen instead."""
 
 
 @define(eq=False)
@@ -38,6 +32,8 @@ class World:
     """Processes that some fault is doing something to."""
     begun: set[tuple[str, str]] = field(factory=set)
     """The kinds and lanes of the faults that have hit somebody so far."""
+    healed_ns: int = 0
+    """When the last fault began to heal."""
 
     def __attrs_post_init__(self) -> None:
         for process in self.cluster.processes():
@@ -110,18 +106,3 @@ class World:
 def join_names(processes: Iterable[Process]) -> str:
     """Return names with commas."""
     return ",".join(process.name for process in processes)
-
-
-Course = AsyncGenerator[str, None]
-"""How one fault goes, as a generator that the run takes step by step. First the generator yields whom the fault hits:
-nobody, if the text is empty. Then it makes the fault happen, and yields what proves that the fault had an effect; it
-raises NoEffectError, TimeoutError or ProcessError if nothing does. When the time of the fault is over, the run closes
-the generator, which undoes what it did."""
-KINDS: dict[str, Callable[[FaultSpec, World], Course]] = {}
-"""All kinds of faults, filled by the modules that define them."""
-
-
-def register_fault(maker: Callable[[FaultSpec, World], Course]) -> Callable[[FaultSpec, World], Course]:
-    """Register the function that carries out faults of the kind of its name."""
-    KINDS[maker.__name__] = maker
-    return maker

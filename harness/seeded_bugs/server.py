@@ -29,7 +29,7 @@ from callboard.server.replica import Replica
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.transport import Code, Service, StatusError
-from harness.seeded_bugs.registry import Bug, Registrar
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
@@ -103,6 +103,33 @@ def reads_ask_no_quorum(patched: pytest.MonkeyPatch) -> None:
         return
 
     patched.setattr(AdminService, "_confirm", confirm)
+
+
+@bug("LinearizableMembership", needs=Scope.PROCESSES)
+def followers_list_no_members(patched: pytest.MonkeyPatch) -> None:
+    """A follower answers a linearizable read of the members with an empty list."""
+    original = views.list_members
+
+    def list_members(name: str, namespace: HostNamespace, leases: Any, *rest: Any) -> Any:
+        return () if leases is None else original(name, namespace, leases, *rest)
+
+    patched.setattr(views, "list_members", list_members)
+
+
+@bug("LinearizableMembership", needs=Scope.PROCESSES)
+def minority_acknowledges_removals(patched: pytest.MonkeyPatch) -> None:
+    """A leader that loses its quorum acknowledges the removals that it could not commit."""
+    original = AdminChanges.remove_host
+
+    async def remove_host(self: AdminChanges, request: admin_pb2.RemoveHostRequest) -> admin_pb2.ChangeReply:
+        try:
+            return await original(self, request)
+        except StatusError as error:
+            if error.code is not Code.UNAVAILABLE:
+                raise
+            return admin_pb2.ChangeReply(changed=True)
+
+    patched.setattr(AdminChanges, "remove_host", remove_host)
 
 
 @bug("OwnerAgreement")

@@ -67,7 +67,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     simulated = sized(f"{simulate} --seeds", "1-2", "1-1000", "1-5000")
     embedded = sized(f"{simulate} --embedded --seeds", "1-2", "1-400", "1-1600")
     live = "pytest -v tests/faults/test_live.py -m"
-    faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-4", "--fault-seeds 1-24")
+    faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
     controls = sized(f"{live} control", "-k a_task_is_lost")
     proofs = sized("harness.proof.theorems", "--module Leases", "--mutants")
     traces = [
@@ -92,8 +92,8 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
         Part("simulated", "simulated clusters", 17, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 8, [embedded]),
-        Part("faults", "real clusters under faults", 18, [faults]),
-        Part("controls", "seeded bugs that the fault suite must catch", 14, [controls]),
+        Part("faults", "real clusters under faults", 27, [faults]),
+        Part("controls", "seeded bugs that the fault suite must catch", 25, [controls]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 15, traces),
         Part("bugs", "every seeded bug is caught", 12, [bugs]),

@@ -8,13 +8,16 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from callboard.core.state.versions import Policy
 from harness.checkers.activations import check_exactly_one, check_one_turn, check_single_activation, check_turn_based
 from harness.checkers.effects import check_acknowledged_once, check_fences, check_saves
 from harness.checkers.grants import check_grants, check_leases
 from harness.checkers.history import Fault, History, Note, Outcome
-from harness.checkers.processes import check_logs, check_processes, check_recovery, check_replicas
-from harness.checkers.tables import check_tables
+from harness.checkers.processes import check_logs, check_processes, check_replicas
+from harness.checkers.recovery import check_failover, check_recovery
+from harness.checkers.tables import check_barrier_order, check_tables
 from harness.checkers.verdict import CheckResult, Verdict
+from harness.faults.runner import measure_recovery
 from harness.faults.verdicts import run_checkers
 from tests.faults.histories import MS, history, note, operation, turn
 
@@ -89,7 +92,8 @@ RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_tables, (table("x", 1), table("x", 3), table("y", 3))),
     (check_replicas, (replica("r1", 5, "a", leads=True), replica("r2", 5, "a"), replica("r2", 6, "b", epoch=2))),
     (check_replicas, (vote(3, "nobody"), vote(3, "r2"), vote(1, "nobody", "d2"), vote(4, "r1"), vote(6, "nobody"))),
-    (check_logs, (log("[error] the disk is full"),)),
+    (check_logs, (log("[error] the disk is full"), note("watched", processes=["h1"]))),
+    (check_barrier_order, (note("order", violations=[]),)),
     (check_processes, (WATCHED, ended(expected=True))),
     (check_recovery, (settled(5),)),
 )
@@ -115,6 +119,7 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_replicas, (vote(3, "r2"), vote(3, "r1")), "knew term 3 and voted for r2, and later term 3"),
     (check_replicas, (vote(3, "r2"), vote(3, "nobody")), "later term 3 and voted for nobody"),
     (check_replicas, (vote(3, "r2"), vote(2, "nobody")), "later term 2"),
+    (check_barrier_order, (note("order", violations=["lock 2 after lock 1"]),), "lock 2 after"),
     (check_logs, (log("Traceback (most recent call last):"),), "a bug in itself"),
     (check_logs, (log("host h1: leaked task <Task pending name='Task-9'>"),), "a bug in itself"),
     (check_processes, (WATCHED, ended(expected=False)), "h1 ended by itself"),
@@ -136,10 +141,9 @@ def test_seeded_bugs_are_found(
     assert complaint in " ".join(result.explanation)
 
 
-def test_nothing_passes_by_looking_at_nothing() -> None:
-    assert {result.checker for result in run_checkers(History()) if result.verdict is not Verdict.NOT_EXERCISED} == {
-        "logs"
-    }
+@pytest.mark.parametrize("policy", Policy)
+def test_nothing_passes_by_looking_at_nothing(policy: Policy) -> None:
+    assert {result.verdict for result in run_checkers(History(), policy)} == {Verdict.NOT_EXERCISED}
 
 
 def test_the_store_has_times_only_until_a_clock_is_wrong() -> None:
@@ -177,6 +181,9 @@ def test_a_whole_cluster_has_to_write_within_its_bound() -> None:
     assert check_recovery(was_stalled).verdict is Verdict.VALID
 
 
+NO_FAILOVER = "no fault outlasted its failover bound on its own"
+
+
 def taken_over(at_ms: int, slot: int = 0) -> tuple[Note, Note]:
     """Host x has slot 0 from the start, and host y is granted `slot` at this time."""
     return note("granted", 0, host="x", first=0, count=1), note("granted", at_ms, host="y", first=slot, count=1)
@@ -187,16 +194,21 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
         pause = Fault("pause", hit, 10 * S * MS, until_s * S * MS, effect="stopped")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S), *notes)
         written = operation("write", 10 * S * MS + 1, 11 * S * MS, 7)
-        return check_recovery(evolve(history(*notes, operations=(written,)), faults=(pause, *faults))).verdict
+        return check_failover(evolve(history(*notes, operations=(written,)), faults=(pause, *faults))).verdict
 
     assert verdict() is verdict(*taken_over(21 * S)) is Verdict.INVALID
-    assert verdict(*taken_over(15 * S)) is verdict(until_s=17) is Verdict.VALID
+    assert verdict(*taken_over(15 * S)) is Verdict.VALID
+    assert verdict(until_s=17) is Verdict.NOT_EXERCISED
     assert verdict(*taken_over(19 * S)) is Verdict.INVALID, "during the fault, but after the bound"
     assert verdict(*taken_over(15 * S, slot=1)) is Verdict.INVALID, "no slot of the silent host"
     assert verdict(hit="x,c1,c2") is Verdict.INVALID
-    assert verdict(note("stall", 15 * S, late_ms=500)) is verdict(note("stall", 21 * S, late_ms=9 * S)) is Verdict.VALID
+    assert (
+        verdict(note("stall", 15 * S, late_ms=500))
+        is verdict(note("stall", 21 * S, late_ms=9 * S))
+        is Verdict.NOT_EXERCISED
+    )
     assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the bound had run out before"
-    assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.VALID
+    assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.NOT_EXERCISED
 
 
 @pytest.mark.parametrize("hit", ["x", "a"])
@@ -211,12 +223,12 @@ def test_another_fault_excuses_no_failover_that_was_late_before_it(hit: str) -> 
             turn("x", 9500, 9501),
             settled(40 * S),
         )
-        return check_recovery(
+        return check_failover(
             History((operation("write", 10 * S * MS + 1, 11 * S * MS),), (kill, other), notes)
         ).verdict
 
     assert verdict(29) is verdict(15, "nobody") is Verdict.INVALID
-    assert verdict(15) is Verdict.VALID
+    assert verdict(15) is Verdict.NOT_EXERCISED
 
 
 def test_the_loss_of_a_zone_is_judged_once_a_replica_outside_leads() -> None:
@@ -230,11 +242,12 @@ def test_the_loss_of_a_zone_is_judged_once_a_replica_outside_leads() -> None:
         )
         cut = Fault("partition", hit, 10 * S * MS, 30 * S * MS, effect="cut")
         written = operation("write", write_s * S * MS, write_s * S * MS)
-        return "".join(check_recovery(History((written,), (cut,), notes)).explanation)
+        return "".join(check_failover(History((written,), (cut,), notes)).explanation)
 
     assert found("a,h1,c1").startswith("no other host took over")
     assert found("a,h1", write_s=31).startswith("no mark was written")
-    assert found("a,h1", leader="a") == found("a,c,h1") == ""
+    assert found("a,h1", leader="a") == ""
+    assert found("a,c,h1") == NO_FAILOVER
 
 
 def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
@@ -244,14 +257,15 @@ def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
     )
     started = note("process", 12 * S, name="x", what="started")
     notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), started, settled(40 * S))
-    assert check_recovery(History((written,), (kill,), notes)).verdict is Verdict.VALID
+    assert check_failover(History((written,), (kill,), notes)).verdict is Verdict.NOT_EXERCISED
 
 
 @pytest.mark.parametrize(("kind", "count"), [("kill", 1), ("restart", 0), ("tail_loss", 0)])
 def test_a_replica_that_returns_at_once_shows_no_failover(kind: str, count: int) -> None:
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
-    run = History((), (Fault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
-    assert check_recovery(run).stats["lost_minorities"] == count
+    served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
+    run = History(served, (Fault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
+    assert check_failover(run).stats["lost_minorities"] == count
 
 
 @pytest.mark.parametrize(
@@ -261,9 +275,9 @@ def test_a_replica_that_is_away_for_only_half_of_its_fault_shows_no_failover(kin
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
     faults = (Fault(kind, "a (leader)", 10 * S * MS, 30 * S * MS, effect="gone"),)
-    assert check_recovery(History(served, faults, (group,))).stats["lost_minorities"] == 1
+    assert check_failover(History(served, faults, (group,))).stats["lost_minorities"] == 1
     half = note("process", 20 * S, name="a", what=what)
-    assert check_recovery(History(served, faults, (group, half))).stats["lost_minorities"] == 0
+    assert check_failover(History(served, faults, (group, half))).stats["lost_minorities"] == 0
 
 
 def test_a_majority_has_to_serve_without_the_others() -> None:
@@ -276,14 +290,14 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
             settled(40 * S),
         )
         run = evolve(history(*notes, operations=(*writes, *calls)), faults=faults)
-        return "".join(check_recovery(run).explanation)
+        return "".join(check_failover(run).explanation)
 
     assert found(write_s=31).startswith("no mark was written for 20000 ms")
     assert found(write_s=11).startswith("no mark was written for 19000 ms")
     assert found(call_s=25).startswith("no actor answered for 15000 ms")
     assert found() == found(note("stall", 15 * S, late_ms=1000), call_s=25) == ""
     assert found(note("stall", 25 * S + 1, late_ms=2000), call_s=25) == "", "the answer came before the note"
-    assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=15) == ""
+    assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=15) == NO_FAILOVER
     assert found(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
 
 
@@ -298,7 +312,7 @@ def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:
             )
         turns = (note("turn", 11 * S, host=by, token=str(each.number), begun_ns=11 * S * MS) for each in operations[1:])
         run = history(*notes, *turns, settled(30 * S), operations=tuple(operations))
-        return check_recovery(evolve(run, faults=(cut,))).explanation
+        return check_failover(evolve(run, faults=(cut,))).explanation
 
     failed = (18, 22, Outcome.FAIL)
     assert "no successor of x answered" in found((9, 10, Outcome.OK), failed, (24, 26, Outcome.OK))[0]
@@ -316,13 +330,32 @@ def test_a_leader_that_stops_writing_when_a_host_dies_is_found_but_an_election_i
         notes = [note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S)]
         notes += (note("replica", at * S, replica=name, leads=bool(epoch), epoch=epoch) for at, name, epoch in polls)
         written = operation("write", written_s * S * MS, written_s * S * MS + 1, 7)
-        return check_recovery(evolve(history(*notes, operations=(written,)), faults=(kill, *faults))).verdict
+        return check_failover(evolve(history(*notes, operations=(written,)), faults=(kill, *faults))).verdict
 
     stays = ((10, "r1", 1), (10, "r2", 0), (19, "r1", 1))
     assert verdict(*stays) is verdict((5, "r1", 0), *stays, (21, "r1", 0)) is Verdict.INVALID
-    assert verdict() is verdict((10, "r1", 1), (11, "r1", 0)) is verdict(*stays, (19, "r2", 2)) is Verdict.VALID
+    assert verdict() is verdict((10, "r1", 1), (11, "r1", 0)) is verdict(*stays, (19, "r2", 2)) is Verdict.NOT_EXERCISED
     no_quorum = Fault("kill", "r2,r3", 6 * S * MS, 9 * S * MS)  # these two still start when the host dies
-    assert verdict(*stays, written_s=5, faults=(no_quorum,)) is Verdict.VALID
+    assert verdict(*stays, written_s=5, faults=(no_quorum,)) is Verdict.NOT_EXERCISED
+
+
+def test_failovers_are_timed() -> None:
+    notes = (
+        note("failover", within_ms=6500),
+        note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S),
+        turn("x", 9500, 9501),
+        *taken_over(13 * S),
+    )
+    faults = (
+        Fault("kill", "x", 10 * S * MS, 20 * S * MS, effect="gone"),
+        Fault("kill", "a", 30 * S * MS, 50 * S * MS, effect="gone"),
+    )
+    writes = tuple(operation("write", at_s * S * MS, at_s * S * MS) for at_s in (11, *range(34, 50)))
+    assert measure_recovery(History(writes, faults, notes)) == {
+        "replica failover": [4],
+        "host failover": [3],
+        "convergence": [],
+    }
 
 
 def test_acknowledged_work_is_there_once() -> None:

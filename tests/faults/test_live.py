@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.faults.campaign import explain_failure, find, parse_time_budget, select_schedules, summarize
+from harness.faults.campaign import explain_failure, find, is_out_of_time, select_schedules
 from harness.faults.runner import run
 from harness.faults.scenarios import CONTROLS, without_bug
 from harness.faults.schedules import Schedule
@@ -37,11 +37,13 @@ def unused(directory: Path) -> Path:
 @pytest.mark.live
 @pytest.mark.timeout(0)  # a run has a deadline of its own, which grows with its schedule
 async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest.Config) -> None:
-    if summarize(campaign).get("live_s", 0) >= parse_time_budget(pytestconfig.option):
+    if is_out_of_time(schedule, campaign, pytestconfig.option):
         pytest.skip("the campaign's time is over")
     report = await run(unused(campaign / schedule.name), schedule, print)
     if not report.passed:
         pytest.fail(explain_failure(report.directory, report.write()), pytrace=False)
+    if report.expected_failure:
+        pytest.xfail(report.expected_failure)
 
 
 @pytest.mark.control

@@ -19,44 +19,41 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 from attrs import evolve, fields_dict
 
+from callboard.core.state.versions import Policy
 from callboard.host import Client
-from harness.checkers.history import Fault, History, Note, Outcome, Recorder, save
+from harness.checkers.history import Fault, Note, Outcome, Recorder, save
 from harness.checkers.verdict import CheckResult, Verdict
 from harness.cluster.processes import REPOSITORY
 from harness.faults import pytest_plugin
 from harness.faults.__main__ import main
 from harness.faults.callers import Callers
 from harness.faults.campaign import (
+    describe_campaign,
     describe_detections,
     explain_failure,
     format_stat,
+    is_out_of_time,
     parse_seeds,
     select_schedules,
     summarize,
 )
 from harness.faults.cluster import ETCD, RAFT, FaultCluster
-from harness.faults.nemesis.network import find_links
+from harness.faults.generator import COVERING_SEEDS, DURATION_S, draw
+from harness.faults.nemesis import NEMESES
+from harness.faults.nemesis.network import find_links, find_minority
+from harness.faults.nemesis.registry import INJECTORS, Course, Nemesis
 from harness.faults.report.owners import EXCERPT_ROWS_MAX, render_excerpt
 from harness.faults.report.run import PAGE, longest_wait_s
 from harness.faults.report.terminal import describe_run, draw_timeline
 from harness.faults.report.timeline import collect_states
 from harness.faults.report.view import View
-from harness.faults.runner import (
-    GRANTED_MS,
-    HISTORY,
-    SCHEDULE,
-    RunReport,
-    UnsettledError,
-    _Run,
-    find_gaps,
-    list_unexercised,
-    run,
-)
+from harness.faults.runner import HISTORY, SCHEDULE, RunReport, UnsettledError, _Run, find_gaps, list_unexercised, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
-from harness.faults.schedules import DURATION_S, SHORT, FaultSpec, Schedule, check, draw, load
+from harness.faults.schedules import GRANTED_MS, SHORT, FaultSpec, Schedule, load
 from harness.faults.schedules import save as save_schedule
-from harness.faults.verdicts import run_checkers
-from harness.faults.world import KINDS, Course, World
+from harness.faults.validation import check
+from harness.faults.verdicts import HEADLINE, MEANING, list_checkers, run_checkers
+from harness.faults.world import World
 from harness.seeded_bugs import BUGS, Scope
 from tests.faults.histories import MS, history, note, operation, turn
 
@@ -111,7 +108,7 @@ async def test_the_longest_wait_spans_all_unanswered_calls_of_one_caller(last: O
     callers._routers["c1"] = Mock(client=Mock(owner=lambda *_: None))
 
     async def call(*_: object) -> Outcome:
-        callers._stopping = len(outcomes) == 1
+        callers.stopping = len(outcomes) == 1
         return outcomes.pop(0)
 
     await callers._work("list", 0, "c1", call)
@@ -136,7 +133,8 @@ async def test_no_deadline_of_the_suite_ends_a_long_fault(tmp_path: Path, monkey
     async def go(self: _Run) -> None:
         await self._run_lane(self.schedule.faults, Mock(), time.monotonic())
 
-    monkeypatch.setitem(KINDS, "long", long)
+    monkeypatch.setitem(NEMESES, "long", Nemesis(hits="processes"))
+    monkeypatch.setitem(INJECTORS, "long", long)
     monkeypatch.setattr(_Run, "execute", go)
     fault = FaultSpec("long", 0, 10_000, "hosts", "h1")
     recorded = (await run(tmp_path, Schedule("long", 1, 1, (fault, fault)), lambda _: None)).history
@@ -160,7 +158,7 @@ async def test_a_slow_injection_does_not_shorten_a_fault(
             lasted_s.append(clock() - since_s)
 
     clock = asyncio.get_running_loop().time
-    monkeypatch.setitem(KINDS, kind, slow)
+    monkeypatch.setitem(INJECTORS, kind, slow)
     monkeypatch.setattr("harness.faults.runner.time", SimpleNamespace(monotonic=clock, monotonic_ns=time.monotonic_ns))
     fault = FaultSpec(kind, 0, 3, "hosts", "h1")
     await _Run(tmp_path, Schedule("s", 1, 0, ()), Recorder(), print)._run_fault(fault, Mock())
@@ -196,7 +194,7 @@ async def test_a_restart_ends_a_process_only_when_the_one_before_is_ready() -> N
         replica.name = "r"
     calls.ready = AsyncMock(side_effect=[False, True] * 2)
     world = World(Mock(processes=list, replicas=replicas, ready=calls.ready), Recorder(), Random(1))
-    _ = [step async for step in KINDS["restart"](FaultSpec("restart", 0, 0, "replicas", "all"), world)]
+    _ = [step async for step in INJECTORS["restart"](FaultSpec("restart", 0, 0, "replicas", "all"), world)]
     order = " ".join(name for name, *_ in calls.mock_calls)
     assert order.startswith("r1.stop r1.start ready ready r2.stop r2.start ready ready ")
 
@@ -237,14 +235,14 @@ async def test_a_fault_has_to_hit_each_process_that_it_names(*, target: str, fai
 async def test_only_a_drawn_fault_may_hit_nobody(*, kind: str, is_generated: bool) -> None:
     world, spec = world_of_h1(AsyncMock(return_value=True)), FaultSpec(kind, 0, 0, "hosts")
     world.cluster.hosts["h1"] = Mock(alive=False)
-    schedule = draw(1) if is_generated else evolve(draw(1), faults=(spec,))
+    schedule = draw(1) if is_generated else evolve(draw(1), generated=False)
     await _Run(Path(), schedule, world.recorder, print)._run_fault(spec, world)
     assert ("target 'one' was down" in "".join(list_unexercised(world.recorder.history()))) != is_generated
 
 
 def test_seeds_are_given_as_ranges() -> None:
-    found = {text: parse_seeds(text, 2.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
-    assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 10)}
+    found = {text: parse_seeds(text, 6.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
+    assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 14)}
 
 
 @pytest.mark.parametrize(
@@ -264,7 +262,7 @@ def test_bad_options_are_named(changes: dict[str, Any], complaint: str, pytestco
 
 def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path: Path) -> None:
     schedules = [draw(seed) for seed in range(60)]
-    assert {fault.kind for schedule in (*schedules, *SCENARIOS) for fault in schedule.faults} == KINDS.keys()
+    assert {fault.kind for schedule in (*schedules, *SCENARIOS) for fault in schedule.faults} == NEMESES.keys()
     for schedule in schedules:
         for lane in {fault.lane for fault in schedule.faults}:
             assert schedule.engine == "etcd" or lane != "etcd"
@@ -273,13 +271,13 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
     for schedule in (*schedules, *SCENARIOS, *CONTROLS):
         save_schedule(schedule, tmp_path / SCHEDULE)
         assert load(tmp_path / SCHEDULE) == schedule
-        check(schedule, KINDS)
+        check(schedule)
 
 
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
-        ({"kind": "kil"}, "kind 'kil' is none of: blocked, "),
+        ({"kind": "kil"}, "kind 'kil' is none of: .*kill, "),
         ({"targt": "h2"}, "'targt' is none of kind, "),
         ({"target": "h1,h4"}, "target 'h4' is none of: h1, h2, h3 "),
         ({"target": "one,h1"}, "target 'one' is none of: h1, h2, h3 "),
@@ -290,12 +288,12 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"lane": "Etcd", "target": "one"}, "in lane 'Etcd': .* would hit hosts"),
         ({"times": {"lease_ms": 2500}}, "times: lease 2500 ms is not above"),
         ({"kind": "clock_rate", "parameters": {"ppm": -20}}, "ppm -20 is too small to be measured"),
-        ({"kind": "clock_rate", "parameters": {"ppm": -2_000_000}}, "ppm -2000000 would stop the clock"),
+        ({"kind": "clock_rate", "parameters": {"ppm": -2_000_000}}, "ppm -2000000 must be a number from -999999"),
         ({"target": "h1,h1"}, "target 'h1,h1' has a name twice"),
         ({"duration_s": -2}, "must not be negative"),
         ({"lane": "etcd", "target": "one"}, "target 'one' is none of"),
         ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' is none of: style, from"),
-        ({"kind": "partition", "parameters": {"style": "refused"}}, "style 'refused' is none of: refuse, black_hole"),
+        ({"kind": "partition", "parameters": {"style": "refused"}}, "style 'refused' is none of: black_hole, refuse"),
         ({"kind": "resets"}, "parameter 'pause_ms' must be a number"),
         ({"kind": "full_disk", "target": "all"}, "target 'all' is none of"),
         ({"kind": "host_removed", "target": "h1,h2"}, "target 'h1,h2' is none of: h1, h2, h3, one$"),
@@ -318,7 +316,13 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"times": {"margin_ms": -1}}, "margin.*-1"),
         ({"finding": "late"}, "finding 'late' needs a checker in expect"),
         ({"long_turns": 4}, "<= 1.0 - at `..long_turns`"),
-        ({"expect": ["save"]}, "expect 'save' is none of: turn_based, "),
+        ({"expect": ["save"]}, "expect 'save' is none of: .*turn_based, "),
+        ({"store": "redis"}, "store 'redis' is none of: sqlite, postgres"),
+        ({"policy": "strict"}, "'strict' - at `..policy`"),
+        ({"policy": "barrier", "store": "postgres"}, "store 'postgres' does not apply to policy barrier"),
+        ({"policy": "eventual", "require": ["grants"]}, "require 'grants' is none of"),
+        ({"kind": "store_outage"}, "needs the store postgres"),
+        ({"kind": "bridge"}, "target 'h1' is no replica"),
         ({"engine": "etdc"}, "engine 'etdc' is none of"),
         ({"web_server": "unicorn"}, "web_server 'unicorn' is none of"),
     ],
@@ -339,26 +343,26 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
 @pytest.mark.parametrize("kind", ["pause", "host_removed", "clock_rate"])
 def test_a_fault_of_a_hosts_own_process_is_refused_under_a_web_server(kind: str) -> None:
     fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 9500} if kind == "clock_rate" else {})
-    check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"), KINDS)
+    check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"))
     with pytest.raises(ValueError, match=f"{kind} is not made for the hosts in the workers"):
-        check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"), KINDS)
+        check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"))
 
 
 def test_two_schedules_of_one_name_are_refused(tmp_path: Path) -> None:
     paths = [tmp_path / "a.json", tmp_path / "b.json"]
     for path in paths:
         save_schedule(draw(1), path)
-    with pytest.raises(ValueError, match="two schedules have the name 'seed-1-pysyncobj'"):
+    with pytest.raises(ValueError, match="two schedules have the name 'seed-1-etcd-eventual-postgres'"):
         select_schedules(argparse.Namespace(fault_schedule=paths))
 
 
 def test_faults_of_links_need_one_lane_and_faults_of_disks_the_embedded_engine() -> None:
     cut = FaultSpec("partition", 1, 9, "a", "h1")
-    check(Schedule("two", 1, 10, (cut, cut, evolve(cut, kind="pause", lane="b"))), KINDS)
+    check(Schedule("two", 1, 10, (cut, cut, evolve(cut, kind="pause", lane="b"))))
     with pytest.raises(ValueError, match="need one lane, not a, b"):
-        check(Schedule("two", 1, 10, (cut, evolve(cut, lane="b"))), KINDS)
+        check(Schedule("two", 1, 10, (cut, evolve(cut, lane="b"))))
     with pytest.raises(ValueError, match="needs the engine pysyncobj"):
-        check(Schedule("disk", 1, 10, (evolve(cut, kind="tail_loss", target="one"),), engine="etcd"), KINDS)
+        check(Schedule("disk", 1, 10, (evolve(cut, kind="tail_loss", target="one"),), engine="etcd"))
 
 
 def test_replicas_hosts_and_callers_can_be_cut_off_from_the_replicas_alone() -> None:
@@ -370,9 +374,55 @@ def test_replicas_hosts_and_callers_can_be_cut_off_from_the_replicas_alone() -> 
         assert [(link.source, link.target) for link in find_links([hit], world, from_replicas=True)] == cut
 
 
+@pytest.mark.parametrize(
+    ("etcd", "cut", "minority"),
+    [
+        (False, "ab ac", "a"),
+        (False, "ab", ""),  # a bridge
+        (False, "ab ac bc", "abc"),
+        (True, "ab ac bc", ""),
+        (True, "ae", ""),  # a can still relay through the others
+        (True, "ae be ac bc", "ab"),  # most replicas, but no quorum of etcd
+    ],
+)
+def test_a_minority_has_no_path_to_a_quorum(*, etcd: bool, cut: str, minority: str) -> None:
+    pairs = ["ab", "ac", "bc", "ha", "hb", *(["ae", "be", "ce"] if etcd else [])]
+    links: Any = {each: SimpleNamespace(source=each[0], target=each[1].replace("e", "a" + ETCD)) for each in pairs}
+    world: Any = SimpleNamespace(cluster=SimpleNamespace(replicas=dict.fromkeys("abc"), links=links, etcd=etcd))
+    assert find_minority([links[each] for each in cut.split()], world) == set(minority)
+
+
+def test_each_generated_schedule_begins_with_a_long_fault_of_the_leader_on_its_own() -> None:
+    for schedule in (each for each in map(draw, range(140)) if each.replicas >= 3):
+        first, *others = schedule.faults
+        assert (first.target, schedule.require) == ("leader", ("failover",))
+        assert 1000 * first.duration_s > schedule.replica_failover_ms
+        assert first.at_s + first.duration_s < min(each.at_s for each in others)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_shortest_campaign_covers_all_policies_engines_and_stores(seed: int, tmp_path: Path) -> None:
+    leave_run(tmp_path / "earlier", stale=False)
+    results = RunReport.from_directory(tmp_path / "earlier").write()
+    (tmp_path / "earlier" / "results.json").write_text(json.dumps(results | {"stats": {"live_s": 2}}))
+    options = argparse.Namespace(fault_schedule=[], fault_seeds=f"{seed}-", fault_time="1s")
+    runs = [each for each in select_schedules(options) if not is_out_of_time(each, tmp_path, options)]
+    assert len({(each.policy, each.store) for each in runs}) == len(runs) == COVERING_SEEDS
+    assert {each.policy for each in runs} == set(Policy)
+    assert {each.engine for each in runs} == {"pysyncobj", "etcd"}
+
+
+def test_a_campaign_reports_the_distribution_of_recovery_times() -> None:
+    *_, measured, empty = describe_campaign({"recovery_s": {"failover": [*range(1, 21)], "convergence": []}})
+    assert (measured.split(), empty.split()) == (
+        ["failover", "20", "1.0", "10.5", "18.0", "20.0"],
+        ["convergence", "0"],
+    )
+
+
 def test_bugs_that_only_processes_show_have_a_control_and_each_checker_has_one() -> None:
     assert {bug.name for bug in BUGS.values() if bug.needs is Scope.PROCESSES} <= {control.bug for control in CONTROLS}
-    checkers = {result.checker for result in run_checkers(History())} - {"exactly_one"}
+    checkers = {name for policy in Policy for name in list_checkers(policy)} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 
 
@@ -392,9 +442,9 @@ def test_the_freeze_after_a_crash_of_the_leader_begins_late_enough_to_be_judged(
     assert 1000 * (freeze.at_s - crash.at_s - crash.duration_s) > slow_start_ms + recovery_ms
 
 
-def test_the_readme_names_every_kind_of_fault_and_every_verdict() -> None:
+def test_the_readme_names_every_verdict() -> None:
     named = set(re.findall(r"`([a-z_]+)`", (REPOSITORY / "harness" / "README.md").read_text()))
-    assert {*KINDS, *(result.checker for result in run_checkers(History()))} <= named
+    assert MEANING.keys() <= named
 
 
 # -- verdicts --------------------------------------------------------------------------------------------
@@ -420,7 +470,8 @@ async def test_a_fault_of_the_leader_says_if_no_replica_led(tmp_path: Path, monk
         yield ",".join(await world.pick(spec.target, world.cluster.replicas))
         yield "an effect"
 
-    monkeypatch.setitem(KINDS, "aimed", aimed)
+    monkeypatch.setitem(NEMESES, "aimed", Nemesis(hits="processes"))
+    monkeypatch.setitem(INJECTORS, "aimed", aimed)
     monkeypatch.setattr("harness.faults.world.LEADER_S", 0)
     schedule, recorder = Schedule("s", 1, 0, (), replicas=1), Recorder()
     cluster = FaultCluster(tmp_path, schedule)  # whose replica is never started
@@ -440,7 +491,7 @@ async def test_a_run_that_ends_early_records_the_fault_that_lasts(
         injected.set()
         yield effect or await asyncio.get_running_loop().create_future()
 
-    monkeypatch.setitem(KINDS, "clock_rate", endless)
+    monkeypatch.setitem(INJECTORS, "clock_rate", endless)
     injected, recorder = asyncio.Event(), Recorder()
     run = _Run(tmp_path, Schedule("s", 1, 0, ()), recorder, print)
     lane = asyncio.ensure_future(run._run_fault(FaultSpec("clock_rate", 0, 600, "hosts", "h1"), Mock()))
@@ -465,6 +516,22 @@ def test_a_run_fails_by_what_broke_it_or_by_findings_and_gates() -> None:
     assert report(*checked, expect=("tables", "fences")).caught_by == "fences"
     assert report(*checked, expect=("fences",)).passed
     assert report(*checked, expect=("tables", "logs")).problems == ["nothing found by tables, logs"]
+
+
+@pytest.mark.parametrize("checker", MEANING)
+def test_an_expected_failure_excuses_only_a_late_failover(checker: str) -> None:
+    run = evolve(report(("failover", Verdict.INVALID), (checker, Verdict.INVALID)), unexercised=[])
+    assert "failover" in run.problems
+    run.schedule = evolve(run.schedule, expected_failure="slow leader")
+    assert (run.expected_failure, run.problems) == ("slow leader", [] if checker == "failover" else [checker])
+
+
+@pytest.mark.parametrize("checker", ["failover", "minority_unavailable", "placement_converges"])
+def test_a_schedule_can_require_a_fault_dependent_checker(checker: str) -> None:
+    run = evolve(report((checker, Verdict.NOT_EXERCISED)), unexercised=[])
+    assert run.passed
+    run.schedule = evolve(run.schedule, require=(checker,), expected_failure="slow leader")
+    assert run.problems == [checker]
 
 
 def test_a_control_counts_only_by_the_expected_finding() -> None:
@@ -541,16 +608,16 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert max(map(float, re.findall(r"\d+\.\d{3}\b", said))) < 1000, "milliseconds since the run began"
     summary = summarize(tmp_path)
     assert format_stat(summary["faults"]) == "pause (2)"
-    assert (summary["failovers of hosts judged"], summary["stalls of the computer"]) == (0, 2)
+    assert (summary["minority_unavailable"], summary["harness stalls"]) == ({"not exercised": 2}, 2)
     assert (summary["runs"], summary["operations"]) == (2, {"ok": 2, "fail": 4, "info": 2})
     page = Structure((tmp_path / "good" / PAGE).read_text())
     assert set(page.ids) >= {"timeline", "latency", "owners", "verdicts", "faults", "files"}
     assert "pause on h1 <b>&; effect: stopped by SIGSTOP" in page.words, "what comes from histories is escaped"
     assert "right of h1/1, fence 1; ended: lease" in page.words
     assert "longest wait of a caller" in page.words
-    assert "Stalls of the computer: 1." in page.words
+    assert "Harness stalls: 1." in page.words
     page = Structure((tmp_path / "bad" / PAGE).read_text())
-    assert page.ids[0] == "findings"
+    assert page.ids[:2] == ["guarantees", "findings"]
     assert "Journal/k1 around it" in page.words
     (asked_ms,) = set(re.findall(r"asked after (\d+\.\d{3}) ms", page.words))
     assert f"{asked_ms} ms, named above" in page.words, "the close look shows the access that the gate let pass"
@@ -619,6 +686,7 @@ def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     lines = list(describe_run(tmp_path))
     assert any(line.endswith("kill replica-2: NO PROOF: it ran on") for line in lines)
     assert "no proof that kill on replica-2" in " ".join(" ".join(lines).split()).partition("The run FAILED: ")[2]
+    assert tuple(re.findall(r"(\w+): ", "\n".join(lines))[:3]) == HEADLINE
     assert max(map(len, lines[:-1])) <= 80
     assert "What callers saw: 1 of 3 calls of actors were answered." in lines
     assert "  invalid single_activation: no two hosts with leases run one actor at once" in lines
@@ -656,7 +724,7 @@ def test_the_reason_comes_first_when_a_run_did_not_start(tmp_path: Path) -> None
 
 async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = AsyncMock()
-    cluster.__aenter__.return_value = Mock(hosts={}, replicas={}, processes=list, directory=tmp_path)
+    cluster.__aenter__.return_value = Mock(hosts={}, replicas={}, processes=list, directory=tmp_path, postgres=None)
     monkeypatch.setattr("harness.faults.runner.FaultCluster", lambda *_: cluster)
     monkeypatch.setattr("harness.faults.runner.Callers", lambda *_: AsyncMock())
     monkeypatch.setattr("harness.faults.runner.observe", AsyncMock(side_effect=KeyError("voted_for")))
@@ -668,6 +736,11 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
 async def test_the_bound_of_a_whole_cluster_includes_the_election_after_the_heal(tmp_path: Path) -> None:
     cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
     cluster.group.wait_ready.side_effect = TimeoutError
-    with patch.multiple(_Run, _run_for=AsyncMock(), _faults=AsyncMock()), pytest.raises(UnsettledError):
+    collaborators = patch.multiple("harness.faults.runner", MembershipWorkload=Mock(), record_convergence=AsyncMock())
+    with (
+        collaborators,
+        patch.multiple(_Run, _run_for=AsyncMock(), _run_faults=AsyncMock()),
+        pytest.raises(UnsettledError),
+    ):
         await _Run(tmp_path, draw(1), recorder, print)._run_phases(cluster, Mock(), AsyncMock())
     assert [call.args for call in recorder.note.call_args_list].count(("whole",)) == 2

@@ -10,18 +10,20 @@ from harness.checkers.verdict import Verdict
 from harness.faults.runner import RunReport, run
 from harness.faults.scenarios import on
 from harness.faults.schedules import Schedule
+from harness.faults.verdicts import HEADLINE
 
 FAULTS = (
-    on("network", "partition", "leader", 0.2, 3, style="black_hole"),
+    on("network", "partition", "leader", 0.2, 5, style="black_hole"),
     on("hosts", "pause", "h1", 0.2, 4),
-    on("replicas", "kill", "leader", 4, 1),
+    on("replicas", "kill", "leader", 8, 1),
+    on("hosts", "kill", "h2", 6, 1),  # changes the table, however long the election takes
 )
 
 
 @pytest.mark.process
-async def test_a_run_with_three_faults(tmp_path: Path) -> None:
-    report = await run(tmp_path, Schedule("smoke", 1, 5, FAULTS), lambda _: None)
+async def test_a_run_with_four_faults(tmp_path: Path) -> None:
+    report = await run(tmp_path, Schedule("smoke", 1, 9, FAULTS, require=HEADLINE), lambda _: None)
     assert report.problems == []
-    assert {result.verdict for result in report.results} == {Verdict.VALID}
+    assert {result.verdict for result in report.results if result.checker != "failover"} == {Verdict.VALID}
     assert len([fault for fault in report.history.faults if fault.effect]) == len(FAULTS)
     assert RunReport.from_directory(tmp_path) == report, "what a run has left can be checked again"

@@ -13,8 +13,9 @@ from pathlib import Path
 from harness.cluster.processes import ServerProcess, kill_all, wait_until
 from harness.cluster.programs import MissingProgramError
 from harness.faults import witness
-from harness.faults.schedules import FaultSpec
-from harness.faults.world import Course, NoEffectError, World, join_names, register_fault
+from harness.faults.nemesis.registry import Course, Nemesis, NoEffectError
+from harness.faults.schedules import FaultSpec, Schedule
+from harness.faults.world import World, join_names
 
 SLOW_SYNC_MS = 60
 UNSYNCED_DEADLINE_S = 20.0
@@ -30,7 +31,16 @@ def journal_path(replica: ServerProcess) -> Path:
     return replica.data_dir / "journal"
 
 
-@register_fault
+def _require_journal(_spec: FaultSpec, schedule: Schedule) -> str:
+    return "this fault needs the engine pysyncobj" if schedule.engine == "etcd" else ""
+
+
+@Nemesis(
+    hits="replicas",
+    generate={"replicas": ("leader", "follower", "majority", "all")},
+    restarts=True,
+    find_problem=_require_journal,
+)
 async def tail_loss(spec: FaultSpec, world: World) -> Course:
     """Power fails: replicas are killed, and their journals lose what was written and not synced (see `witness`).
 
@@ -79,7 +89,13 @@ def lose_tail(journal: Path, synced: int) -> int:
     return size - end
 
 
-@register_fault
+@Nemesis(
+    hits="replicas",
+    generate={"replicas": ("one", "follower", "leader")},
+    durations_s=(15.0,),
+    single=True,
+    find_problem=_require_journal,
+)
 async def full_disk(spec: FaultSpec, world: World) -> Course:
     """No file of the replica may grow beyond a size that its journal reaches soon (RLIMIT_FSIZE): the replica must
     stop, and say why. Healed by a start with room again."""

@@ -11,14 +11,16 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from harness.cluster.hosts import HostProcess, store_locked
 from harness.cluster.processes import Process, ServerProcess, kill_all, wait_until
 from harness.cluster.programs import MissingProgramError
-from harness.faults.schedules import FaultSpec
+from harness.faults.nemesis.registry import Course, Nemesis, NoEffectError, Number
+from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.workload_host import NAMESPACE
-from harness.faults.world import LEADER_S, Course, NoEffectError, World, join_names, register_fault
+from harness.faults.world import LEADER_S, World, join_names
 
 GATHER_S = 0.25
 GATHER_DEADLINE_S = 1.5
@@ -28,6 +30,10 @@ NAMED = "CALLBOARD_LIBFAKETIME"
 MEASURED_FROM_NS = 2_000_000_000
 MEASURE_DEADLINE_S = 40.0
 TOLERANCE = 0.3
+PPM_MIN = 2000
+"""The evidence of `clock_rate` compares readings that are 2 s apart, and a reading can be half a millisecond off."""
+SOME = ("one", "one", "majority", "all")
+ALL_LANES = {"replicas": ("leader", *SOME), "hosts": SOME, "etcd": SOME}
 
 
 def find_processes(spec: FaultSpec, world: World) -> Mapping[str, Process]:
@@ -36,7 +42,25 @@ def find_processes(spec: FaultSpec, world: World) -> Mapping[str, Process]:
     return groups.get(spec.lane, world.cluster.hosts)
 
 
-@register_fault
+def _reject_web_server(spec: FaultSpec, schedule: Schedule) -> str:
+    if schedule.web_server and (spec.kind != "pause" or spec.lane not in {"replicas", "etcd"}):
+        return f"{spec.kind} is not made for the hosts in the workers of a web_server: use blocked, hung or crashed"
+    return ""
+
+
+def _require_python_host(spec: FaultSpec, schedule: Schedule) -> str:
+    if schedule.policy is Policy.BARRIER:
+        return "this fault does not apply to policy barrier"
+    return _reject_web_server(spec, schedule)
+
+
+def _find_clock_problem(spec: FaultSpec, schedule: Schedule) -> str:
+    if abs(ppm := int(spec.parameters["ppm"])) < PPM_MIN:
+        return f"ppm {ppm} is too small to be measured: use {PPM_MIN} or more"
+    return _require_python_host(spec, schedule)
+
+
+@Nemesis(hits="processes", generate=ALL_LANES, restarts=True)
 async def kill(spec: FaultSpec, world: World) -> Course:
     """Processes are killed, and start again at the end."""
     async with world.reserve(spec.target, find_processes(spec, world)) as processes:
@@ -45,7 +69,7 @@ async def kill(spec: FaultSpec, world: World) -> Course:
         yield "killed, and gone"
 
 
-@register_fault
+@Nemesis(hits="processes", generate=ALL_LANES, restarts=True)
 async def restart(spec: FaultSpec, world: World) -> Course:
     """Processes end in order (SIGTERM) and start again at once, under their old addresses. Each is ready before the
     next one ends."""
@@ -59,13 +83,14 @@ async def restart(spec: FaultSpec, world: World) -> Course:
         yield f"ended with exit code {', '.join(map(str, codes))}, and ready again"
 
 
-@register_fault
+@Nemesis(hits="processes", generate=ALL_LANES, find_problem=_reject_web_server)
 async def pause(spec: FaultSpec, world: World) -> Course:
     """Processes are stopped by SIGSTOP, and go on at the end."""
     async with world.reserve(spec.target, find_processes(spec, world)) as processes:
         yield join_names(processes)
         try:
-            if hosts := [process for process in processes if isinstance(process, HostProcess)]:
+            hosts = [process for process in processes if isinstance(process, HostProcess)]
+            if hosts and world.cluster.uses_sqlite:
                 at_store = await _suspend_hosts(hosts, world)
                 yield f"stopped by SIGSTOP; accesses to the state store on their way: {at_store}"
             else:
@@ -97,7 +122,7 @@ async def _suspend_hosts(hosts: list[HostProcess], world: World) -> int:
         await asyncio.to_thread(lock.__exit__, None, None, None)
 
 
-@register_fault
+@Nemesis(hits="hosts", generate={"hosts": ("one",)}, single=True, restarts=True, find_problem=_require_python_host)
 async def host_removed(spec: FaultSpec, world: World) -> Course:
     """`callboard remove` of a host that runs: its slots wait for its lease; it comes back by itself as another
     incarnation."""
@@ -132,7 +157,13 @@ async def host_removed(spec: FaultSpec, world: World) -> Course:
     yield f"incarnation {min(removed)} of {name} is no member any more"
 
 
-@register_fault
+@Nemesis(
+    hits="hosts",
+    parameters={"ppm": Number((-9500, 9500), minimum=-999_999)},
+    generate={"hosts": ("one",)},
+    restarts=True,
+    find_problem=_find_clock_problem,
+)
 async def clock_rate(spec: FaultSpec, world: World) -> Course:
     """Hosts are started again with clocks that are `ppm` parts per million too fast (or too slow, if negative), by
     libfaketime. Within `rate_error_ppm` of the namespace nothing may go wrong."""

@@ -9,9 +9,10 @@ import signal
 from callboard.host import CallError
 from harness.cluster.hosts import store_locked
 from harness.cluster.processes import DEADLINE_S, is_frozen, wait_until
-from harness.faults.schedules import FaultSpec
+from harness.faults.nemesis.registry import Course, Nemesis, NoEffectError
+from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.web_servers import WebServer, post
-from harness.faults.world import Course, NoEffectError, World, register_fault
+from harness.faults.world import World
 
 
 async def _wait_for_workers(spec: FaultSpec, world: World) -> WebServer:
@@ -38,7 +39,14 @@ def _pick_victim(server: WebServer, world: World) -> int:
     return worker
 
 
-@register_fault
+def _require_web_server(_spec: FaultSpec, schedule: Schedule) -> str:
+    return "" if schedule.web_server else "this fault needs a web_server"
+
+
+worker_nemesis = Nemesis(hits="workers", single=True, restarts=True, find_problem=_require_web_server)
+
+
+@worker_nemesis
 async def blocked(spec: FaultSpec, world: World) -> Course:
     """A request holds the event loop of a worker for the time of the fault, which is longer than a lease, and shorter
     than the web server waits."""
@@ -53,7 +61,7 @@ async def blocked(spec: FaultSpec, world: World) -> Course:
     yield f"incarnation {incarnation} of {name} stood still until its lease was over"
 
 
-@register_fault
+@worker_nemesis
 async def hung(spec: FaultSpec, world: World) -> Course:
     """A worker is stopped by SIGSTOP, and nobody lets it go on: the web server has to kill it."""
     server = await _wait_for_workers(spec, world)
@@ -68,7 +76,7 @@ async def hung(spec: FaultSpec, world: World) -> Course:
     yield f"the web server killed the frozen worker {worker}; {await _wait_replaced(server, world, {worker})}"
 
 
-@register_fault
+@worker_nemesis
 async def crashed(spec: FaultSpec, world: World) -> Course:
     """A worker is killed, as if memory had run out. The web server starts another one."""
     server = await _wait_for_workers(spec, world)
@@ -78,7 +86,7 @@ async def crashed(spec: FaultSpec, world: World) -> Course:
     yield f"worker {worker} is killed; {await _wait_replaced(server, world, {worker})}"
 
 
-@register_fault
+@worker_nemesis
 async def reloaded(spec: FaultSpec, world: World) -> Course:
     """The web server gets SIGHUP, and replaces all workers: uvicorn one after the other, gunicorn all at once."""
     server = await _wait_for_workers(spec, world)

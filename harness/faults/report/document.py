@@ -63,7 +63,7 @@ def _render_cell(value: Cell) -> str:
 
 def render_badge(verdict: str) -> Markup:
     """A coloured word."""
-    style = {"valid": "passed", "passed": "passed", "unknown": "unknown", "control": "control"}.get(verdict, "failed")
+    style = {"valid": "passed", "passed": "passed", "invalid": "failed", "failed": "failed"}.get(verdict, "unknown")
     return Markup(f'<span class="verdict {style}">{escape(verdict)}</span>')
 
 

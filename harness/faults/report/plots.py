@@ -10,9 +10,9 @@ from harness.faults.report.view import View, render_legend
 
 HEIGHT = 190.0
 TOP = 26.0
-OUTCOMES = (("ok", "succeeded"), ("fail", "surely not done"), ("info", "unknown"))
+OUTCOMES = (("ok", "succeeded"), ("fail", "rejected"), ("info", "unknown"))
 COLOURS = [(f"var(--{name})", words) for name, words in OUTCOMES]
-GROUPS = (("Calls of actors", "list/"), ("Marks of hosts", "mark/"))
+GROUPS = (("Membership", "members"), ("Calls of actors", "list/"), ("Marks of hosts", "mark/"))
 
 
 def plot_latencies(view: View) -> str:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from harness.checkers.history import History
-from harness.checkers.processes import FAILURE
 from harness.faults.report.document import (
     Markup,
     render_badge,
@@ -23,9 +22,11 @@ from harness.faults.report.document import (
 from harness.faults.report.owners import find_named_actors, render_excerpt, render_lanes
 from harness.faults.report.plots import plot_latencies
 from harness.faults.report.timeline import render_timeline
+from harness.faults.report.versions import plot_versions
 from harness.faults.report.view import View
+from harness.faults.samples import SAMPLED_IDS
 from harness.faults.schedules import SHORT, format_replay_command
-from harness.faults.verdicts import MEANING
+from harness.faults.verdicts import HEADLINE, MEANING
 
 PAGE = "report.html"
 SHOWN_FILES = (".json", ".jsonl", ".log", ".txt")
@@ -35,26 +36,32 @@ def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
     """The whole page, from what `RunReport.write` returns and the history."""
     view = View(history)
     schedule = results["schedule"]
-    silent = {"valid", "unknown"} if any(history.iter_notes(FAILURE)) else {"valid"}
-    found = [result for result in results["results"] if result["verdict"] not in silent]
+    found = [
+        each for each in results["results"] if each["verdict"] == "invalid" or each["checker"] in results["problems"]
+    ]
     explained = find_named_actors(line for result in found for line in result["explanation"])
+    remarks = f"<p>{escape(' '.join(iter_remarks(results)))}</p>"
     parts = [
+        ("guarantees", "Membership and placement", _render_verdicts(results, headline=True) + remarks),
         ("findings", "What was found", _render_findings(view, results, found)),
         ("timeline", "Timeline", render_timeline(view)),
+        ("versions", "Table versions", plot_versions(view)),
         ("latency", "Latency", plot_latencies(view)),
         ("owners", "Owners", render_lanes(view, explained)),
-        ("verdicts", "Verdicts", _render_verdicts(results)),
+        ("verdicts", "Other verdicts", _render_verdicts(results, headline=False)),
         ("faults", "Faults", _render_faults(view)),
         ("files", "Files and commands", _render_files(directory)),
     ]
     body = _render_head(results, history) + render_navigation(parts)
     body += "".join(render_section(name, title, _ABOUT.get(name, ""), content) for name, title, content in parts)
-    return render_document(f"{schedule['name']}: {'passed' if results['passed'] else 'failed'}", body)
+    return render_document(f"{schedule['name']}: {_describe_outcome(results)}", body)
 
 
 _ABOUT = {
     "timeline": "Bars of faults run from the first step of the injection to the last of the heal; pale ones with a "
     "dashed edge have no proven effect. Grey: phases without faults. The pointer draws a line through all charts.",
+    "versions": "The table that each process holds, with the faults as bands. After the heal, every row must reach the "
+    "same version.",
     "latency": "Each dot is an operation at the time of its call. Those of unknown outcome stand at the top.",
     "owners": "Bars: the right to the actor's slot, with its fence, as its host wrote it down (a frozen host notices "
     "the end of its lease when it wakes up). Strokes: turns. First actors that a checker named, then those that moved "
@@ -64,22 +71,51 @@ _ABOUT = {
 
 def describe_cluster(schedule: dict[str, Any]) -> str:
     """The cluster of a run, the seed of its schedule, its seeded bug, and the times that are not the suite's usual."""
-    shown = {name: schedule[name] for name in ("engine", "replicas", "hosts", "seed", "bug") if schedule[name] != ""}
+    shown = list_settings(schedule)
     shown |= {name: value for name, value in schedule["times"].items() if value != getattr(SHORT, name)}
     return ", ".join(f"{name} {value}" for name, value in shown.items())
 
 
-def iter_remarks(stats: dict[str, Any]) -> Iterator[str]:
-    """Say how far a run, or a campaign, has put failovers to the test. `stats`: see `runner.compute_stats`."""
-    hosts, replicas = stats["failovers of hosts judged"], stats["failovers of replicas or etcd judged"]
-    yield f"Failovers that were judged: {hosts} of hosts, {replicas} of replicas or etcd."
-    if not (hosts and replicas):
-        yield "A fault has to outlast the bound on its failover with no other fault beside it."
-        yield "It has to hit one host, or a minority of the replicas and no caller."
-        yield "The host has to have served a call since the last fault, and be no web worker."
-        yield 'To judge both: make faults ONLY="leader-stays or host-crashes"'
-    if stalls := stats["stalls of the computer"]:
-        yield f"Stalls of the computer: {stalls}. A stall lengthens bounds on times, and can hide a slow failover."
+def list_settings(schedule: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields that identify the cluster of a run. Sidecars have no store."""
+    names = (
+        "policy",
+        *(() if schedule["policy"] == "barrier" else ("store",)),
+        "engine",
+        "replicas",
+        "hosts",
+        "seed",
+        "bug",
+    )
+    return {name: schedule[name] for name in names if schedule[name] != ""}
+
+
+def describe_evidence(result: dict[str, Any]) -> str:
+    """Return what a checker counted, or why it was not exercised."""
+    if result["verdict"] == "not exercised" or not result["stats"]:
+        return " ".join(result["explanation"])
+    return ", ".join(
+        f"took {value / 1000:.1f} s" if name == "took_ms" else f"{name} {value}"
+        for name, value in result["stats"].items()
+    )
+
+
+def iter_remarks(results: dict[str, Any]) -> Iterator[str]:
+    """Yield sentences about the measurements and limits of a run, from what `RunReport.write` returns."""
+    stats, schedule = results["stats"], results["schedule"]
+    if known := schedule["expected_failure"]:
+        yield f"Expected failure{'' if results['expected_failure'] else ' that did NOT occur'}: {known}."
+    ids, seconds = stats["sampled ids with two owners"], stats["seconds with two owners"]
+    allowed = "" if schedule["policy"] == "exclusive" else f" Policy {schedule['policy']} allows this."
+    yield f"Sampled actor ids with two owners: {ids} of {len(SAMPLED_IDS)}" + (
+        f", for {seconds} s.{allowed}" if ids else "."
+    )
+    if times := [f"{name} {each:.1f} s" for name, times_s in results["recovery_s"].items() for each in times_s]:
+        yield f"Recovery times: {', '.join(times)}."
+    if schedule["policy"] == "barrier":
+        yield "The sidecars are simulated: they speak Dapr's protocol, but run no actors."
+    if stalls := stats["harness stalls"]:
+        yield f"Harness stalls: {stalls}. Each extends the failover bounds."
 
 
 def longest_wait_s(history: History) -> float:
@@ -87,9 +123,15 @@ def longest_wait_s(history: History) -> float:
     return max((note.at_ns - int(note.fields["since_ns"]) for note in history.iter_notes("waited")), default=0) / 1e9
 
 
+def _describe_outcome(results: dict[str, Any]) -> str:
+    if not results["passed"]:
+        return "failed"
+    return "expected failure" if results["expected_failure"] else "passed"
+
+
 def _render_head(results: dict[str, Any], history: History) -> str:
     schedule, stats = results["schedule"], results["stats"]
-    verdict = render_badge("passed" if results["passed"] else "failed")
+    verdict = render_badge(_describe_outcome(results))
     if schedule["expect"]:
         verdict = Markup(render_badge("control") + verdict)
     effective, failed = (sum(bool(getattr(each, of)) for each in history.faults) for of in ("effect", "problem"))
@@ -121,18 +163,13 @@ def _render_findings(view: View, results: dict[str, Any], found: list[dict[str, 
     return "".join(parts)
 
 
-def _render_verdicts(results: dict[str, Any]) -> str:
+def _render_verdicts(results: dict[str, Any], *, headline: bool) -> str:
     rows = [
-        (
-            render_badge(result["verdict"]),
-            MEANING[result["checker"]],
-            result["checker"],
-            ", ".join(f"{name} {value}" for name, value in result["stats"].items()),
-        )
-        for result in results["results"]
+        (render_badge(each["verdict"]), each["checker"], MEANING[each["checker"]], describe_evidence(each))
+        for each in results["results"]
+        if (each["checker"] in HEADLINE) == headline
     ]
-    below = "".join(f"<p>{escape(remark)}</p>" for remark in iter_remarks(results["stats"]))
-    return render_table(("verdict", "what must hold", "checker", "looked at"), rows) + below
+    return render_table(("verdict", "checker", "what must hold", "evidence"), rows)
 
 
 def _render_faults(view: View) -> str:

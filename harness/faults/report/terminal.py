@@ -7,17 +7,19 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from textwrap import wrap
+from typing import Any
 
 from harness.checkers.activations import TURN
-from harness.checkers.history import Outcome, load
+from harness.checkers.history import History, Outcome, load
 from harness.faults.report.charts import step_of
-from harness.faults.report.run import PAGE, iter_remarks, longest_wait_s
+from harness.faults.report.run import PAGE, describe_evidence, iter_remarks, longest_wait_s
 from harness.faults.report.timeline import collect_states
 from harness.faults.report.view import View
-from harness.faults.verdicts import MEANING
+from harness.faults.verdicts import HEADLINE, MEANING
 
 WIDTH, NAME = 80, 20
 CELLS = WIDTH - NAME - 1
+INDENT = " " * 10
 HEIGHTS = " ▁▂▃▄▅▆▇█"
 STATES = {-1: " ", 0: "─"}
 
@@ -25,27 +27,41 @@ STATES = {-1: " ", 0: "─"}
 def describe_run(run: Path) -> Iterator[str]:
     """Lines about a run, from the results and the history in its folder."""
     results, history = json.loads((run / "results.json").read_text()), load(run / "history.json")
+    for each in results["results"][: len(HEADLINE)]:
+        yield from _describe_verdict(each)
+        yield from wrap(describe_evidence(each), WIDTH, initial_indent=INDENT, subsequent_indent=INDENT)
+    yield ""
     yield from draw_timeline(view := View(history))
     yield from ("", "What was injected, and what proves it:")
     for fault in view.faults():
         proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
         text = f"{view.to_seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
         yield from wrap(text, WIDTH, subsequent_indent=" " * 8)
-    ended = Counter(operation.outcome for operation in history.operations if operation.key.startswith("list/"))
-    yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {ended.total():,} calls of actors were answered.")
-    yield f"  {ended[Outcome.FAIL]} surely had no effect. Of {ended[Outcome.INFO]} nobody knows whether they had one."
-    yield f"  The longest wait of a caller for an answer, failed calls included: {longest_wait_s(history):.1f} s."
-    moves, rejected = (results["stats"][name] for name in ("moves of actors", "stale accesses refused"))
-    yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {rejected}."
-    yield from ("", "Verdicts:")
-    for each in results["results"]:
-        text = f"  {each['verdict']:7} {each['checker']}: {MEANING[each['checker']]}"
-        yield from wrap(text, WIDTH, subsequent_indent=" " * 12)
-    for remark in iter_remarks(results["stats"]):
+    if results["schedule"]["policy"] != "barrier":
+        yield from _describe_calls(results, history)
+    yield from ("", "Other verdicts:")
+    for each in results["results"][len(HEADLINE) :]:
+        yield from _describe_verdict(each)
+    yield ""
+    for remark in iter_remarks(results):
         yield from wrap(remark, WIDTH)
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"The page about all this: {run / PAGE}")
+
+
+def _describe_verdict(result: dict[str, Any]) -> list[str]:
+    text = f"  {result['verdict']:7} {result['checker']}: {MEANING[result['checker']]}"
+    return wrap(text, WIDTH, subsequent_indent=INDENT)
+
+
+def _describe_calls(results: dict[str, Any], history: History) -> Iterator[str]:
+    ended = Counter(operation.outcome for operation in history.operations if operation.key.startswith("list/"))
+    yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {ended.total():,} calls of actors were answered.")
+    yield f"  {ended[Outcome.FAIL]} had no effect; {ended[Outcome.INFO]} have an unknown outcome."
+    yield f"  The longest wait of a caller for an answer, failed calls included: {longest_wait_s(history):.1f} s."
+    moves, rejected = (results["stats"][name] for name in ("moves of actors", "stale accesses refused"))
+    yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {rejected}."
 
 
 def draw_timeline(view: View) -> Iterator[str]:
@@ -81,4 +97,5 @@ def draw_timeline(view: View) -> Iterator[str]:
     for host in view.hosts():
         yield f"{host:>{NAME}} {''.join(HEIGHTS[-(-8 * turns[host, at] // most)] for at in range(CELLS))}".rstrip()
     yield f"{'':{NAME}} replicas (asked directly): ─ answers, █ believes it leads"
-    yield f"{'':{NAME}} hosts: calls that they serve"
+    if turns:
+        yield f"{'':{NAME}} hosts: calls that they serve"

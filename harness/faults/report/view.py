@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from attrs import define, field
 
 from harness.checkers.history import Fault, History
+from harness.faults.nemesis import NEMESES
 from harness.faults.report.charts import Band, Chart
 
 HOST_COLOURS = 8
@@ -78,7 +79,7 @@ class View:
 
 def colour_of(fault: Fault) -> str:
     """The colour of a fault, by what it hits."""
-    if fault.kind in {"partition", "resets"}:
+    if fault.kind in NEMESES and NEMESES[fault.kind].hits == "links":
         return "var(--network)"
     return "var(--hosts)" if fault.target.startswith("h") else "var(--replicas)"
 

@@ -1,0 +1,86 @@
+"""Checks `Convergence` and `OwnerAgreement` after the heal, and measures duplicate owners."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import combinations, pairwise, takewhile
+from typing import Any
+
+from harness.checkers.history import History, Note
+from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
+
+PLACEMENT = "placement"
+"""Note of what one process holds: process, version, owners, serves."""
+SAMPLE_GAP_NS = 1_000_000_000
+"""A process that recorded no sample for this long was frozen or dead, and served nothing."""
+
+
+def group_samples(notes: Iterable[Note]) -> dict[str, list[Note]]:
+    """Return the placement notes by process, in time order."""
+    samples: dict[str, list[Note]] = {}
+    for note in sorted((each for each in notes if each.kind == PLACEMENT), key=lambda each: each.at_ns):
+        samples.setdefault(note.fields["process"], []).append(note)
+    return samples
+
+
+def _describe_difference(held: Mapping[str, Any], newest: Mapping[str, Any]) -> str:
+    if held["version"] != newest["version"]:
+        return f"holds version {held['version']}; the newest is {newest['version']}"
+    if held["owners"] not in {None, newest["owners"]}:
+        return f"holds version {held['version']}, but disagrees with the leader on owners"
+    return ""
+
+
+def find_laggards(samples: Mapping[str, list[Note]], newest: Mapping[str, Any]) -> list[str]:
+    """Return a line for each process whose last sample differs from `newest`, the fields of a `newest` note."""
+    differences = {
+        name: _describe_difference(samples[name][-1].fields, newest) if name in samples else "holds no table"
+        for name in newest["processes"]
+    }
+    return [f"{name} {difference}" for name, difference in differences.items() if difference]
+
+
+def check_convergence(history: History) -> CheckResult:
+    """Within the bound after the heal, every live process holds the newest table and names the leader's owners.
+
+    The checker is exercised only if the table changed after the workload began.
+    """
+    checker, end = "placement_converges", next(history.iter_notes("newest"), None)
+    if end is None:
+        return CheckResult(checker, Verdict.NOT_EXERCISED, ("the run ended before the heal",))
+    newest, samples = end.fields, group_samples(each for each in history.notes if each.at_ns <= end.at_ns)
+    late = f"no convergence within {newest['within_ms'] / 1000:g} s of the heal"
+    if newest["version"] is None:
+        return CheckResult(checker, Verdict.INVALID, (late, "  no leader had a table of exactly the running hosts"))
+    laggards = find_laggards(samples, newest)
+    stats = {"processes": len(newest["processes"]), "behind": len(laggards)}
+    if laggards:
+        return CheckResult(checker, Verdict.INVALID, (late, *(f"  {line}" for line in laggards)), stats)
+    converged_ns = newest["healed_ns"]
+    for name in newest["processes"]:
+        *_, first = takewhile(lambda note: not _describe_difference(note.fields, newest), reversed(samples[name]))
+        converged_ns = max(converged_ns, first.at_ns)
+    stats["changes"] = newest["version"] - newest["initial_version"]
+    stats["took_ms"] = (converged_ns - newest["healed_ns"]) // 1_000_000
+    if stats["took_ms"] > newest["within_ms"]:
+        return CheckResult(checker, Verdict.INVALID, (f"{late}: it took {stats['took_ms'] / 1000:.1f} s",), stats)
+    return pass_if_exercised(checker, "changes", stats, "the table never changed")
+
+
+def measure_duplicates(history: History) -> tuple[int, float]:
+    """Return how many sampled actor ids had two processes ready to serve them, and for how many seconds in all."""
+    events: list[tuple[int, bool, str, set[int]]] = []
+    for name, notes in group_samples(history.notes).items():
+        for before, after in pairwise(notes):
+            if 0 < after.at_ns - before.at_ns < SAMPLE_GAP_NS:
+                served = set(before.fields["serves"]) & set(after.fields["serves"])
+                events += [(before.at_ns, True, name, served), (after.at_ns, False, name, set())]
+    events.sort(key=lambda event: event[:2])
+    serving: dict[str, set[int]] = {}
+    duplicated, total_ns = set[int](), 0
+    for (at_ns, _, name, served), (next_ns, *_) in pairwise(events):
+        serving[name] = served
+        if shared := {each for one, other in combinations(serving.values(), 2) for each in one & other}:
+            duplicated |= shared
+            total_ns += next_ns - at_ns
+    return len(duplicated), total_ns / 1e9

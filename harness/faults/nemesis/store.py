@@ -1,0 +1,47 @@
+"""Faults between a host and PostgreSQL."""
+
+from __future__ import annotations
+
+from harness.faults.links import BOTH_WAYS, DOWNSTREAM, STORE, UPSTREAM, Link, to_each
+from harness.faults.nemesis.network import degrade, filter_responsive, find_links, wait_responsive
+from harness.faults.nemesis.registry import Choice, Course, Nemesis, NoEffectError
+from harness.faults.schedules import FaultSpec, Schedule
+from harness.faults.world import World, join_names
+
+LATE_MS = 1500
+"""Late writes arrive so long after the host's failure timeout."""
+
+
+def _find_problem(spec: FaultSpec, schedule: Schedule) -> str:
+    if schedule.store != "postgres":
+        return "this fault needs the store postgres"
+    names_hosts = spec.target in {"one", "all"} or set(spec.target.split(",")) <= set(schedule.host_names)
+    return "" if names_hosts else f"target {spec.target!r} is none of: {', '.join(schedule.host_names)}, one, all"
+
+
+@Nemesis(
+    hits="links",
+    parameters={"mode": Choice(("black_hole", "lost_replies", "late_writes"))},
+    generate={"network": ("one", "one", "all")},
+    durations_s=(2.5, 8.0),
+    find_problem=_find_problem,
+)
+async def store_outage(spec: FaultSpec, world: World) -> Course:
+    """Hosts lose PostgreSQL, or only its replies, or their writes arrive after they have lost their actors."""
+    async with world.reserve(spec.target, world.cluster.hosts) as hosts:
+        names, mode = [host.name for host in hosts], spec.parameters["mode"]
+        links = await wait_responsive([world.cluster.links[name, STORE] for name in names])
+        yield join_names(hosts)
+
+        def inject(link: Link) -> None:
+            if mode == "late_writes":
+                link.delay(world.cluster.schedule.times.failure_timeout_ms + LATE_MS, stream=UPSTREAM)
+            else:
+                link.silence([DOWNSTREAM] if mode == "lost_replies" else BOTH_WAYS)
+
+        async with degrade(links, inject):
+            if mode == "late_writes":
+                await to_each(find_links(names, world, from_replicas=True), Link.silence)
+            if await filter_responsive(links):
+                raise NoEffectError("PostgreSQL still answers")
+            yield "PostgreSQL answered through these hosts' links, and no longer does"
