@@ -125,10 +125,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture
 async def nothing_left() -> AsyncIterator[None]:
-    """Fail if callboard has a task or timer left when the test has stopped all that it began."""
+    """Fail if callboard has a task, timer or permit left when the test has stopped all that it began."""
     leaks.stops.set([])
-    yield
+    with leaks.track_permits() as list_held:
+        yield
     for stop in reversed(leaks.stops.get()):
         await stop()
     left = await leaks.left()
     assert not left, "the test has to stop what it begins (`at_end`), and the code to cancel this when it stops"
+    await leaks.wait_until_released(list_held)

@@ -286,7 +286,7 @@ def cancelled_early_calls_leak(patched: pytest.MonkeyPatch) -> None:
         try:
             await original(self, *arguments)
         except asyncio.CancelledError:
-            self.count += 1
+            self.permits.take()
             raise
 
     patched.setattr(EarlyCalls, "wait", wait)

@@ -19,11 +19,11 @@ from callboard.host.client.stream import CallStream, ServerCallStream
 from callboard.host.common.results import Sink
 from callboard.host.common.stats import TypeStats
 from callboard.host.runtime.activation import Activation
-from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.server.hosts import relay
+from callboard.server.hosts.service import HostService
 from callboard.server.leader.proposer import Proposer
-from callboard.util.byte_window import ByteWindow
+from callboard.util.permits import Permits
 from harness.checkers.violation import PropertyViolation
 
 if TYPE_CHECKING:
@@ -36,6 +36,8 @@ IDLE_CHECK_MS = 1000
 """Of simulated hosts: see `RuntimeLimits`."""
 FOLLOWED = ("callboard.host.", "callboard.server.", "callboard.server.dapr.service", "callboard.server.dapr.runner")
 """The modules whose objects' references the check follows."""
+HELD_WHILE_CONNECTED = ("watches", "unsent relay bytes")
+"""Permits that an idle cluster uses. The check compares their number with their users."""
 
 
 async def check_nothing_left(world: World) -> None:
@@ -83,7 +85,7 @@ def _iter_reachable(root: object) -> Iterator[object]:
             elif type(each).__module__.startswith(FOLLOWED):
                 waiting.append(each)
                 yield each
-            elif isinstance(each, asyncio.Lock | ByteWindow):
+            elif isinstance(each, asyncio.Lock | Permits):
                 yield each
 
 
@@ -97,20 +99,20 @@ def _describe_leak(each: object, now_ms: int) -> str:
             return "a stream of results"
         case asyncio.Lock() if each.locked():
             return "a lock"
-        case ByteWindow() if each.in_flight_bytes:
-            return f"room for {each.in_flight_bytes} bytes"
-        case EarlyCalls() if each.count:
-            return f"{each.count} places of early calls"
+        case Permits() if each.held and each.name not in HELD_WHILE_CONNECTED:
+            return f"{each.held} permits for {each.name}"
+        case HostService() if each._watch_permits.held > sum(one.watchers for one in each.watches._watched.values()):
+            return "permits for watches that have ended"
         case TypeStats() if each.waiting:
             return f"{each.waiting} places in mailboxes"
         case CallStream() if each._waiting:
             return f"{len(each._waiting)} calls to another host"
-        case ServerCallStream() if each._running or each._argument_bytes or each._unread_bytes:
-            return "calls of another process, or their bytes"
+        case ServerCallStream() if each._running:
+            return "calls of another process"
         case ReminderDelivery() if any(each.count_running()):
             return "deliveries of reminders"
         case Proposer() if each._unanswered:
             return f"{len(each._unanswered)} proposals"
-        case relay._Writer() if each._waiting_bytes and not each._waiting:
-            return f"{each._waiting_bytes} bytes for another replica that are written"
+        case relay._Writer() if each._waiting_bytes.held and not each._waiting:
+            return f"{each._waiting_bytes.held} bytes for another replica that are written"
     return ""

@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from callboard.util.permits import Permits
 from tests.host.lone_host import LoneHost
 from tests.support import leaks
 from tests.support.cart import Cart
@@ -20,3 +21,11 @@ async def test_what_is_left_after_a_test_is_found() -> None:
     waiting = asyncio.ensure_future(host.stopped())
     assert re.search(r"TickTimer\._fire.*Host\.stopped", str(await leaks.left()))
     waiting.cancel()
+
+
+@pytest.mark.virtual_time
+async def test_an_unreleased_permit_is_found() -> None:
+    with leaks.track_permits() as list_held:
+        with Permits("seats", 3).hold(), pytest.raises(AssertionError, match="1 permits for seats"):
+            await leaks.wait_until_released(list_held)
+        await leaks.wait_until_released(list_held)

@@ -1,11 +1,17 @@
-"""The law that stopped code leaves no task and no timer behind. conftest.py checks it after each async test."""
+"""The leak check: stopped code leaves no task, timer or permit behind. conftest.py runs it after each async test."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
+
+import pytest
+
+from callboard.testing.virtual_time import Process, current_process
+from callboard.util.permits import Permits
 
 SURROUNDINGS = ("callboard.testing.", "callboard.testing.network", "callboard.testing.links")
 """The modules of the simulated log and network, which no test stops."""
@@ -15,11 +21,36 @@ TIMEOUT_S = 30
 """For a task that is ending. Only a task that stays reaches it."""
 
 stops: ContextVar[list[Callable[[], Awaitable[object]]]] = ContextVar("stops")
+_take = Permits.take
 
 
 def at_end(stop: Callable[[], Awaitable[object]]) -> None:
     """Stop something when the async test has ended, in whichever state the test has left it."""
     stops.get([]).append(stop)
+
+
+@contextmanager
+def track_permits() -> Iterator[Callable[[], list[str]]]:
+    """Yield a function that lists unreleased permits, except those of killed processes, which run no cleanup.
+
+    In nested blocks only the innermost one sees a permit, so a test can contain the leak of a seeded bug.
+    """
+    users: dict[Permits, set[Process | None]] = {}
+
+    def record(permits: Permits, count: int = 1) -> None:
+        users.setdefault(permits, set()).add(current_process())
+        _take(permits, count)
+
+    def list_held() -> list[str]:
+        return [
+            f"{permits.held} permits for {permits.name}"
+            for permits, processes in users.items()
+            if permits.held and all(each is None or each.alive for each in processes)
+        ]
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Permits, "take", record)
+        yield list_held
 
 
 def _is_ours(module: str) -> bool:
@@ -49,3 +80,12 @@ async def left() -> list[str]:
     if tasks := _tasks():
         await asyncio.wait(tasks, timeout=TIMEOUT_S)
     return [*timers, *(repr(task) for task in tasks if not task.done())]
+
+
+async def wait_until_released(list_held: Callable[[], list[str]], timeout_s: float = 5) -> None:
+    """Fail unless `list_held` becomes empty. Cancelled tasks and remote peers release their resources a little late."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout_s
+    while held := list_held():
+        assert clock() < deadline, f"NothingLeft: not released: {', '.join(held)}"
+        await asyncio.sleep(0.01)

@@ -55,6 +55,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 from tests.host.lone_host import LoneHost
 from tests.server.support import ending, report_of, streamed
 from tests.support.cart import Cart
+from tests.support.leaks import track_permits
 
 pytestmark = pytest.mark.virtual_time
 
@@ -160,13 +161,17 @@ async def test_early_calls_are_bounded_and_give_their_place_back_however_they_en
         if end == "grant":
             host.grant()
         results = await asyncio.gather(*calls, return_exceptions=True)
-        assert host.runtime.early.count == 0
+        assert host.runtime.early.permits.held == 0
     assert results == [1, 1]
     await host.runtime.close()
 
 
 async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
-    with inject_bug(BUGS["cancelled_early_calls_leak"]), pytest.raises(AssertionError, match="assert 2 == 0"):
+    with (
+        track_permits(),
+        inject_bug(BUGS["cancelled_early_calls_leak"]),
+        pytest.raises(AssertionError, match="assert 2 == 0"),
+    ):
         await test_early_calls_are_bounded_and_give_their_place_back_however_they_end()
 
 
@@ -258,6 +263,7 @@ async def test_a_relay_gathers_messages_briefly_and_ends_when_too_many_wait(monk
         writer.post(relays_pb2.Part())
         await settle()
     assert ended.result().code is Code.UNAVAILABLE
+    writer.close()
 
 
 async def test_a_relay_gathers_unchanged_renewals_for_a_part_of_the_tick() -> None:

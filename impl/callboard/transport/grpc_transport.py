@@ -13,7 +13,7 @@ from typing import Any, NoReturn, TypeAlias, TypeVar, cast
 
 import grpc
 import grpc.aio
-from attrs import define
+from attrs import define, field
 
 from callboard.transport import (
     Code,
@@ -45,6 +45,7 @@ from callboard.transport.tunnels import Tunnels
 from callboard.util.addresses import join_host_port, parse_host_port
 from callboard.util.forks import mark_grpc_used
 from callboard.util.futures import TimeLimit, await_shielded
+from callboard.util.permits import Permits
 
 log = logging.getLogger(__name__)
 
@@ -313,19 +314,19 @@ class _Connection:
 
     dialled: asyncio.Future[grpc.aio.Channel]
     certificates: Certificates | None
-    streams: int = 0
+    streams: Permits = field(factory=lambda: Permits("gRPC streams", STREAMS_PER_CONNECTION))
 
     def can_serve(self, certificates: Certificates | None) -> bool:
         """Whether it takes another call that needs these certificates. With TLS a lost connection is not made again:
         somebody else may serve there now."""
-        if self.streams >= STREAMS_PER_CONNECTION or self.certificates is not certificates:
+        if self.streams.exhausted or self.certificates is not certificates:
             return False
         if certificates is None or not self.dialled.done():
             return True
         if self.dialled.exception() is not None:
             return False
         state = self.dialled.result().get_state()
-        return state in CONNECTED or (state is grpc.ChannelConnectivity.IDLE and self.streams > 0)
+        return state in CONNECTED or (state is grpc.ChannelConnectivity.IDLE and self.streams.held > 0)
 
 
 class GrpcChannel:
@@ -410,14 +411,14 @@ class GrpcChannel:
             if connection.can_serve(current):
                 break
         else:
-            for idle in [each for each in self._open if each.streams == 0]:
+            for idle in [each for each in self._open if each.streams.held == 0]:
                 self._drop(idle)
             if len(self._open) >= CONNECTIONS_MAX:
-                count = sum(each.streams for each in self._open)
+                count = sum(each.streams.held for each in self._open)
                 raise StatusError(Code.RESOURCE_EXHAUSTED, f"{count} calls or streams are open already", sent=False)
             connection = _Connection(self._dial(current), current)
             self._open.append(connection)
-        connection.streams += 1
+        connection.streams.take()
         return connection
 
     def _dial(self, certificates: Certificates | None) -> asyncio.Future[grpc.aio.Channel]:
@@ -482,14 +483,17 @@ class GrpcChannel:
     def release(self, connection: _Connection) -> None:
         """The call is over. Of the connections without calls only the newest stays, and only if it can take a call:
         gRPC would dial a failed one again for ever, with certificates that may have been renewed since."""
-        connection.streams -= 1
-        if connection.streams > 0 or connection not in self._open:
+        if connection not in self._open:
+            return
+        connection.streams.release()
+        if connection.streams.held > 0:
             return
         if connection is not self._open[-1] or not connection.can_serve(connection.certificates):
             self._drop(connection)
 
     def _drop(self, connection: _Connection, grace_ms: int = 0) -> None:
         self._open.remove(connection)
+        connection.streams.release(connection.streams.held)  # closing the connection ends its calls
         dialled = connection.dialled
         closing: asyncio.Future[Any]
         if not dialled.done():

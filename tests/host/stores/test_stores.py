@@ -99,8 +99,8 @@ async def test_deleted_actors_are_forgotten_after_a_while(connect: Connect) -> N
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_few_accesses_wait_for_a_store(kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = await connect()
     monkeypatch.setattr(f"callboard.host.stores.{kind}.WAITING_MAX", 2)
+    store = await connect()
     for _ in range(2):
         loaded = await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)), return_exceptions=True)
         assert [type(each) for each in loaded] == [Stored, Stored, StoreUnavailableError]

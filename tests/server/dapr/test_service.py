@@ -19,7 +19,7 @@ from callboard.server.dapr.service import StallWatch
 from callboard.server.dapr.stream import SidecarStream
 from callboard.server.replica import Replica
 from callboard.transport import StatusError
-from callboard.util.byte_window import ByteWindow
+from callboard.util.permits import Permits
 from harness.cluster.processes import DEADLINE_S
 from tests.server.deaf_client import connect_and_fall_silent
 from tests.server.support import memory_settings, report_of, serving, sidecar, until
@@ -285,7 +285,7 @@ async def test_an_unexpected_error_in_the_log_does_not_leave_a_namespace_standin
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("alone_s", [0.5, 1.5, 7.5])
 async def test_a_stream_that_does_not_read_is_cut_whenever_others_begin_to_wait(alone_s: float) -> None:
-    window, stream = ByteWindow(1), SidecarStream(1, report_of())
+    window, stream = Permits("bytes", 1), SidecarStream(1, report_of())
     await window.acquire(1)
     StallWatch(stream, window, 1, stall_s=1)
     await asyncio.sleep(alone_s)
@@ -294,3 +294,4 @@ async def test_a_stream_that_does_not_read_is_cut_whenever_others_begin_to_wait(
     await asyncio.sleep(1)
     assert stream.status.done()
     waiting.cancel()
+    window.release()

@@ -34,6 +34,7 @@ from callboard.transport.identity import (
 )
 from callboard.util.addresses import join_host_port, parse_host_port
 from callboard.util.futures import TimeLimit
+from callboard.util.permits import Permits
 
 CONNECTING_S = 2.0
 """Time-out for connecting to a host or replica."""
@@ -329,7 +330,7 @@ async def _fetch_host_reports(
             departed = hosts[key].departed if key in hosts else None
             hosts[key] = HostReport(*key, each.host.address, True, each.host.process_id, departed, silent.get(key))
     leaving = {(each.namespace, each.name) for each in listed.members if each.host.leaving}
-    free = asyncio.Semaphore(HOST_CONCURRENCY)
+    free = Permits("host probes", HOST_CONCURRENCY)
 
     async def probe(number: int, host: HostReport) -> HostReport:
         if number >= HOSTS_MAX:
@@ -338,7 +339,7 @@ async def _fetch_host_reports(
             return evolve(host, text="a host that leaves in order may stop answering at any moment")
         if not host.is_member and host.departed is not None and not host.departed.has_vanished:
             return host
-        async with free:
+        async with free.reserve():
             return await _fetch_health(host, options)
 
     ordered = sorted(hosts.values(), key=lambda each: each.departed is None and each.silent is None)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
@@ -24,8 +24,8 @@ from callboard.host.common.results import Results, Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, StreamCall
 from callboard.transport.tls import Certificates
-from callboard.util.byte_window import ByteWindow
 from callboard.util.futures import TimeLimit, fail
+from callboard.util.permits import Permits
 
 log = get_logger(__name__)
 
@@ -322,7 +322,7 @@ class _RemoteSink(Sink):
 class _Reservation:
     """Bytes that a call holds for its reply. `is_guess`: its method had never returned when the size was chosen."""
 
-    window: ByteWindow
+    window: Permits
     size_bytes: int
     is_guess: bool
 
@@ -365,12 +365,12 @@ class ServerCallStream:
         self._reply = result
         self._caller_bytes_max = caller_bytes_max
         self._sizes = sizes
-        self._replies = [ByteWindow(REPLY_BYTES_MAX) for _ in range(DEPTHS_MAX)]
-        self._results = ByteWindow(REPLY_BYTES_MAX)
+        self._replies = [Permits("reply bytes", REPLY_BYTES_MAX) for _ in range(DEPTHS_MAX)]
+        self._results = Permits("bytes of streamed results", REPLY_BYTES_MAX)
         """Streamed results have their own window: calls that fill `_replies` may wait for the turn that streams."""
         self._first_in_line = {window: asyncio.Lock() for window in self._replies}
         """Held by the one call that waits for the window. Later calls learn their sizes when they are first in line."""
-        self._argument_bytes = 0
+        self._argument_bytes = Permits("argument bytes", ARGUMENT_BYTES_MAX)
         self._reading_limit: asyncio.Timeout | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
         self._streamed: dict[int, _RemoteSink] = {}
@@ -379,8 +379,8 @@ class ServerCallStream:
         self._complete = False
         """No more messages come."""
         self._first = HostMessage(payload_bytes_max=payload_bytes_max)
-        self._unsent: deque[tuple[bytes, ByteWindow]] = deque()
-        self._unread_bytes = 0
+        self._unsent: deque[tuple[bytes, Permits]] = deque()
+        self._unread_bytes = Permits("unread reply bytes", REPLY_BYTES_MAX)
         self._news = asyncio.Event()
         self._less = asyncio.Event()
         """Set when fewer arguments or unread replies are kept."""
@@ -395,8 +395,12 @@ class ServerCallStream:
             if self._reading_limit is None or not self._reading_limit.expired():
                 raise
             text = "a caller reads no replies: its calls are given up"
-            log.warning(text, certificate=str(self._stream.peer or ""), unread_bytes=self._unread_bytes, ms=UNREAD_MS)
-            return Status(Code.RESOURCE_EXHAUSTED, f"{self._unread_bytes} bytes of replies were not read")
+            log.warning(
+                text, certificate=str(self._stream.peer or ""), unread_bytes=self._unread_bytes.held, ms=UNREAD_MS
+            )
+            return Status(Code.RESOURCE_EXHAUSTED, f"{self._unread_bytes.held} bytes of replies were not read")
+        finally:
+            self._release_replies(len(self._unsent))
 
     async def _serve(self) -> Status:
         await self._stream.write(self._first.SerializeToString())
@@ -432,7 +436,7 @@ class ServerCallStream:
         try:
             while (payload := await self._stream.read()) is not None:
                 self._handle_message(CallerMessage.FromString(payload))
-                while self._unread_bytes > REPLY_BYTES_MAX or self._argument_bytes > ARGUMENT_BYTES_MAX:
+                while self._unread_bytes.overdrawn or self._argument_bytes.overdrawn:
                     self._less.clear()
                     await self._less.wait()
         except DecodeError:
@@ -457,7 +461,7 @@ class ServerCallStream:
             raise StatusError(Code.INVALID_ARGUMENT, f"call {request.number} came after call {self._newest}")
         self._newest = request.number
         if len(self._running) < CALLS_MAX:
-            self._argument_bytes += size
+            self._argument_bytes.take(size)
             task = self._running[request.number] = asyncio.ensure_future(self._handle_call(request))
             # Not in a `finally` of the task: asyncio runs nothing of a task that is cancelled before its first step.
             task.add_done_callback(lambda _: self._on_ended(request.number, size))
@@ -467,7 +471,7 @@ class ServerCallStream:
 
     def _on_ended(self, number: int, size: int) -> None:
         del self._running[number]
-        self._argument_bytes -= size
+        self._argument_bytes.release(size)
         self._less.set()
         if self._complete or self._retired:
             self._news.set()
@@ -498,7 +502,7 @@ class ServerCallStream:
                 room.release()
             self._streamed.pop(number, None)
 
-    def _get_window(self, request: InvokeRequest) -> ByteWindow:
+    def _get_window(self, request: InvokeRequest) -> Permits:
         return self._replies[min(request.depth, DEPTHS_MAX - 1)]
 
     def _estimate_reservation(self, request: InvokeRequest) -> _Reservation:
@@ -512,9 +516,9 @@ class ServerCallStream:
     def _reserve_small(self, request: InvokeRequest) -> _Reservation | None:
         """Return room for a small reply at once, as long as the caller reads; None if the call has to wait."""
         room = self._estimate_reservation(request)
-        if room.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes > REPLY_BYTES_MAX:
+        if room.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes.overdrawn:
             return None
-        room.window.overdraw(room.size_bytes)
+        room.window.take(room.size_bytes)
         return room
 
     async def _reserve(self, request: InvokeRequest) -> _Reservation | None:
@@ -545,7 +549,7 @@ class ServerCallStream:
     def _send(self, request: InvokeRequest, payload: bytes) -> None:
         """Send a reply with the next message."""
         window = self._get_window(request)
-        window.overdraw(len(payload))
+        window.take(len(payload))
         self._queue(payload, window)
 
     async def send_streamed(self, reply: InvokeReply) -> None:
@@ -554,10 +558,10 @@ class ServerCallStream:
         await self._results.acquire(len(payload))
         self._queue(payload, self._results)
 
-    def _queue(self, payload: bytes, window: ByteWindow) -> None:
-        was_within = self._unread_bytes <= REPLY_BYTES_MAX // 2
+    def _queue(self, payload: bytes, window: Permits) -> None:
+        was_within = self._unread_bytes.held <= REPLY_BYTES_MAX // 2
         self._unsent.append((payload, window))
-        self._unread_bytes += len(payload)
+        self._unread_bytes.take(len(payload))
         self._news.set()
         if was_within:
             self._limit_reading()
@@ -565,19 +569,24 @@ class ServerCallStream:
     def _limit_reading(self) -> None:
         """Give the caller UNREAD_MS to read the next message, if half of the room for replies is full."""
         if self._reading_limit is not None and not self._reading_limit.expired():
-            is_within = self._unread_bytes <= REPLY_BYTES_MAX // 2
+            is_within = self._unread_bytes.held <= REPLY_BYTES_MAX // 2
             self._reading_limit.reschedule(None if is_within else asyncio.get_running_loop().time() + UNREAD_MS / 1000)
 
     async def _write(self) -> None:
-        message, size, sizes = HostMessage(), 0, Counter[ByteWindow]()
-        while self._unsent and size < BATCH_BYTES:
-            payload, window = self._unsent.popleft()
+        message, size = HostMessage(), 0
+        for payload, _ in self._unsent:
             message.replies.append(payload)
             size += len(payload)
-            sizes[window] += len(payload)
+            if size >= BATCH_BYTES:
+                break
         await self._stream.write(message.SerializeToString())
-        self._unread_bytes -= size
-        for window, size_bytes in sizes.items():
-            window.release(size_bytes)
+        self._release_replies(len(message.replies))
         self._less.set()
         self._limit_reading()
+
+    def _release_replies(self, count: int) -> None:
+        """Remove the oldest `count` replies from the queue and release their bytes."""
+        for _ in range(count):
+            payload, window = self._unsent.popleft()
+            self._unread_bytes.release(len(payload))
+            window.release(len(payload))

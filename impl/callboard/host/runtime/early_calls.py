@@ -6,6 +6,7 @@ import asyncio
 
 from callboard.host.common.errors import BusyError
 from callboard.util.futures import TimeLimit
+from callboard.util.permits import Permits
 
 
 class EarlyCalls:
@@ -13,26 +14,24 @@ class EarlyCalls:
     once."""
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self.permits = Permits("early calls", limit)
         self._waiting: dict[tuple[str, int], dict[asyncio.Future[None], None]] = {}
-        self.count = 0
-        """Calls that wait now."""
 
     async def wait(self, actor_type: str, slot: int, timeout_ms: int) -> None:
         """Return at the next `wake`, or when the time is over. Raises BusyError if too many calls wait already."""
-        if self.count >= self._limit:
-            raise BusyError(f"{self.count} calls wait here for actors that may still run at earlier hosts")
+        if self.permits.exhausted:
+            raise BusyError(f"{self.permits.held} calls wait here for actors that may still run at earlier hosts")
         changed = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault((actor_type, slot), {})
         waiting[changed] = None
-        self.count += 1
+        self.permits.take()
         try:
             async with TimeLimit(timeout_ms / 1000):
                 await changed
         except TimeoutError:
             pass
         finally:
-            self.count -= 1
+            self.permits.release()
             waiting.pop(changed, None)
             if not waiting and self._waiting.get((actor_type, slot)) is waiting:
                 del self._waiting[actor_type, slot]

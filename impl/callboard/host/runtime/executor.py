@@ -36,6 +36,7 @@ from callboard.host.runtime.stalls import list_recent_stalls, monitor_stalls
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
 from callboard.util.futures import TimeLimit, fail
+from callboard.util.permits import Permits
 
 log = get_logger(__name__)
 
@@ -74,7 +75,7 @@ class TurnExecutor:
         self._failures = failures
         self._warnings = warnings
         self._call_timeout_ms = call_timeout_ms
-        self._loading = asyncio.Semaphore(LOADS_MAX)
+        self._loading = Permits("state loads", LOADS_MAX)
         self._traced = tracing.is_enabled()
         self.is_leaving = False
 
@@ -276,7 +277,7 @@ class TurnExecutor:
         failed, before = None, copy_context()
         try:
             if activation.attribute is not None:
-                async with self._loading:
+                async with self._loading.reserve():
                     if turn.over and not activation.waiting:  # every caller has given up, so skip the load
                         self.begin_closing(activation, DeactivationReason.IDLE)
                         return

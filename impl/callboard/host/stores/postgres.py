@@ -40,6 +40,7 @@ from callboard.host.stores.base import (
     render_sql,
 )
 from callboard.util.futures import TimeLimit
+from callboard.util.permits import Permits
 
 FORMAT = 1
 """The format of new stores. No host changes that of an existing store: older hosts could not use it any more."""
@@ -275,8 +276,8 @@ class PostgresStore(StateStore):
         self._pool: Any = None
         self._pooler = False
         """Whether each transaction may have another session."""
-        self._waiting = 0
-        self._free = asyncio.Semaphore(connections_max)
+        self._waiting = Permits("store accesses", WAITING_MAX)
+        self._connections = Permits("database connections", connections_max)
         self._answered_s = 0.0
         """When the database last answered an access to its end, by the event loop's clock."""
 
@@ -313,7 +314,7 @@ class PostgresStore(StateStore):
             raise StoreUnavailableError(text) from None
         was_open = self._pool is not None
         if not was_open:
-            self._pool, self._free = await self._connect(), asyncio.Semaphore(self._connections_max)
+            self._pool = await self._connect()
         try:
             async with self._open_transaction() as connection:
                 return await self._prepare_schema(connection)
@@ -563,13 +564,13 @@ class PostgresStore(StateStore):
     async def _borrow_connection(self) -> AsyncIterator[_Session]:
         import asyncpg
 
-        if self._waiting >= WAITING_MAX:
-            raise StoreUnavailableError(f"store {self.name}: {self._waiting} accesses wait already")
-        self._waiting += 1
+        if self._waiting.exhausted:
+            raise StoreUnavailableError(f"store {self.name}: {self._waiting.held} accesses wait already")
+        self._waiting.take()
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            async with self._free, self._acquire(began_s) as session:
+            async with self._connections.reserve(), self._acquire(began_s) as session:
                 if not self._pooler:
                     yield session
                 else:
@@ -584,7 +585,7 @@ class PostgresStore(StateStore):
         except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
             raise StoreUnavailableError(f"store {self.name}: {_format_error(error)}") from None
         finally:
-            self._waiting -= 1
+            self._waiting.release()
 
     @asynccontextmanager
     async def _acquire(self, began_s: float) -> AsyncIterator[_Session]:

@@ -39,6 +39,7 @@ from callboard.host.stores.base import (
     make_reminder_limit_error,
     render_sql,
 )
+from callboard.util.permits import Permits
 
 Result = TypeVar("Result")
 
@@ -118,7 +119,7 @@ class SqliteStore(StateStore):
         self.rejected = 0
         self._timeout_ms = timeout_ms
         self._thread = _create_thread()
-        self._waiting = 0
+        self._waiting = Permits("store accesses", WAITING_MAX)
         self._connection: sqlite3.Connection | None = None
         self._file: tuple[Path, os.stat_result] | None = None
         """The file that is open: its absolute path, and what identifies it."""
@@ -404,9 +405,9 @@ class SqliteStore(StateStore):
         return await self._run(run)
 
     async def _run(self, work: Callable[[], Result]) -> Result:
-        if self._waiting >= WAITING_MAX:
-            raise StoreUnavailableError(f"store {self.path}: {self._waiting} accesses wait already")
-        self._waiting += 1
+        if self._waiting.exhausted:
+            raise StoreUnavailableError(f"store {self.path}: {self._waiting.held} accesses wait already")
+        self._waiting.take()
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, work)
         except (sqlite3.Error, OSError) as error:
@@ -414,7 +415,7 @@ class SqliteStore(StateStore):
         except RuntimeError as error:  # Python ends, and its threads take no work any more
             raise StoreUnavailableError(f"store {self.path}: {error}") from None
         finally:
-            self._waiting -= 1
+            self._waiting.release()
 
     async def close(self) -> None:
         if self._connection is not None:

@@ -25,9 +25,9 @@ from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.settings import READ_BARRIER_TIMEOUT_MS
 from callboard.transport import Code, ServerCall, Service, Status, StatusError
 from callboard.transport.identity import Claim, SidecarIdentity
-from callboard.util.byte_window import ByteWindow
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import RejectionThrottle
+from callboard.util.permits import Permits
 
 log = get_logger(__name__)
 
@@ -54,11 +54,11 @@ class SidecarService:
         self._engine = engine
         self._settings = settings
         self._stream_ids = itertools.count(1)
-        self._greeting = 0
+        self._greeting = Permits("new sidecar streams", settings.streams_max)
         """Streams that have not sent their first message yet."""
-        self._window = ByteWindow(settings.window_bytes)
+        self._window = Permits("bytes of sidecar orders", settings.window_bytes)
         self._rejected = rejected
-        metrics.window_bytes.set_function(lambda: self._window.in_flight_bytes)
+        metrics.window_bytes.set_function(lambda: self._window.held)
         self._rejections = RejectionThrottle()
 
     def service(self) -> Service:
@@ -101,14 +101,14 @@ class SidecarService:
         awaited = self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)
-        if self._greeting >= self._settings.streams_max:
+        if self._greeting.exhausted:
             raise StatusError(
-                Code.RESOURCE_EXHAUSTED, f"{self._greeting} streams have not sent their first message yet"
+                Code.RESOURCE_EXHAUSTED, f"{self._greeting.held} streams have not sent their first message yet"
             )
         return leader_epoch
 
     async def _read_first_message(self, certified: tuple[str, str] | None, call: ServerCall) -> placement_pb2.Host:
-        self._greeting += 1
+        self._greeting.take()
         timeout_s = self._settings.round_timeout_ms / 1000
         try:
             async with TimeLimit(timeout_s):
@@ -116,7 +116,7 @@ class SidecarService:
         except TimeoutError:
             raise StatusError(Code.DEADLINE_EXCEEDED, f"no host report within {timeout_s:g} s") from None
         finally:
-            self._greeting -= 1
+            self._greeting.release()
         if payload is None:
             raise StatusError(Code.UNKNOWN, "EOF")
         first = _parse(payload)
@@ -232,7 +232,7 @@ class StallWatch:
     A timer and not a task around the write: there is one for every table of every stream.
     """
 
-    def __init__(self, stream: SidecarStream, window: ByteWindow, size_bytes: int, stall_s: float) -> None:
+    def __init__(self, stream: SidecarStream, window: Permits, size_bytes: int, stall_s: float) -> None:
         self._stream = stream
         self._window = window
         self._size_bytes = size_bytes

@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.hosts.driver import LeaderRunner, Link
 from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusError, read_first_message
+from callboard.util.permits import Permits
 
 RELAY = "/callboard.relays.v1.Relays/Relay"
 GATHER_S = 0.02
@@ -51,16 +52,19 @@ class _Writer:
 
     def __init__(self) -> None:
         self._waiting: deque[relays_pb2.Part] = deque()
-        self._waiting_bytes = 0
+        self._waiting_bytes = Permits("unsent relay bytes", WAITING_BYTES)
+        self._closed = False
         self._due = asyncio.Event()
         self._full = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
 
     def post(self, part: relays_pb2.Part, *, within_s: float = 0.0) -> None:
         """Write a part after this time at the latest."""
+        if self._closed:
+            return
         self._waiting.append(part)
-        self._waiting_bytes += len(part.message) + PART_BYTES
-        if self._waiting_bytes > WAITING_BYTES:
+        self._waiting_bytes.take(len(part.message) + PART_BYTES)
+        if self._waiting_bytes.overdrawn:
             self._full.set()
         loop = asyncio.get_running_loop()
         at = loop.time() + within_s
@@ -69,6 +73,13 @@ class _Writer:
         elif self._timer is None or at < self._timer.when():
             self._cancel_timer()
             self._timer = loop.call_at(at, self._due.set)
+
+    def close(self) -> None:
+        """Discard unsent parts, and any that are posted later."""
+        self._closed = True
+        self._cancel_timer()
+        while self._waiting:
+            self._waiting_bytes.release(len(self._waiting.pop().message) + PART_BYTES)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -79,23 +90,20 @@ class _Writer:
         self, write: Callable[[bytes], Awaitable[None]], is_over: Callable[[], bool] = lambda: False
     ) -> Status:
         """Write until all is written and `is_over()`. Raises StatusError when the call has ended."""
-        try:
-            while True:
-                await self._due.wait()
-                self._due.clear()
-                self._cancel_timer()
-                while self._waiting:
-                    parts, size = relays_pb2.Parts(), 0
-                    while self._waiting and size < PARTS_BYTES:
-                        part = self._waiting.popleft()
-                        parts.parts.append(part)
-                        size += len(part.message) + PART_BYTES
-                    self._waiting_bytes -= size
-                    await write(parts.SerializeToString())
-                if is_over():
-                    return OK
-        finally:
+        while True:
+            await self._due.wait()
+            self._due.clear()
             self._cancel_timer()
+            while self._waiting:
+                parts, size = relays_pb2.Parts(), 0
+                while self._waiting and size < PARTS_BYTES:
+                    part = self._waiting.popleft()
+                    parts.parts.append(part)
+                    size += len(part.message) + PART_BYTES
+                self._waiting_bytes.release(size)
+                await write(parts.SerializeToString())
+            if is_over():
+                return OK
 
     async def full(self) -> Status:
         """Return once more than WAITING_BYTES wait."""
@@ -135,8 +143,10 @@ class Relay:
     def open(self, link: Link) -> int:
         """Begin a stream. Its first message has to follow at once, because the leader expects numbers to ascend."""
         if self._running is None:
-            self._newest, self._writer = 0, _Writer()
-            self._running = asyncio.ensure_future(self._run(self._writer))
+            writer = _Writer()
+            self._newest, self._writer = 0, writer
+            self._running = asyncio.ensure_future(self._run(writer))
+            self._running.add_done_callback(lambda _: writer.close())
         if self._asked_at_s is None:
             self._asked_at_s = asyncio.get_running_loop().time()
         self._newest += 1
@@ -268,6 +278,7 @@ class _RelayedHosts:
 
     def close(self) -> None:
         """End the streams of all hosts of this relay, because the relay is gone."""
+        self.writer.close()
         for link in list(self.links.values()):
             link.runner.disconnected(link.stream_id)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import closing
 
 from google.protobuf.message import DecodeError
 
@@ -38,6 +39,7 @@ from callboard.transport.identity import READERS, CertificateError, Claim, HostI
 from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import RejectionThrottle
+from callboard.util.permits import Permits
 
 log = get_logger(__name__)
 
@@ -84,7 +86,7 @@ class HostService:
         members stay here too: if no replica can relay, a host may lose its lease each time it is sent on."""
         self._sending_on: asyncio.TimerHandle | None = None
         self.watches = Watches()
-        self._watch_count = 0
+        self._watch_permits = Permits("watches", self._settings.streams_max)
 
     def services(self) -> Sequence[Service]:
         """The methods of both services, by who may call them, for `Transport.bind`."""
@@ -258,21 +260,17 @@ class HostService:
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
         namespace = self._get_namespace(request.namespace)
-        if self._watch_count >= self._settings.streams_max:
-            text = f"this replica holds {self._watch_count} watches, the most allowed"
+        if self._watch_permits.exhausted:
+            text = f"this replica holds {self._watch_permits.held} watches, the most allowed"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
-        self._watch_count += 1
         watch = self.watches.open(request.namespace, namespace)
         watch.version, watch.digest = request.have_version, request.have_digest
         sign_of_life_s = sign_of_life_ms(namespace.policy, namespace.settings) / 1000
-        try:
+        with closing(watch), self._watch_permits.hold():
             while request.namespace in self._group.state.native and self._check_available() is None:
                 for table in watch.changes() or [b""]:
                     await call.write(table + self._encode_staleness(namespace))
                 await watch.wait(sign_of_life_s)
-        finally:
-            self._watch_count -= 1
-            watch.close()
         return self._check_available() or Status(Code.NOT_FOUND, f"namespace {request.namespace} was deleted")
 
     def _check_available(self) -> Status | None:
