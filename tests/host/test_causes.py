@@ -28,7 +28,6 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.actor.definition import ActorType
-from callboard.host.actor.state import SEARCHED_BYTES_MAX
 from callboard.testing import ActorTestCluster
 
 tenant, language = ContextVar("tenant", default="none"), ContextVar("language", default="none")
@@ -196,8 +195,8 @@ class Derived:
     totals: Totals = field(default_factory=Totals)
 
     def __post_init__(self) -> None:
-        self.doubled = 0
-        vars(self.totals)["parent"] = self
+        self._doubled = 0
+        vars(self.totals)["_parent"] = self
 
 
 @dataclass
@@ -216,16 +215,17 @@ class Bookkeeper(Actor):
         setattr(self.books.years["last"][1], name, 1)
 
 
-async def test_a_misspelt_field_in_a_part_of_a_small_state_is_not_lost_in_silence() -> None:
+async def test_a_misspelt_field_in_a_part_of_the_state_is_not_lost_in_silence() -> None:
     async with ActorTestCluster(actors=[Bookkeeper]) as cluster:
         keeper = cluster.client.actor(Bookkeeper, "a")
         with pytest.raises(
-            ActorFailedError, match=r"books\.years\.last\[\.\.\.\]\.cuont` would be lost: Totals has no"
+            ActorFailedError, match=r"books\.years\[\.\.\.\]\[\.\.\.\]\.cuont` would be lost: Totals has no"
         ):
             await keeper.set("cuont")
         await keeper.set("count")
         await keeper.set("_cache")
-        await keeper.set("cuont", note="x" * SEARCHED_BYTES_MAX)
+        with pytest.raises(ActorFailedError, match="cuont` would be lost"):
+            await keeper.set("cuont", note="x" * 100_000)
 
 
 async def yields(self: Actor) -> int:  # type: ignore[misc]

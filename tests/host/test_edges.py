@@ -19,7 +19,7 @@ from callboard.host.health import RECENT_MS, SAMPLE_MS
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.timers import Timers
 from callboard.host.serialization import type_checks
-from callboard.host.serialization.round_trip import describe_encoding_error
+from callboard.host.serialization.round_trip import Codec, describe_encoding_error
 from callboard.host.serialization.unknown_fields import find_unknown_fields
 from callboard.host.stores import ownership, postgres
 from callboard.testing.virtual_time import advance, settle
@@ -72,12 +72,9 @@ class Pair(msgspec.Struct, array_like=True):
 
 
 def test_an_array_with_more_fields_than_its_class_is_refused() -> None:
-    assert (
-        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), msgspec.msgpack.decode, is_state=True)
-        is None
-    )
+    assert find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), Codec(list[Pair])) is None
     with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
-        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), msgspec.msgpack.decode, is_state=True)
+        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), Codec(list[Pair]))
 
 
 class Plain(Actor):

@@ -99,7 +99,7 @@ def check_releases(
 ) -> None:
     """Check that two releases of an actor class can take turns with one stored state, as in an update and a rollback.
 
-    One release stores a drawn state. The other one loads it, reorders, removes or copies its parts, and saves it. The
+    One release stores a drawn state. The other one loads it, reorders or removes its parts, and saves it. The
     first one must find what it would have had if it had made these changes itself. If `newer` has a higher `version`,
     which `older` refuses, only its `upgrade` is tried. `strategies`, `data` and the errors are those of `check_values`.
     Also raises TypeError if the two classes have different type names, or one has no persistent attribute.
@@ -110,6 +110,7 @@ def check_releases(
     if old is None or new is None:
         raise TypeError(f"{(older if old is None else newer).__qualname__} has no persistent attribute")
     if old.version == new.version:
+        _compare_fields(old.codec.shape, new.codec.shape, new.name, set())
         _compare_lengths(old.codec.shape, new.codec.shape, new.name, [*(strategies or ())])
 
     def check(data: st.DataObject) -> None:
@@ -125,6 +126,35 @@ def check_releases(
                 _take_turns(own, other, value, changes)
 
     _run(check, data)
+
+
+def _compare_fields(old: Shape, new: Shape, path: str, seen: set[tuple[Shape, Shape]]) -> None:
+    """Raises AssertionError for a change after which stored values load without an error, but not into their fields."""
+    if (old, new) in seen:
+        return
+    seen.add((old, new))
+    members = [each for each, _ in _list_members(new)]
+    by_name = {each.kind.__name__: each for each in members if each.has_fields}
+    for (one, _), in_order in zip(_list_members(old), members, strict=False):
+        other = by_name.get(one.kind.__name__, in_order) if one.has_fields else in_order
+        if problem := _describe_field_change(one, other):
+            raise AssertionError(f"{path}: {problem}: raise `version` and provide an `upgrade`")
+        for key in filter(other.parts.__contains__, one.parts):
+            _compare_fields(one.parts[key], other.parts[key], f"{path}.{key}" if one.has_fields else path, seen)
+
+
+def _describe_field_change(old: Shape, new: Shape) -> str | None:
+    if not new.has_fields or getattr(new.kind, "__pydantic_root_model__", False):
+        return None
+    if not old.has_fields:
+        return "a dict became a class" if is_subclass(old.kind, Mapping) else None
+    before, after = ([(get_attributes(each.kind) or {}).get(name, name) for name in each.parts] for each in (old, new))
+    if is_subclass(old.kind, tuple) or (
+        is_subclass(old.kind, msgspec.Struct) and old.kind.__struct_config__.array_like
+    ):
+        return None if before == after else f"fields stored by position changed from {before} to {after}"
+    removed, added = sorted(set(before) - set(after)), sorted(set(after) - set(before))
+    return f"removing {removed} while adding {added} may be a rename" if removed and added else None
 
 
 def _compare_lengths(old: Shape, new: Shape, path: str, left_out: list[Any]) -> None:
@@ -162,7 +192,7 @@ def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[st
     loaded = other.decode(stored)
     unknown = other.find_unknown_fields(loaded, stored)
     for change in changes:
-        loaded, value = _mutate(loaded, value, change)
+        loaded, value = _mutate(copy.copy(loaded) if change == "copy the root" else loaded, value, change)
         try:
             stored = _encode_state(other, loaded)
             _encode_state(own, value)
@@ -173,7 +203,7 @@ def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[st
         _compare(value, own.decode(stored), own.codec)
 
 
-_CHANGES = ("nothing", "copy objects", "reverse lists", "drop first items")
+_CHANGES = ("nothing", "copy the root", "reverse lists", "drop first items")
 
 
 def _mutate(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
@@ -184,8 +214,6 @@ def _mutate(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
             pairs = {"reverse lists": pairs[::-1], "drop first items": pairs[1:]}.get(change, pairs)
         return type(value)(pair[0] for pair in pairs), type(value)(pair[1] for pair in pairs)
     names, twin_names = get_attributes(value.__class__), get_attributes(twin.__class__)
-    if change == "copy objects" and (names is not None or isinstance(value, dict)):
-        value, twin = copy.copy(value), copy.copy(twin)
     if isinstance(value, dict) and isinstance(twin, dict):
         for key in value.keys() & twin.keys():
             value[key], twin[key] = _mutate(value[key], twin[key], change)

@@ -286,7 +286,7 @@ async def test_earlier_versions_are_upgraded_and_later_ones_refused() -> None:
         with pytest.raises(ActivationFailedError, match=r"not fit Priced\.price: Expected `int`, .* higher `version`"):
             await cluster.client.actor(Priced, "odd").cents()
         upgraded = (await store.load(ActorKey("test", "Priced", "old"), 0)).value
-        assert upgraded == MARK + msgspec.msgpack.encode((2, {"cents": 300}))
+        assert upgraded == MARK + msgspec.msgpack.encode((2, {"cents": 300, "currency": "EUR"}))
 
 
 async def test_an_added_field_keeps_the_first_value_that_was_made_for_it() -> None:
@@ -304,14 +304,15 @@ async def test_an_added_field_keeps_the_first_value_that_was_made_for_it() -> No
             self.context.deactivate()
             return self.account.number
 
-    store, complete = MemoryStore(), MARK + msgspec.msgpack.encode((1, {"number": 7}))
-    for actor_id, value in (("a", MARK + msgspec.msgpack.encode((1, {"cents": 3}))), ("b", complete)):
+    store, numbered = MemoryStore(), MARK + msgspec.msgpack.encode((1, {"number": 7}))
+    for actor_id, value in (("a", MARK + msgspec.msgpack.encode((1, {"cents": 3}))), ("b", numbered)):
         await store.save(ActorKey("test", "Customer", actor_id), value, expected_version=0, fence=0)
     async with ActorTestCluster(actors=[Customer], store=store) as cluster:
         customer = cluster.client.actor(Customer, "a")
         assert await customer.number() == await customer.number()
         assert await cluster.client.actor(Customer, "b").number() == 7
-        assert (await store.load(ActorKey("test", "Customer", "b"), 0)).value == complete, "constants cause no save"
+        complete = MARK + msgspec.msgpack.encode((1, Account(number=7)))
+        assert (await store.load(ActorKey("test", "Customer", "b"), 0)).value == complete
 
 
 TODAY = [0]

@@ -10,12 +10,12 @@ import re
 import sys
 from collections.abc import AsyncIterator, Callable
 from dataclasses import astuple, dataclass, field, make_dataclass, replace
-from datetime import UTC, date, datetime
-from decimal import Decimal
+from datetime import date
 from http import HTTPStatus
+from itertools import count
 from types import SimpleNamespace
 from typing import Annotated, Any, Literal, TypedDict, cast
-from uuid import UUID, uuid4
+from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -24,10 +24,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
+from callboard.host import Actor, ActorFailedError, BadCallError, MemoryStore, method, persistent
 from callboard.host.actor.state import Persistent
 from callboard.host.actor.turn import Turn
 from callboard.host.serialization.encoding import decode_plain, encode
+from callboard.host.serialization.round_trip import Codec
 from callboard.host.serialization.unknown_fields import TRIALS_MAX, find_unknown_fields, merge_unknown_fields
 from callboard.testing import ActorTestCluster
 
@@ -177,7 +178,7 @@ def test_a_turn_remembers_the_unknown_fields_of_its_last_messages(monkeypatch: p
     monkeypatch.setattr("callboard.host.actor.turn.RECEIVED_MAX", 2)
     turn = cast("Turn", SimpleNamespace(received=[]))
     for _ in range(3):
-        Turn.receive(turn, Person(ANN.name), msgspec.msgpack.encode(ANN), decode_plain)
+        Turn.receive(turn, Person(ANN.name), msgspec.msgpack.encode(ANN), Codec(Person))
     assert len(turn.received) == 2
 
 
@@ -203,56 +204,118 @@ async def test_an_object_of_a_subclass_is_refused_if_it_would_lose_fields() -> N
 
 @dataclass
 class Task:
-    """Has only values that other objects have too, so that nothing shows which object a copy was made of."""
-
     number: int = 0
     tries: int = 0
 
 
 @dataclass
-class NewerTask(Task):
-    note: str = ""
+class User:
+    user_id: str
+    country: str
 
 
-def tried(task: Task) -> Task:
-    return replace(task, tries=task.tries + 1)
+@dataclass
+class NewerUser(User):
+    is_admin: bool = False
+    iban: str = ""
+
+
+async def test_a_new_user_inherits_nothing_from_a_removed_user(caplog: pytest.LogCaptureFixture) -> None:
+    class Team(Actor):
+        users = persistent(list[User])
+
+        @method
+        async def reassign(self, joiner: str) -> None:
+            self.users = [User(joiner, self.users[0].country), *self.users[1:]]
+
+    class NewerTeam(Actor):
+        type_name = "Team"
+        users = persistent(list[NewerUser])
+
+        @method
+        async def add(self, users: list[NewerUser]) -> list[NewerUser]:
+            self.users += users
+            return self.users
+
+    store, carol = MemoryStore(), NewerUser("carol", "DE", iban="CAROL")
+    async with ActorTestCluster([NewerTeam], store=store) as cluster:
+        await cluster.client.actor(NewerTeam, "t").add([NewerUser("alice", "DE", is_admin=True, iban="ALICE"), carol])
+    async with ActorTestCluster([Team], store=store) as cluster:
+        await cluster.client.actor(Team, "t").reassign("bob")
+    async with ActorTestCluster([NewerTeam], store=store) as cluster:
+        assert await cluster.client.actor(NewerTeam, "t").add([]) == [NewerUser("bob", "DE"), carol]
+    (warning,) = (line for line in caplog.messages if "dropping unknown fields" in line)
+    assert "of_class='User' fields=('is_admin', 'iban')" in warning
+
+
+@dataclass(frozen=True)
+class Line:
+    id: int | None
+    text: str = "same"
+
+
+@dataclass
+class Order:
+    id: int
+    open: list[Line] = field(default_factory=list)
+    done: list[Line] = field(default_factory=list)
+
+
+LINE = {"id": 1, "text": "same", "secret": 1}
+KEYLESS = {"name": "Ann", "secret": 1}
 
 
 @pytest.mark.parametrize(
-    ("change", "notes"),
+    ("kind", "stored", "change", "kept"),
     [
-        (lambda tasks: [tasks[0], tried(tasks[1]), tasks[2]], "abc"),
-        (lambda tasks: list(map(tried, tasks)), "abc"),
-        (lambda tasks: [replace(task, number=task.number + 3) for task in tasks], "abc"),
-        (lambda tasks: list(map(tried, reversed(tasks))), "cba"),
-        (lambda tasks: list(map(tried, tasks[1:])), "bc"),
-        (lambda tasks: [*tasks[1:], Task(3)], "bc-"),
-        (lambda tasks: [*tasks[:2], Task(3, 1)], "ab-"),
-        (lambda tasks: [Task(3), *tasks], "-abc"),
+        (Person, KEYLESS, replace, 0),
+        (list[Person], [KEYLESS], lambda old: [replace(old[0])], 0),
+        (list[Person], [KEYLESS], lambda old: [Person(old[0].name), *old], 1),
+        (dict[str, Person], {"seat": KEYLESS}, lambda _: {"seat": Person("Bob")}, 0),
+        (dict[str, Person], {"seat": KEYLESS}, lambda old: {"other": old["seat"]}, 1),
+        (tuple[int, Person], [1, KEYLESS], lambda _: (1, Person("Bob")), 0),
+        (set[Line], [LINE], lambda _: {Line(2)}, 0),
+        (set[Line], [LINE], lambda _: {Line(1, "new")}, 1),
+        (list[Line], [LINE, LINE], lambda _: [Line(1)], 0),
+        (list[Line], [LINE], lambda old: [*old, Line(1)], 1),
+        (list[list[Line]], [[LINE]], lambda _: [[Line(1)]], 0),
+        (dict[str, list[Line]], {"ann": [LINE]}, lambda _: {"bob": [Line(1)]}, 0),
+        (list[Order], [{"id": 1, "open": [LINE]}], lambda _: [Order(2, [Line(1)])], 0),
+        (list[Order], [{"id": 1, "open": [LINE]}], lambda _: [Order(1, [Line(1)])], 1),
+        (Order, {"id": 1, "open": [LINE]}, lambda _: Order(1, done=[Line(1)]), 1),
+        (Order, {"id": 1, "open": [LINE]}, lambda old: Order(1, old.open, [Line(1)]), 1),
     ],
 )
-def test_changed_copies_in_a_list_keep_newer_fields(change: Callable[[list[Task]], list[Task]], notes: str) -> None:
-    old, new = Persistent(list[Task], 1, None), Persistent(list[NewerTask], 1, None)
-    stored = new.encode([NewerTask(number, note=note) for number, note in enumerate("abc")])
-    tasks = old.decode(stored)
-    unknown = old.find_unknown_fields(tasks, stored)
-    assert unknown is not None
-    tasks = change(tasks)
-    stored, _ = old.restore_fields([unknown], tasks, old.encode(tasks))
-    assert "".join(task.note or "-" for task in new.decode(stored)) == notes
+def test_only_identity_or_an_unambiguous_key_keeps_fields(kind: Any, stored: Any, change: Any, kept: int) -> None:
+    assert encode(after_turn(kind, stored, change)).count(b"secret") == kept
 
 
-@pytest.mark.parametrize("key", [5000, "tea", 0.5, Decimal(1), UUID(int=1), datetime(2000, 1, 1, tzinfo=UTC)])
-def test_a_copy_that_has_moved_keeps_newer_fields(key: Any) -> None:
-    item = make_dataclass("Item", [("key", type(key)), ("pieces", int, 1)])
-    newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
-    old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
-    stored = new.encode([newer_item(key, note="a"), newer_item(key, note="b")])
-    items = old.decode(stored)
-    unknown = old.find_unknown_fields(items, stored)
-    assert unknown is not None
-    items = [replace(items[1], pieces=2), item(key)]
-    assert [each.note for each in new.decode(old.restore_fields([unknown], items, old.encode(items))[0])] == ["b", ""]
+@given(st.lists(st.booleans(), min_size=1, max_size=5), st.data())
+def test_unknown_fields_never_reach_another_entity(keyed: list[bool], data: st.DataObject) -> None:
+    """Over several saves, items that differ at most in their id are kept, copied, replaced, removed and shuffled."""
+    declared, raw = Persistent(list[Line], 1, None), Persistent(list[Any], 1, None)
+    stored = raw.encode([{"id": at if has_key else None, "owner": at} for at, has_key in enumerate(keyed)])
+    lines, fresh = declared.decode(stored), count(100)
+    unknown = declared.find_unknown_fields(lines, stored)
+    model: list[tuple[int | None, Line]] = list(enumerate(lines))
+    for _ in range(3):
+        before, model = data.draw(st.permutations(model)), []
+        for owner, line in before:
+            copied = (None if line.id is None else owner, replace(line))
+            model += data.draw(st.sampled_from([[(owner, line)], [copied], [(None, Line(next(fresh)))], []]))
+        lines = [line for _, line in model]
+        stored, unknown = declared.restore_fields([unknown] if unknown else [], lines, declared.encode(lines))
+        assert [each.get("owner") for each in raw.decode(stored)] == [owner for owner, _ in model]
+
+
+def test_an_object_that_a_hook_puts_in_place_of_another_inherits_nothing() -> None:
+    class Seat(msgspec.Struct):
+        holder: Person
+
+        def __post_init__(self) -> None:
+            self.holder = Person("Bob")
+
+    assert after_turn(Seat, {"holder": KEYLESS}) == {"holder": {"name": "Bob"}}
 
 
 def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> None:
@@ -268,7 +331,7 @@ def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> No
 
 
 @pytest.mark.parametrize("title", ["", "a title that only one item has"])
-@pytest.mark.parametrize(("before", "after", "note"), [("p", "q", ""), ("p", "p", "a"), ("", "p", "a")])
+@pytest.mark.parametrize(("before", "after", "note"), [("p", "q", ""), ("p", "p", "a"), ("", "p", ""), ("", "", "")])
 def test_an_object_with_another_id_gets_no_fields_of_the_one_it_replaces(
     title: str, before: str, after: str, note: str
 ) -> None:
@@ -302,6 +365,12 @@ def test_a_copy_in_a_plain_dict_takes_no_unknown_field_from_the_originals() -> N
     assert encode(items) in declared.restore_fields([unknown], value, declared.encode(value))[0]
 
 
+def codec_with(decode: Callable[[Any], Any]) -> Codec:
+    codec = Codec(Person)
+    codec.decode = decode
+    return codec
+
+
 def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value() -> None:
     def decode(payload: bytes) -> dict[str, Any]:
         plain = decode_plain(payload)
@@ -310,13 +379,10 @@ def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value(
 
     person = Person("new")
     unknown = find_unknown_fields(
-        person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), decode, is_state=False
+        person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), codec_with(decode)
     )
     assert unknown is not None
-    assert merge_unknown_fields(person, encode(person), [unknown], decode, is_state=False) == {
-        "name": "new",
-        "email": "a",
-    }
+    assert merge_unknown_fields(person, encode(person), [unknown], codec_with(decode)) == {"name": "new", "email": "a"}
 
 
 def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: pytest.LogCaptureFixture) -> None:
@@ -325,9 +391,9 @@ def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: p
         return Person(plain.get("former", plain["name"]))
 
     def sent_on(plain: dict[str, Any]) -> Any:
-        unknown = find_unknown_fields(person := Person("new"), encode(plain), decode, is_state=False)
+        unknown = find_unknown_fields(person := Person("new"), encode(plain), codec_with(decode))
         assert unknown is not None
-        return merge_unknown_fields(person, encode(person), [unknown], decode, is_state=False)
+        return merge_unknown_fields(person, encode(person), [unknown], codec_with(decode))
 
     kept = {"name": "new", **{f"field_{number}": number for number in range(TRIALS_MAX - 1)}}
     many = {**kept, "one_more": 1, "two_more": 2}
@@ -336,7 +402,7 @@ def test_the_host_warns_once_if_it_drops_unknown_fields_without_a_test(caplog: p
     assert not caplog.records
     assert sent_on({"former": "old", **many}) == sent_on({"former": "old", **many}) == kept
     (line,) = caplog.messages
-    assert "drops unknown fields" in line
+    assert "dropping unknown fields" in line
     assert "Person" in line
 
 
@@ -399,7 +465,7 @@ def test_a_class_that_sorts_a_dict_at_each_load_leaves_each_item_its_fields() ->
 
 class Ranked(msgspec.Struct, frozen=True, rename="pascal"):
     rank: int
-    id: int
+    id: int = 0
 
 
 RANKED = [{"Rank": 1, "Id": 1, "Note": "a"}, {"Rank": 2, "Id": 2, "Note": "b"}]
@@ -461,10 +527,10 @@ def test_a_renamed_id_pairs_items_that_their_class_filters_and_changes() -> None
 
 @pytest.mark.parametrize(("former_id", "note"), [(0, "a"), (1, None), (2, "a")])
 def test_a_new_state_inherits_unless_the_former_state_had_another_id(former_id: int, note: str | None) -> None:
-    stored, decode = encode({"Rank": 1, "Id": former_id, "Note": "a"}), msgspec.msgpack.Decoder(Ranked).decode
-    unknown, new = find_unknown_fields(decode(stored), stored, decode, is_state=True), Ranked(5, 2)
+    stored, codec = encode({"Rank": 1, "Id": former_id, "Note": "a"}), Codec(Ranked, stored=True)
+    unknown, new = find_unknown_fields(codec.decode(stored), stored, codec), Ranked(5, 2)
     assert unknown is not None
-    assert merge_unknown_fields(new, encode(new), [unknown], decode, is_state=True).get("Note") == note
+    assert merge_unknown_fields(new, encode(new), [unknown], codec).get("Note") == note
 
 
 class Card(Actor):
@@ -477,6 +543,7 @@ class Card(Actor):
     @method
     async def get(self) -> Person:
         self.person = Person(self.person.name.upper())
+        await self.context.actor(ArchiveOfOlderRelease, "a").keep(self.person)
         return self.person
 
 
@@ -484,8 +551,8 @@ class CardOfNewerRelease(Archive):
     type_name = "Card"
 
 
-async def test_a_result_has_the_unknown_fields_that_its_turn_saves() -> None:
-    async with ActorTestCluster(actors=[Card]) as cluster:
+async def test_results_and_arguments_have_the_unknown_fields_that_their_turn_saves() -> None:
+    async with ActorTestCluster(actors=[Card, Archive]) as cluster:
         card = cluster.client.actor(CardOfNewerRelease, "a")
         await card.keep(ANN)
-        assert await card.get() == replace(ANN, name="ANN")
+        assert await card.get() == await cluster.client.actor(Archive, "a").get() == replace(ANN, name="ANN")

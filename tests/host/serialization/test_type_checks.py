@@ -94,7 +94,7 @@ COME_BACK: list[tuple[Any, Any]] = [
     (pydantic.Base64Str, "tea"),
     (pydantic.SecretStr, pydantic.SecretStr("a")),
     (pydantic.HttpUrl, pydantic.HttpUrl("https://example.com/a")),
-    (pydantic.AwareDatetime, datetime(2026, 1, 2, tzinfo=ZoneInfo("Asia/Tokyo"))),
+    (pydantic.AwareDatetime, datetime(2026, 1, 2, tzinfo=ZoneInfo("UTC"))),
     (pydantic.ByteSize, pydantic.ByteSize(5)),
     (pydantic.JsonValue, {"a": [1]}),
     (pydantic.conlist(int, min_length=2), [1, 2]),
@@ -272,8 +272,22 @@ def test_a_refusal_names_the_field(kind: Any) -> None:
         (list[Entity], [Named()], r"\.name` would be lost"),
         (Open, Open.model_validate({"colour": Colour.RED}), "has type Colour, and would come back as str"),
         (dict[str, int], defaultdict(int), "has type defaultdict, and would come back as dict"),
-        (time, time(9, tzinfo=ZoneInfo("Europe/Berlin")), "time of day with a named zone"),
-        (frozenset[time], frozenset({time(9, tzinfo=ZoneInfo("UTC")), time(9, tzinfo=ZoneInfo("CET"))}), "named zone"),
+        (time, time(9, tzinfo=ZoneInfo("Europe/Berlin")), "named time zone"),
+        *(
+            (kind, wrap(datetime(2026, 1, 2, 9, tzinfo=ZoneInfo("Asia/Tokyo"))), "named time zone")
+            for kind, wrap in (
+                (datetime | None, lambda at: at),
+                (pydantic.AwareDatetime, lambda at: at),
+                (list[Any], lambda at: [at]),
+                (dict[datetime, int], lambda at: {at: 1}),
+                (tuple[int, datetime], lambda at: (1, at)),
+            )
+        ),
+        (
+            frozenset[time],
+            frozenset({time(9, tzinfo=ZoneInfo("UTC")), time(9, tzinfo=ZoneInfo("CET"))}),
+            "named time zone",
+        ),
     ],
 )
 def test_values_that_would_change_are_refused(kind: Any, value: Any, message: str) -> None:

@@ -13,15 +13,17 @@ from attrs import define, field, frozen
 
 from callboard.host.actor.base import HOOKS, Actor
 from callboard.host.actor.state import Persistent
-from callboard.host.actor.turn import get_current_turn
+from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import BadCallError, ResultError
 from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
 from callboard.host.common.validation import find_name_problem, find_number_problem
 from callboard.host.serialization.encoding import encode, encode_message, format_error
+from callboard.host.serialization.inspection import Path, walk_models
 from callboard.host.serialization.round_trip import Codec, can_encode, describe_encoding_error
 from callboard.host.serialization.type_checks import build_codec, check_plain_defaults
 from callboard.host.serialization.type_hints import (
     get_type_parameters,
+    is_model,
     is_subclass,
     resolve_type_arguments,
     substitute,
@@ -31,6 +33,10 @@ from callboard.host.serialization.unknown_fields import merge_unknown_fields
 
 _decode_parts = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 """Takes encoded arguments apart."""
+_UNSET = "-unset"
+"""An extra entry in encoded arguments: the unset fields of each pydantic model, by its path. Their values are still
+sent, because the receiver's release may have other defaults."""
+_decode_unset = msgspec.msgpack.Decoder(dict[Path, set[str]]).decode
 
 Function = TypeVar("Function", bound=Callable[..., Coroutine[Any, Any, Any] | AsyncIterator[Any]])
 
@@ -87,6 +93,12 @@ class Method:
     """Parameters whose arguments may come back as others, although they fit the annotation."""
     takes_objects: bool = field(init=False)
     """Whether arguments may have fields that only another release knows."""
+    with_models: frozenset[str] = field(init=False)
+    """Parameters that may contain pydantic models."""
+
+    @with_models.default
+    def _with_models(self) -> frozenset[str]:
+        return frozenset(name for name, codec in self.codecs.items() if any(map(is_model, codec.shape.kinds)))
 
     @positional.default
     def _positional(self) -> tuple[str, ...]:
@@ -124,7 +136,27 @@ class Method:
                     self.codecs[name].check(values[name])
             except BaseException as error:  # noqa: BLE001  # as in `decode_arguments`: a class may raise SystemExit
                 raise self._make_argument_error(name, error) from None
-        return _forward_unknown_fields(values, payload, self.decode_arguments) if self.takes_objects else payload
+        return self._add_field_details(values, payload) if self.takes_objects else payload
+
+    def _add_field_details(self, values: dict[str, Any], payload: bytes) -> bytes:
+        """Add unknown fields and the names of unset fields to encoded arguments."""
+        parts: dict[str, Any] = _decode_parts(payload)
+        for name, value in values.items():
+            if self.codecs[name].has_objects:
+                parts[name] = msgspec.Raw(_forward_unknown_fields(value, bytes(parts[name]), self.codecs[name]))
+        for path, model in self._walk_models(values):
+            if unset := [name for name in model.__pydantic_fields__ if name not in model.model_fields_set]:
+                parts.setdefault(_UNSET, {})[path] = unset
+        return encode(parts)
+
+    def _walk_models(self, values: dict[str, Any]) -> Iterable[tuple[Path, Any]]:
+        return walk_models({name: value for name, value in values.items() if name in self.with_models})
+
+    def record_unknown_fields(self, turn: Turn, arguments: dict[str, Any], payload: bytes) -> None:
+        """Let a turn remember the unknown fields of its arguments, which were decoded from `payload`."""
+        parts = _decode_parts(payload)
+        for name, value in arguments.items():
+            turn.receive(value, bytes(parts[name]), self.codecs[name])
 
     def _make_argument_error(self, name: str | None, error: BaseException | str) -> BadCallError:
         """The error of a call whose argument `name`, or all of whose arguments together, do not fit."""
@@ -151,10 +183,14 @@ class Method:
         name = None
         try:
             values: dict[str, Any] = _decode_parts(payload)
+            unset = _decode_unset(values.pop(_UNSET)) if _UNSET in values else None
             if values.keys() != self.codecs.keys():
                 self._bind((), values)
             for name, value in values.items():
                 values[name] = self.codecs[name].decode(value)
+            if unset:
+                for path, model in self._walk_models(values):
+                    model.model_fields_set.difference_update(unset.get(path, ()))
         except BaseException as error:  # noqa: BLE001  # text that is no UTF-8, too deep a nesting, classes that refuse
             raise self._make_argument_error(name, error) from None
         return values
@@ -167,7 +203,7 @@ class Method:
             raise self._make_result_error(describe_encoding_error(result, error)) from error
         try:
             if self.result.has_objects:
-                payload = _forward_unknown_fields(result, own, self.result.decode, is_result=True)
+                payload = _forward_unknown_fields(result, own, self.result)
             if len(payload) > bytes_max:
                 raise ValueError(f"{len(payload)} bytes; the limit is {bytes_max}")
             if self.result.needs_check:
@@ -347,9 +383,7 @@ def build_actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorTy
     return kinds
 
 
-def _forward_unknown_fields(
-    value: Any, payload: bytes, decode: Callable[[bytes], Any], *, is_result: bool = False
-) -> bytes:
+def _forward_unknown_fields(value: Any, payload: bytes, codec: Codec) -> bytes:
     """Return `payload`, the encoding of a value that a turn sends, with the unknown fields that came with its objects
     from a newer release."""
     turn = get_current_turn()
@@ -358,7 +392,6 @@ def _forward_unknown_fields(
     found = turn.received
     if turn.attribute is not None and (stored := turn.attribute.unknown) is not None:
         found = [*found, stored]
-        # Arguments skip `find_unsaved_unknown`: it costs as much as a save, and a turn may make thousands of calls.
-        if is_result and stored.may_inherit(value, payload) and (unsaved := turn.attribute.find_unsaved_unknown()):
+        if stored.may_inherit(value, payload, codec) and (unsaved := turn.attribute.find_unsaved_unknown()):
             found.append(unsaved)
-    return encode(merge_unknown_fields(value, payload, found, decode, is_state=False)) if found else payload
+    return encode(merge_unknown_fields(value, payload, found, codec)) if found else payload

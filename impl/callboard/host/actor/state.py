@@ -28,12 +28,16 @@ import msgspec
 from attrs import define, field
 
 from callboard.host.common.errors import StoreError
+from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import decode_plain, encode, format_error
-from callboard.host.serialization.round_trip import describe_encoding_error, find_stray_attribute, takes_any_attribute
+from callboard.host.serialization.inspection import count_keys, find_stray_attribute, pin_defaults
+from callboard.host.serialization.round_trip import describe_encoding_error
 from callboard.host.serialization.type_checks import build_codec
-from callboard.host.serialization.type_hints import find_computed_fields, substitute
+from callboard.host.serialization.type_hints import substitute
 from callboard.host.serialization.unknown_fields import UnknownFields, find_unknown_fields, merge_unknown_fields
 from callboard.host.stores.base import ActorKey
+
+log = get_logger(__name__)
 
 T = TypeVar("T")
 Result = TypeVar("Result")
@@ -42,9 +46,6 @@ Upgrade = Callable[[int, Any], Any]
 TOO_EARLY = "use it in on_activate or later, not in __init__, and call actors by `client.actor(...)`"
 MARK = b"\xc1"
 """The first byte of each encoded attribute. It begins neither msgpack nor text, so no blob of an application has it."""
-SEARCHED_BYTES_MAX = 1024
-"""Up to this size of the encoded state, the host looks for misspelt attributes in its parts after each turn. The search
-costs more than the encoding, and a mistake in the code shows while states are small."""
 
 
 class StateError(Exception):
@@ -83,8 +84,7 @@ class Persistent:
         self.version = version
         self.upgrade = upgrade
         self.name = ""
-        self.has_open_parts = False
-        """Whether objects within the value accept attributes that are no fields."""
+        self._has_warned = False
         self._begin = MARK + b"\x92" + encode(version)
         """The first bytes of each value that this version stores: the mark, an array of two, and the version."""
         if not callable(getattr(kind, "__value__", kind)) and not isinstance(kind, TypeVar):  # `type X = ...` has one
@@ -102,11 +102,6 @@ class Persistent:
             try:
                 self.codec = build_codec(kind, stored=True)
                 self.codec.check(self.decode(None))
-                shape = self.codec.shape
-                self._first_value_is_computed = bool(find_computed_fields(shape.kind))
-                self._computed_names = {encode(name) for each in shape.kinds for name in find_computed_fields(each)}
-                parts = shape.parts.values()
-                self.has_open_parts = any(takes_any_attribute(each) for part in parts for each in part.kinds)
             except Exception as error:
                 text = _collapse_whitespace(format_error(_format_type(kind), error))
                 raise TypeError(f"{_format_type(kind)}() cannot be the state of a new actor: {text}") from error
@@ -135,7 +130,8 @@ class Persistent:
 
     def encode(self, value: Any) -> bytes:
         """Raises an exception if the value cannot be encoded."""
-        return self._begin + encode(value)
+        payload = encode(value)  # first, because it rejects cycles
+        return self._begin + (encode(value) if pin_defaults(value, self.codec.shape) else payload)
 
     def has_current_version(self, stored: bytes | None) -> TypeGuard[bytes]:
         """Whether there is a stored value, and this version has stored it."""
@@ -145,29 +141,40 @@ class Persistent:
         """Return the encoding that a loaded value keeps until somebody changes it.
 
         This is not always the stored one, because sets have no order. Values that an earlier version stored count as
-        changed, and so does a value with an id or a date that it might not have if it were loaded again: that of a new
-        actor, or the default of a field that was added to the class.
+        changed. So does a value that took a field from its default: once saved, it no longer depends on that default.
         """
         if stored is None:
-            return b"" if self._first_value_is_computed else self.encode(self.decode(None))
+            return b"" if self.codec.shape.has_fields else self.encode(self.decode(None))
         if not stored.startswith(self._begin) or (encoded := self.encode(value)) == stored:
             return stored
-        if any(encoded.count(name) > stored.count(name) for name in self._computed_names):
-            return b""  # the stored value lacks a field whose default was just computed
+        if self.codec.has_objects:
+            loaded, saved = (count_keys(decode_plain(each[len(self._begin) :])) for each in (encoded, stored))
+            if defaulted := loaded - saved:
+                self._warn_if_renamed(defaulted, saved.keys() - loaded.keys())
+                return b""
         return self.encode(self.decode(stored))
+
+    def _warn_if_renamed(self, defaulted: Collection[tuple[Any, ...]], unknown: Collection[tuple[Any, ...]]) -> None:
+        # Not an error: a field removed long ago and one added today look the same in the store.
+        by_parent = {path[:-1]: path[-1] for path in unknown}
+        for path in defaulted:
+            if path[:-1] in by_parent and not self._has_warned:
+                self._has_warned = True
+                text = "stored state lacks one field and has an unknown one; a rename needs `version` and `upgrade`"
+                log.warning(text, state=self.name, missing=path[-1], unknown=by_parent[path[:-1]])
 
     def find_unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:
         """The fields that this release does not know in the value that was just loaded. None if there are none."""
         if not self.has_current_version(stored):
             return None
-        return find_unknown_fields(value, stored[len(self._begin) :], self.codec.decode, is_state=True)
+        return find_unknown_fields(value, stored[len(self._begin) :], self.codec)
 
     def restore_fields(
         self, found: Collection[UnknownFields], value: Any, encoded: bytes
     ) -> tuple[bytes, UnknownFields | None]:
         """Put unknown fields back into the encoding of a value. Returns it, and the unknown fields that it now has."""
-        plain = merge_unknown_fields(value, encoded[len(self._begin) :], found, self.codec.decode, is_state=True)
-        return self._begin + encode(plain), UnknownFields(value, plain, is_state=True, earlier=found) or None
+        plain = merge_unknown_fields(value, encoded[len(self._begin) :], found, self.codec)
+        return self._begin + encode(plain), UnknownFields(value, plain, self.codec, is_decoded=False) or None
 
     def check(self, value: Any, encoded: bytes, former: bytes) -> None:
         """Raises an exception for a value that would not be loaded as it is. `encoded`: its encoding. `former`: that of
@@ -196,9 +203,19 @@ class Persistent:
         except Exception as error:
             raise ValueError(f"`upgrade` of version {version} raised {type(error).__name__}: {error}") from error
         try:
-            return self.codec.decode(encode(plain))
+            return self._decode_upgraded(encode(plain), decode_plain(payload) if version else None)
         except Exception as error:
             raise ValueError(f"in the result of `upgrade` of version {version}: {error}") from error
+
+    def _decode_upgraded(self, payload: bytes, before: Any) -> Any:
+        """Decode the result of `upgrade`. It may leave old keys behind, but a key that it adds must be a field."""
+        value = self.codec.decode(payload)
+        if unknown := find_unknown_fields(value, payload, self.codec):
+            old_names = {path[-1] for path in count_keys(before)}
+            for kind, name in unknown.list_names():
+                if name not in old_names:
+                    raise ValueError(f"{kind.__qualname__} has no field {name!r}")
+        return value
 
 
 class StateAccess(Protocol):
@@ -244,8 +261,6 @@ class PersistentAttribute:
     """Fields that only other releases of the actor's class have."""
     _received: dict[asyncio.Task[Any], Collection[UnknownFields]] = field(init=False, factory=dict)
     """Such fields in what turns that run have received, which may become a part of the attribute."""
-    _names: tuple[str, ...] | None = field(init=False, default=None)
-    """The attributes that the value had when it was loaded; None if its class allows no others."""
     _saving: asyncio.Lock = field(init=False, factory=asyncio.Lock)
     _offered: tuple[bytes | None, bytes] = field(init=False, default=(None, b""))
     """What `_saved` and `_unchanged` become if the transaction of a reminder commits."""
@@ -278,7 +293,6 @@ class PersistentAttribute:
                 text += ". If you have changed the class, give `persistent` a higher `version` and an `upgrade`"
             raise StateError(f"the stored state of {self.key} does not fit {self.declared.name}: {text}") from error
         setattr(self.actor, self.declared.attribute, value)
-        self._names = (*vars(value),) if hasattr(value, "__dict__") else None
 
     async def save(self) -> None:
         """Save the attribute if it has changed. Raises StoreError, StateError, OutcomeUnknownError."""
@@ -339,9 +353,10 @@ class PersistentAttribute:
         return self.context._in_doubt or any(self._received.values()) or self._encode() != self._unchanged
 
     def find_unsaved_unknown(self) -> UnknownFields | None:
-        """The unknown fields that the next save gives to the present objects. None if nothing has changed."""
+        """The unknown fields that the next save gives to the present objects."""
         with suppress(Exception):  # the save reports a state that cannot be stored
-            if self.unknown is not None and (encoded := self._encode()) != self._unchanged:
+            if self.unknown is not None:
+                encoded = self._encode()
                 value = getattr(self.actor, self.declared.attribute)
                 found: UnknownFields | None = self.declared.restore_fields([self.unknown], value, encoded)[1]
                 return found
@@ -349,29 +364,13 @@ class PersistentAttribute:
 
     def _encode(self) -> bytes:
         value = getattr(self.actor, self.declared.attribute)
-        if self._names is not None and len(getattr(value, "__dict__", ())) > len(self._names):
-            self._check_names(value)
         try:
             encoded: bytes = self.declared.encode(value)
         except Exception as error:
             raise self._make_save_error(describe_encoding_error(value, error)) from error
-        if (
-            self.declared.has_open_parts
-            and len(encoded) <= SEARCHED_BYTES_MAX
-            and (problem := find_stray_attribute(value))
-        ):
+        if problem := find_stray_attribute(value, self.declared.codec.shape):
             raise self._make_save_error(f"`${problem}")
         return encoded
-
-    def _check_names(self, value: Any) -> None:
-        """Raises StateError if a turn has given the state an attribute that is no field, as a misspelt name does."""
-        for name in vars(value).keys() - (self._names or ()):
-            if (
-                not name.startswith("_")
-                and not hasattr(type(value), name)
-                and type(value) is self.declared.codec.shape.kind
-            ):
-                raise self._make_save_error(f"`$.{name}` would be lost: {type(value).__qualname__} has no such field")
 
     def _prepare_write(self, encoded: bytes) -> bytes | None:
         """What is to be stored; None if the store has it already. Raises StateError."""

@@ -12,6 +12,7 @@ from attrs import define, field
 
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.common.invocation import NO_CHAIN, NO_OPTIONS, CallOptions, Chain
+from callboard.host.serialization.round_trip import Codec
 from callboard.host.serialization.unknown_fields import UnknownFields, find_unknown_fields
 from callboard.host.stores.base import ActorKey
 
@@ -95,10 +96,10 @@ class Turn:
         path = (*self.chain.path, f"{self.key.actor_type}/{self.key.actor_id}")
         return Chain(self.chain.chain_id, self.chain.depth + 1, path)
 
-    def receive(self, value: Any, payload: bytes, decode: Callable[[bytes], Any]) -> None:
+    def receive(self, value: Any, payload: bytes, codec: Codec) -> None:
         """Remember the unknown fields in arguments or in a result: the turn may store them or pass them on."""
         with suppress(ValueError):  # of a Struct that is sent as an array, what is unknown has no name
-            unknown = find_unknown_fields(value, payload, decode, is_state=False)
+            unknown = find_unknown_fields(value, payload, codec)
             if unknown is not None:
                 self.received.append(unknown)
                 del self.received[:-RECEIVED_MAX]

@@ -105,5 +105,5 @@ def _decode_result(called: Method, result: bytes) -> Any:
     except ResultError as error:
         raise ActorFailedError(type(error).__name__, str(error)) from error
     if called.result.has_objects and (turn := get_current_turn()) is not None:
-        turn.receive(value, result, called.result.decode)
+        turn.receive(value, result, called.result)
     return value

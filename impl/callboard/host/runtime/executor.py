@@ -129,7 +129,7 @@ class TurnExecutor:
         if call.clock_error_ms:
             turn.extend(call.deadline_ms + call.clock_error_ms)
         if called.takes_objects:
-            turn.receive(arguments, call.arguments, called.decode_arguments)
+            called.record_unknown_fields(turn, arguments, call.arguments)
         if call.results is None:
             turn.result = called.encode_result(await work, call.result_bytes_max)
             return

@@ -1,6 +1,6 @@
 """Refuses a value that would not come back equal after it has been stored or sent, and names the field.
 
-`registration` refuses annotations for which that can be foreseen. What remains depends on the value: what stands for
+`type_checks` refuses annotations for which that can be foreseen. What remains depends on the value: what stands for
 `Any`, objects of subclasses, and what validators do. Of a state, only the parts that have changed are checked.
 """
 
@@ -30,6 +30,7 @@ from callboard.host.serialization.encoding import (
     make_decoder,
     make_shallow_decoder,
 )
+from callboard.host.serialization.inspection import contains_named_zone, has_named_zone
 from callboard.host.serialization.type_hints import (
     ANY,
     Shape,
@@ -47,7 +48,6 @@ _OWN_SCHEMA = ("__get_pydantic_core_schema__", "__get_validators__")
 _DECORATED = "PydanticDescriptorProxy"
 _ORDERED = (list, tuple, deque)
 _ITEMS = (*_ORDERED, AbstractSet)
-_WITHOUT_PARTS = frozenset({str, int, float, bool, bytes, type(None)})
 
 
 class Codec:
@@ -61,10 +61,10 @@ class Codec:
         self.stored = stored
         self.decode = make_decoder(self.shape)
         self.encode: Callable[[Any], bytes] = encode if stored else encode_message
-        self.has_objects = any(each.has_fields for each in self.shape.walk())
+        self.has_objects = self.shape.has_objects
         """Whether values may have fields that only another release knows."""
         self.needs_check = self.has_objects or any(
-            kind in (Any, time) or has_pydantic_schema(kind) for kind in self.shape.kinds
+            kind in (Any, time, datetime) or has_pydantic_schema(kind) for kind in self.shape.kinds
         )
         """Whether a value that fits the annotation may still come back as another one."""
 
@@ -88,9 +88,9 @@ def find_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str
     must keep its types, because the actor goes on with the value itself until it moves.
     """
     named, shape, kind = shape.find_member(value), shape.find_member(back), type(value)
-    if time in shape.kinds and any(map(_loses_zone, value if isinstance(value, AbstractSet | Mapping) else (value,))):
-        return "` has a time of day with a named zone, which would be lost: keep the ZoneInfo beside the time"
-    if _equality_suffices(shape.kinds, stored) and _is_equal(value, back):
+    if _loses_zone(value, back):
+        return "` has a named time zone, which would be lost: use UTC or a naive time, and a field for the ZoneInfo"
+    if _equality_suffices(shape.kinds, stored) and _is_equal(value, back) and not contains_named_zone(value, shape):
         return None
     if kind in (dict, list) and _is_same_plain(value, back):
         return None
@@ -105,12 +105,31 @@ def find_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str
             or (is_subclass(kind, named.kind) and not is_container)
         ):
             return _describe_type_mismatch(value, back, shape)
+        if isinstance(value, Mapping) and (names := get_attributes(back.__class__)) is not None:
+            return _find_undeclared_key(value, back, shape, names)
         if not any(isinstance(value, family) and isinstance(back, family) for family in (Mapping, _ORDERED)):
             return None
     if stored and _loses_factory(value, back):
         advice = "annotate its values with Annotated[..., Field(default_factory=...)], and use that function"
         return f"` is a defaultdict, which would come back with another factory: use dict, or {advice}"
     return _find_nested_difference(value, back, shape, stored=stored)
+
+
+def _find_undeclared_key(value: Mapping[Any, Any], back: Any, shape: Shape, names: dict[str, str]) -> str | None:
+    """`find_difference` for a dict that was passed in place of an object."""
+    if getattr(back, "__pydantic_root_model__", False):
+        return find_difference(value, back.root, shape.get_part("root"), stored=False)
+    attributes = {key: name for name, key in names.items()}
+    tag = back.__struct_config__.tag_field if isinstance(back, msgspec.Struct) else None
+    for key, part in value.items():
+        if (name := attributes.get(key)) is None:
+            if key != tag and key not in (getattr(back, "__pydantic_extra__", None) or ()):
+                return f".{key}` would be lost: {type(back).__qualname__} has no such field"
+        elif (shape.get_part(name).has_objects or has_named_zone(part)) and (
+            problem := find_difference(part, getattr(back, name), shape.get_part(name), stored=False)
+        ):
+            return f".{key}{problem}"
+    return None
 
 
 def _find_nested_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
@@ -148,9 +167,11 @@ def _loses_factory(value: Any, back: Any) -> bool:
     return len(made) < 2 or find_difference(made[0], made[1], ANY, stored=True) is not None
 
 
-def _loses_zone(value: Any) -> bool:
-    """Whether a value is a time of day whose zone has no fixed offset. It is encoded as, and equal to, one without."""
-    return isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None
+def _loses_zone(value: Any, back: Any) -> bool:
+    """Whether a time, or a key or set member, comes back without its named zone. Equality does not show that."""
+    if isinstance(value, AbstractSet | Mapping):
+        return any(map(has_named_zone, value)) and not any(map(has_named_zone, back))
+    return has_named_zone(value) and not has_named_zone(back)
 
 
 def _is_same_plain(value: Any, back: Any) -> bool:
@@ -169,9 +190,9 @@ def _get_class(value: Any) -> Any:
 @cache
 def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
     """Whether `==` notices each change of a value with parts of these kinds. It does not if the value may have any type
-    (a StrEnum is equal to its text), in a state's dicts (a defaultdict is equal to a dict), in times of day
-    (`_loses_zone`), and if a class compares only some fields, as by an id."""
-    if Any in kinds or time in kinds or (stored and not kinds.isdisjoint((dict, Mapping, deque, defaultdict))):
+    (a StrEnum is equal to its text), in a state's dicts (a defaultdict is equal to a dict),
+    and if a class compares only some fields, as by an id."""
+    if Any in kinds or (stored and not kinds.isdisjoint((dict, Mapping, deque, defaultdict))):
         return False
     classes = [kind for kind in kinds if isinstance(kind, type) and get_attributes(kind) is not None]
     return not any(
@@ -229,39 +250,6 @@ def describe_encoding_error(value: Any, error: BaseException) -> str:
     return "it has itself as a part, or is nested too deeply"
 
 
-def takes_any_attribute(kind: Any) -> bool:
-    """Whether objects of this class accept attributes that are no fields. False if the class has `__post_init__`."""
-    if get_attributes(kind) is None or is_model(kind):
-        return False
-    return bool(kind.__dictoffset__) and not _checks_itself(kind)
-
-
-def find_stray_attribute(value: Any) -> str | None:
-    """Return a message about the first nested object that has an attribute which is no field, such as a misspelt one.
-    The message begins with the attribute's path. None if there is no such object."""
-    parts: Iterable[tuple[Any, Any]] = ()
-    if isinstance(value, dict):
-        parts = value.items()
-    elif isinstance(value, _ORDERED):
-        parts = enumerate(value)
-    elif (names := get_attributes(value.__class__)) and not _checks_itself(
-        value.__class__
-    ):  # a hook may set attributes
-        parts = [(name, getattr(value, name, None)) for name in names]
-    for key, part in parts:
-        if (kind := part.__class__) in _WITHOUT_PARTS:
-            continue
-        if (names := get_attributes(kind)) is not None:
-            for name in getattr(part, "__dict__", ()):
-                if name not in names and name[:1] != "_" and not hasattr(kind, name) and takes_any_attribute(kind):
-                    return (
-                        f"{_format_path_step(value, key)}.{name}` would be lost: {kind.__qualname__} has no such field"
-                    )
-        if (problem := find_stray_attribute(part)) is not None:
-            return _format_path_step(value, key) + problem
-    return None
-
-
 def can_encode(value: Any) -> bool:
     """Whether `encode` takes the value."""
     try:
@@ -299,6 +287,14 @@ def _extract_changes(value: Any, shape: Shape, payload: Payload, former: Payload
                 reduced, name, _extract_changes(get_field(value, name), shape.get_part(name), fields[key], before[key])
             )
     return reduced
+
+
+def has_decode_hooks(shape: Shape, value: Any) -> bool:
+    """Whether application code may have changed the parts of a value while it was decoded."""
+    member = shape.find_member(value)
+    return _is_constrained(shape, value) or (
+        member.has_fields and (_checks_itself(member.kind) or _has_other_constraints(member.kind))
+    )
 
 
 def _is_constrained(shape: Shape, value: Any) -> bool:

@@ -36,6 +36,7 @@ from callboard.host.serialization.encoding import (
     make_decoder,
     needs_pydantic,
 )
+from callboard.host.serialization.inspection import find_stray_attribute
 from callboard.host.serialization.round_trip import Codec, can_encode, describe_encoding_error
 from callboard.host.serialization.type_hints import (
     ANY,
@@ -151,6 +152,8 @@ class _RoundTripChecker:
             except Exception as error:
                 text = format_error(name, error if can_encode(value) else describe_encoding_error(value, error))
                 raise TypeError(text if f"`{name}" in text else f"{name} would not come back: {text}") from error
+            if self.stored and (problem := find_stray_attribute(value, codec.shape)):
+                raise TypeError(f"`{name}{problem}")
 
     def generate_samples(self, shape: Shape, field: str, *, by_pydantic: bool, validated: bool = False) -> list[Any]:
         """Make up values of an annotation. Raises TypeError for one that cannot be stored or sent.
@@ -364,6 +367,8 @@ def _is_mutable(value: Any) -> bool:
 
 def _check_declaration(kind: Any, *, stored: bool) -> None:
     """Raises TypeError if a class has an attribute that is not stored, although it looks like a field."""
+    if is_subclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults:
+        raise TypeError(f"{kind.__qualname__} has omit_defaults=True, so a new default would change values: remove it")
     for each in attrs.fields(kind) if attrs.has(kind) else ():
         if each.name.startswith("_") and each.eq:
             raise TypeError(f"{kind.__qualname__}.{each.name} is not stored or sent, but counts for equality")

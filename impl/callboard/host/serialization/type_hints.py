@@ -15,7 +15,6 @@ from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union, get_args
 import attrs
 
 _QUALIFIERS = ("Final", "Required", "NotRequired", "ReadOnly")
-_POST_INITS = ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")
 
 
 @attrs.define(eq=False, repr=False)
@@ -34,6 +33,7 @@ class Shape:
     choices: tuple[Any, ...] = ()
     """The values of a `Literal`."""
     _kinds: frozenset[Any] | None = None
+    _has_objects: bool | None = None
 
     def walk(self, *, models: bool = True) -> Iterator[Shape]:
         """This shape and its parts at every depth, each once. `models`: also the parts of pydantic models."""
@@ -51,6 +51,13 @@ class Shape:
         if self._kinds is None:
             self._kinds = frozenset(each.kind for each in self.walk())
         return self._kinds
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether this shape or a part at any depth is a class with fields."""
+        if self._has_objects is None:
+            self._has_objects = any(each.has_fields for each in self.walk())
+        return self._has_objects
 
     def get_part(self, key: object) -> Shape:
         """The shape of a field, of an item at an index, or of the value under a key; `Any` if there is none."""
@@ -160,27 +167,6 @@ def get_attributes(kind: Any) -> dict[str, str] | None:
     if attrs.has(kind):
         return {each.name: each.name for each in attrs.fields(kind) if not each.name.startswith("_")}
     return None
-
-
-def find_computed_fields(kind: Any) -> list[str]:
-    """Return the stored names of the fields whose default a function such as `date.today` computes, also within the
-    default's own fields. In a class with `__post_init__` or its like, these are all fields."""
-    factories: dict[str, Any] = {}
-    if hasattr(kind, "__pydantic_fields__"):  # a model, or a dataclass of pydantic
-        factories = {name: each.default_factory for name, each in kind.__pydantic_fields__.items()}
-    elif hasattr(kind, "__struct_defaults__"):  # only the last fields of a Struct have defaults
-        defaults = zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False)
-        factories = {name: getattr(each, "factory", None) for name, each in defaults}
-    elif dataclasses.is_dataclass(kind):
-        factories = {each.name: each.default_factory for each in dataclasses.fields(kind)}
-    elif attrs.has(kind):
-        factories = {each.name: getattr(each.default, "factory", None) for each in attrs.fields(kind)}
-    has_hook = any(getattr(kind, hook, None) for hook in _POST_INITS)
-    return [
-        stored
-        for name, stored in (get_attributes(kind) or {}).items()
-        if has_hook or (find_computed_fields(made) if isinstance(made := factories.get(name), type) else callable(made))
-    ]
 
 
 def get_type_parameters(kind: type) -> dict[str, Any]:

@@ -1,0 +1,128 @@
+"""Finds what an encoding leaves out: undeclared attributes, class-level defaults, time zones and unset fields."""
+
+from __future__ import annotations
+
+import inspect
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from datetime import datetime, time
+from functools import cache
+from itertools import chain, repeat
+from operator import contains
+from typing import Any
+
+from callboard.host.serialization.type_hints import Shape, get_attributes, is_model
+
+Path = tuple[Any, ...]
+
+
+def find_stray_attribute(value: Any, shape: Shape) -> str | None:
+    """Describe a public attribute that is not a field, such as a misspelled one. The text starts with its path."""
+    for path, kind, objects in _collect([value], shape, _accepts_any_attribute, ""):
+        for name in set().union(*map(vars, objects)).difference(get_attributes(kind) or ()):
+            if not name.startswith("_") and not hasattr(kind, name):
+                advice = "declare it, or start its name with an underscore if it need not be stored"
+                return f"{path}.{name}` would be lost: {kind.__qualname__} has no such field; {advice}"
+    return None
+
+
+def pin_defaults(value: Any, shape: Shape) -> bool:
+    """Copy class-level defaults into the dataclass instances that rely on them. Return whether there were any.
+
+    msgspec leaves a missing field to the class attribute when it decodes, and then omits it when it encodes.
+    """
+    pinned = False
+    for _, kind, objects in _collect([value], shape, _accepts_any_attribute, ""):
+        dicts = list(map(vars, objects))
+        for name in _list_class_defaults(kind):
+            if not all(map(contains, dicts, repeat(name))):
+                pinned = True
+                for own in dicts:
+                    own.setdefault(name, getattr(kind, name))
+    return pinned
+
+
+@cache
+def _list_class_defaults(kind: Any) -> list[str]:
+    names = [name for name in get_attributes(kind) or () if hasattr(kind, name)]
+    return [name for name in names if not inspect.isdatadescriptor(inspect.getattr_static(kind, name))]
+
+
+@cache
+def _accepts_any_attribute(kind: Any) -> bool:
+    return get_attributes(kind) is not None and not is_model(kind) and bool(kind.__dictoffset__)
+
+
+def has_named_zone(value: Any) -> bool:
+    """Whether a value is a time or datetime whose zone has no fixed offset. Encodings do not keep such a zone."""
+    return isinstance(value, time | datetime) and value.tzinfo is not None and value.tzinfo.utcoffset(None) is None
+
+
+def contains_named_zone(value: Any, shape: Shape) -> bool:
+    """Whether `has_named_zone` holds for a part of the value that is annotated as a time or datetime."""
+    return any(any(map(has_named_zone, times)) for _, _, times in _collect([value], shape, _is_time, ""))
+
+
+def _is_time(kind: Any) -> bool:
+    return kind in (time, datetime) or getattr(kind, "__name__", "").endswith("Datetime")  # pydantic's AwareDatetime
+
+
+@cache
+def _has_kind(kinds: frozenset[Any], wanted: Callable[[Any], bool]) -> bool:
+    return any(map(wanted, kinds))
+
+
+def _collect(
+    values: list[Any], shape: Shape, wanted: Callable[[Any], bool], path: str
+) -> Iterator[tuple[str, Any, list[Any]]]:
+    """Yield path, class and instances for each wanted class within `values`, which all have one shape.
+
+    This runs after every turn, so it handles all items of a collection together and keeps the loops in C.
+    """
+    if not _has_kind(shape.kinds, wanted):
+        return
+    kinds = set(map(type, values))
+    for kind in kinds:
+        group = values if len(kinds) == 1 else [each for each in values if type(each) is kind]
+        if wanted(kind):
+            yield path, kind, group
+        member = shape.find_member(group[0])
+        for key, part in member.parts.items():
+            if not _has_kind(part.kinds, wanted):
+                continue
+            if member.has_fields:
+                read: Any = kind.get if issubclass(kind, Mapping) else getattr
+                yield from _collect(list(map(read, group, repeat(key), repeat(None))), part, wanted, f"{path}.{key}")
+            elif issubclass(kind, Collection):
+                items = map(kind.values, group) if issubclass(kind, Mapping) and key == 1 else group
+                yield from _collect(list(chain.from_iterable(items)), part, wanted, f"{path}[...]")
+
+
+def walk_models(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield the pydantic models in a value, with the field names and positions that lead to them."""
+    if is_model(type(value)):
+        yield path, value
+    if isinstance(value, list | tuple | deque):
+        for index, item in enumerate(value):
+            yield from walk_models(item, (*path, index))
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            yield from walk_models(item, (*path, str(key)))
+    else:
+        for name in get_attributes(value.__class__) or ():
+            yield from walk_models(getattr(value, name, None), (*path, name))
+
+
+def count_keys(plain: Any) -> Counter[Path]:
+    """Count the dict keys in a plain value by their paths. Paths omit list positions, because sets have no order."""
+
+    def walk(part: Any, path: Path) -> Iterator[Path]:
+        if isinstance(part, dict):
+            for key, each in part.items():
+                yield (*path, key)
+                yield from walk(each, (*path, key))
+        elif isinstance(part, list):
+            for each in part:
+                yield from walk(each, path)
+
+    return Counter(walk(plain, ()))

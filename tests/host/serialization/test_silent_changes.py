@@ -1,0 +1,175 @@
+"""Values and class changes that could alter data unnoticed either work or are rejected."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, make_dataclass
+from datetime import datetime
+from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+
+from callboard.host import Actor, ActorFailedError, ActorKey, BadCallError, MemoryStore, method, persistent
+from callboard.host.actor.state import MARK, Persistent
+from callboard.testing import ActorTestCluster
+from callboard.testing.property_checks import check_releases
+
+
+def encode_state(plain: Any) -> bytes:
+    return MARK + msgspec.msgpack.encode((1, plain))
+
+
+@pytest.mark.parametrize("stored", [None, {}, {"display": {}}, {"display": {"removed": "theme"}}])
+async def test_a_new_default_does_not_change_a_chosen_value(stored: Any) -> None:
+    def release(default: str) -> Any:
+        display = make_dataclass("Display", [("theme", str, default)])
+
+        class Profile(Actor):
+            state: Any = persistent(make_dataclass("State", [("display", display, field(default_factory=display))]))
+
+            @method
+            async def choose(self, theme: str) -> str:
+                before, self.state.display.theme = self.state.display.theme, theme
+                return str(before)
+
+        return Profile
+
+    store = MemoryStore()
+    if stored is not None:
+        await store.save(ActorKey("test", "Profile", "a"), encode_state(stored), expected_version=0, fence=0)
+    for kind in (release("light"), release("dark")):
+        async with ActorTestCluster([kind], store=store) as cluster:
+            assert await cluster.client.actor(kind, "a").choose("light") == "light"
+
+
+def test_every_field_of_a_received_dataclass_is_stored() -> None:
+    kind = make_dataclass("Item", [("sent", int, 1), ("late", int, field(default=2, init=False))])
+    declared = Persistent(list.__class_getitem__(kind), 1, None)
+    assert declared.encode([msgspec.convert({}, kind), kind()]) == encode_state([{"sent": 1, "late": 2}] * 2)
+
+
+def test_omit_defaults_is_rejected() -> None:
+    with pytest.raises(TypeError, match="Sparse has omit_defaults=True"):
+        persistent(msgspec.defstruct("Sparse", [("limit", int, 1)], omit_defaults=True))
+
+
+class Size(pydantic.BaseModel):
+    width: int = 1
+    height: int = 1
+
+
+class Offer(pydantic.BaseModel):
+    pieces: int = 1
+    sizes: dict[int, list[Size]] = {}
+    tags: list[str] = []
+
+
+@dataclass
+class Price:
+    cents: int = 0
+
+
+@dataclass
+class Validated:
+    price: Price = field(default_factory=Price)
+
+    def __post_init__(self) -> None:
+        assert self.price.cents >= 0
+
+
+class Product(Actor):
+    state = persistent(Validated)
+
+    @method
+    async def patch(self, offer: Offer) -> tuple[dict[str, Any], list[str]]:
+        return offer.model_dump(exclude_unset=True), offer.tags
+
+    @method
+    async def put(self, state: Validated, at: datetime | None = None) -> None:
+        self.state = state
+
+    @method
+    async def misspell(self) -> None:
+        self.state.price.cnets = 1  # type: ignore[attr-defined]
+
+
+async def test_unset_fields_of_an_argument_stay_unset_and_keep_their_values() -> None:
+    offer = Offer(sizes={7: [Size(width=1), Size(height=2)]})
+    offer.tags.append("changed in place")
+    async with ActorTestCluster([Product]) as cluster:
+        assert await cluster.client.actor(Product, "a").patch(offer) == (
+            offer.model_dump(exclude_unset=True),
+            offer.tags,
+        )
+
+
+async def test_an_undeclared_key_in_a_dict_argument_is_rejected() -> None:
+    async with ActorTestCluster([Product]) as cluster:
+        product: Any = cluster.client.actor(Product, "a")
+        await product.put({"price": {"cents": 1}})
+        with pytest.raises(BadCallError, match=r"state\.price\.cnets` would be lost"):
+            await product.put({"price": {"cnets": 1}})
+
+
+async def test_an_argument_with_a_named_zone_is_rejected() -> None:
+    async with ActorTestCluster([Product]) as cluster:
+        with pytest.raises(BadCallError, match="`at` has a named time zone"):
+            await cluster.client.actor(Product, "a").put(Validated(), datetime(2026, 1, 2, tzinfo=ZoneInfo("CET")))
+
+
+async def test_a_misspelled_attribute_below_a_post_init_fails_the_turn() -> None:
+    async with ActorTestCluster([Product]) as cluster:
+        with pytest.raises(ActorFailedError, match=r"state\.price\.cnets` would be lost"):
+            await cluster.client.actor(Product, "a").misspell()
+
+
+def test_an_attribute_that_only_post_init_declares_is_rejected() -> None:
+    @dataclass
+    class Counted:
+        def __post_init__(self) -> None:
+            self.visits = 0
+
+    with pytest.raises(TypeError, match=r"Counted\.visits` would be lost"):
+        persistent(list[Counted])
+
+
+def test_an_upgrade_may_leave_old_keys_but_not_add_undeclared_ones() -> None:
+    def load(name: str) -> Any:
+        return Persistent(Price, 2, lambda _, old: old | {name: 100 * old["euros"]}).decode(encode_state({"euros": 3}))
+
+    assert load("cents") == Price(300)
+    with pytest.raises(ValueError, match="Price has no field 'cnets'"):
+        load("cnets")
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+class Swapped(NamedTuple):
+    y: int
+    x: int
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        (list[make_dataclass("Price", [("amount", int, 0)])], list[Price], "'amount'.*'cents'.*rename"),  # type: ignore[misc]
+        (dict[str, int], Price, "a dict became a class"),
+        (list[Point], list[Swapped], "stored by position"),
+    ],
+)
+def test_check_releases_rejects_changes_that_need_an_upgrade(old: Any, new: Any, message: str) -> None:
+    with pytest.raises(AssertionError, match=message):
+        check_releases(*(type("Cart", (Actor,), {"state": persistent(kind)}) for kind in (old, new)))
+
+
+def test_a_host_warns_once_of_a_possible_rename(caplog: pytest.LogCaptureFixture) -> None:
+    declared = Persistent(Price, 1, None)
+    for stored in map(encode_state, ({}, {"cents": 1, "newer": 2}, {"amount": 3}, {"amount": 4})):
+        declared.encode_baseline(declared.decode(stored), stored)
+    (warning,) = caplog.messages
+    assert "missing='cents' unknown='amount'" in warning
