@@ -149,8 +149,8 @@ def results_come_twice(patched: pytest.MonkeyPatch) -> None:
     """The reader of streamed results gets each of them twice."""
     original = Results.put_nowait
 
-    def arrived(self: Results, result: bytes, *, changed: bool = False) -> None:
-        original(self, result, changed=changed)
+    def arrived(self: Results, result: bytes) -> None:
+        original(self, result)
         self._unread.append(result)
 
     patched.setattr(Results, "put_nowait", arrived)

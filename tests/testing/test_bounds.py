@@ -145,8 +145,31 @@ async def test_the_end_of_a_stream_saves_no_further_change_ahead_of_its_reader()
         assert await anext(stream) == 1
         await cluster.advance(1000)
         await stream.aclose()  # type: ignore[attr-defined]
-        assert [each async for each in tickets.up_to(3)] == [2, 3]
+        assert [each async for each in tickets.up_to(3)] == [1, 2, 3]
         assert await tickets.take(0) == 3
+
+
+async def test_a_stream_that_clears_what_it_yielded_loses_nothing_when_its_reader_leaves() -> None:
+    class Inbox(Actor):
+        messages = persistent(list[int])
+
+        @method
+        async def fill(self) -> None:
+            self.messages = [1, 2, 3]
+
+        @method
+        async def drain(self) -> AsyncIterator[int]:
+            for message in self.messages:
+                yield message
+            self.messages.clear()
+
+    async with ActorTestCluster([Inbox], hosts=1) as cluster:
+        inbox = cluster.client.actor(Inbox, "a")
+        await inbox.fill()
+        async for _ in inbox.drain():
+            await cluster.advance(1000)
+            break
+        assert [[each async for each in inbox.drain()] for _ in range(2)] == [[1, 2, 3], []]
 
 
 async def test_early_calls_are_bounded_and_give_their_place_back_however_they_end() -> None:

@@ -18,6 +18,7 @@ from callboard.host import (
     SqliteStore,
     StaleFenceError,
     Stored,
+    StoreError,
     StoreOwnership,
     StoreTakenError,
     StoreUnavailableError,
@@ -57,7 +58,9 @@ async def test_in_postgres(database_server: PostgresServer) -> None:
     await store.load(context(6).key, 6)
     with pytest.raises(asyncpg.RaiseError, match=f"fence 5 is older than 6: {NEWER}"):
         await pay(10, context(5))
-    await pay(100, context(0))
+    with pytest.raises(StoreError, match="needs policy `exclusive`"):
+        await pay(100, context(0))
+    await pay(100, context(6))
     await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
     with pytest.raises(asyncpg.RaiseError, match=NEWER):
         await pay(1000, context(6))
@@ -161,7 +164,9 @@ async def test_in_sqlite(tmp_path: Path) -> None:
         await store.load(context(6).key, 6)
         with pytest.raises(sqlite3.IntegrityError, match=NEWER):
             pay(10, context(5))
-        pay(100, context(0))
+        with pytest.raises(StoreError, match="needs policy `exclusive`"):
+            pay(100, context(0))
+        pay(100, context(6))
         await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
         for actor in (context(6), context(6, "somebody else")):
             with pytest.raises(sqlite3.IntegrityError, match=NEWER):

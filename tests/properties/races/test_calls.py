@@ -87,8 +87,8 @@ class Callers(Machine):
         try:
             for _ in range(STREAMED if results else 0):
                 assert results is not None
-                await results.wait_until_change_read(lambda: None)
-                await results.put(request.arguments, changed=True)
+                await results.wait_until_read(lambda: None)
+                await results.put(request.arguments)
             await self.gate.access("turn", nothing)
         finally:
             self.running.remove(number)

@@ -178,7 +178,7 @@ class CallStream:
             self._renew(number, call, results)
             now_s = asyncio.get_running_loop().time()
             late = now_s - call.reported_s >= results.wait_ms / 4000
-            if call.taken >= TAKEN_STEP or late or results.to_change == 0:
+            if call.taken >= TAKEN_STEP or late or not results.ahead:
                 self._taken += [number] * call.taken
                 call.taken, call.reported_s = 0, now_s
                 self._news.set()
@@ -264,7 +264,7 @@ class CallStream:
                 call.reply.set_result(reply)
             elif call.results is not None:
                 self._renew(reply.number, call, call.results)
-                call.results.put_nowait(reply.streamed, changed=reply.changed)
+                call.results.put_nowait(reply.streamed)
         if message.HasField("last_call"):
             self.retire()
             for number, call in self._waiting.items():
@@ -311,10 +311,10 @@ class _RemoteSink(Sink):
         self._calls = calls
         self._number = number
 
-    async def put(self, result: bytes, *, changed: bool = False) -> None:
+    async def put(self, result: bytes) -> None:
         await self.wait_for_capacity()
-        self.count(changed=changed)
-        reply = InvokeReply(number=self._number, streamed=result, changed=changed)
+        self.count()
+        reply = InvokeReply(number=self._number, streamed=result)
         await self._calls.send_streamed(reply)
 
 

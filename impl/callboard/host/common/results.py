@@ -1,7 +1,7 @@
 """Streamed results of one call, on their way from the turn to the reader.
 
 A turn is at most AHEAD_MAX results ahead of its reader. It saves a change of the actor's state only when the reader has
-taken the result of the change before, and asks for more: who takes one ticket and leaves the loop has used up one.
+taken all earlier results, and asks for more: a reader that takes one ticket and leaves the loop has used up one.
 """
 
 from __future__ import annotations
@@ -23,41 +23,37 @@ class Sink(ABC):
 
     def __init__(self, wait_ms: int) -> None:
         self.wait_ms = wait_ms
-        self._ahead = 0
-        self.to_change = 0
-        """Results that the reader has to take until it has taken the last one that came with a change."""
+        self.ahead = 0
+        """Results that the reader has not taken yet."""
         self._read = asyncio.Event()
 
     @abstractmethod
-    async def put(self, result: bytes, *, changed: bool = False) -> None:
-        """Hand over an encoded result. Returns when there is room for it. `changed`: it comes with a change."""
+    async def put(self, result: bytes) -> None:
+        """Hand over an encoded result. Returns when there is room for it."""
 
     async def wait_for_capacity(self) -> None:
         """Return when the turn may put another result."""
-        while self._ahead >= AHEAD_MAX:
+        while self.ahead >= AHEAD_MAX:
             await self._wait_for_reader()
 
-    async def wait_until_change_read(self, on_taken: Callable[[], object]) -> None:
-        """Return when the reader has taken the last result that came with a change, and asks for another one.
+    async def wait_until_read(self, on_taken: Callable[[], object]) -> None:
+        """Return when the reader has taken all results, and asks for another one.
 
         Calls `on_taken` whenever the reader has taken results meanwhile.
         """
-        while self.to_change > 0:
+        while self.ahead:
             await self._wait_for_reader()
             on_taken()
 
-    def count(self, *, changed: bool) -> None:
+    def count(self) -> None:
         """Note that the turn has put a result. Raises StatusError if the reader has no room for it."""
-        if self._ahead >= AHEAD_MAX:
+        if self.ahead >= AHEAD_MAX:
             raise StatusError(Code.INTERNAL, f"the host sent more than {AHEAD_MAX} results before the reader took them")
-        self._ahead += 1
-        if changed:
-            self.to_change = self._ahead
+        self.ahead += 1
 
     def mark_taken(self) -> None:
         """Note that the reader has taken a result, and asks for another one."""
-        self._ahead = max(0, self._ahead - 1)  # whatever the other process reports
-        self.to_change -= 1
+        self.ahead = max(0, self.ahead - 1)  # whatever the other process reports
         self._read.set()
 
     async def _wait_for_reader(self) -> None:
@@ -77,13 +73,13 @@ class Results(Sink):
         self._ended = False
         self._reads = False
 
-    async def put(self, result: bytes, *, changed: bool = False) -> None:
+    async def put(self, result: bytes) -> None:
         await self.wait_for_capacity()
-        self.put_nowait(result, changed=changed)
+        self.put_nowait(result)
 
-    def put_nowait(self, result: bytes, *, changed: bool = False) -> None:
+    def put_nowait(self, result: bytes) -> None:
         """Keep a result until it is taken. Raises StatusError if its host sends more than the reader has room for."""
-        self.count(changed=changed)
+        self.count()
         self._unread.append(result)
         self._news.set()
 

@@ -147,22 +147,21 @@ class TurnExecutor:
                 result = called.encode_result(item, call.result_bytes_max)
                 if not renew_deadline():
                     await end_unread()
-                changed = attribute is not None and attribute.has_changed()
-                if attribute is not None and changed:
+                if attribute is not None and attribute.has_changed():
                     undone = attribute.undone
                     if not called.interleaves:  # else save at once: the change may be another turn's, which may undo it
-                        await results.wait_until_change_read(renew_deadline)
+                        await results.wait_until_read(renew_deadline)
                     await attribute.save()
                     if attribute.undone != undone:
                         raise OutcomeUnknownError(f"a turn of {activation.key} failed, and its changes were undone")
                 self._admission.check_lease(activation, self._clock.now_ms())
-                await results.put(result, changed=changed)
+                await results.put(result)
                 renew_deadline()
         turn.handled = True
         if attribute is not None and not called.interleaves and attribute.has_changed():
-            if results.to_change > 0 and turn.reply.done():  # the method has caught its cancellation
+            if results.ahead and turn.reply.done():  # the method has caught its cancellation
                 await end_unread()
-            await results.wait_until_change_read(renew_deadline)  # the turn's end saves a change too
+            await results.wait_until_read(renew_deadline)  # the turn's end saves a change too
 
     def _start(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> None:
         """Begin a turn, in a task that has the context variables of the activation, and none of the caller."""

@@ -33,7 +33,7 @@ def pin_defaults(value: Any, shape: Shape) -> bool:
     """
     pinned = False
     for _, kind, objects in _collect([value], shape, _accepts_any_attribute, ""):
-        dicts = list(map(vars, objects))
+        dicts: list[Any] = list(map(vars, objects))
         for name in _list_class_defaults(kind):
             if not all(map(contains, dicts, repeat(name))):
                 pinned = True
@@ -94,7 +94,7 @@ def _collect(
                 read: Any = kind.get if issubclass(kind, Mapping) else getattr
                 yield from _collect(list(map(read, group, repeat(key), repeat(None))), part, wanted, f"{path}.{key}")
             elif issubclass(kind, Collection):
-                items = map(kind.values, group) if issubclass(kind, Mapping) and key == 1 else group
+                items: Any = map(kind.values, group) if issubclass(kind, Mapping) and key == 1 else group
                 yield from _collect(list(chain.from_iterable(items)), part, wanted, f"{path}[...]")
 
 

@@ -40,7 +40,7 @@ class _Node:
 
     value: Any
     kind: type
-    plain: dict[str, Any]
+    plain: Any
     path: _Path
     key: bytes | None
     children: list[_Node]
@@ -68,7 +68,8 @@ class UnknownFields:
         """Add the unknown fields to the encodings of their present owners. Return the nodes and names added."""
         nodes = list(_walk(top))
         origins = {node: self._nodes[id(node.value)] for node in nodes if id(node.value) in self._nodes}
-        claimed, added = set(origins.values()), []
+        claimed = set(origins.values())
+        added: list[tuple[_Node, str]] = []
         if is_state and top and self._top:
             if top[0].path:  # the state is a collection
                 _match_keys(top, self._top, origins, claimed)

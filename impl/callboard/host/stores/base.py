@@ -312,6 +312,8 @@ async def list_actor_reminders(store: StateStore, key: ActorKey) -> tuple[Remind
 
 def build_fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     """What `fence_check` passes to the database: namespace, type, id and fence. Raises StoreError."""
+    if not actor.fence:
+        raise StoreError(f"fence_check needs policy `exclusive`: namespace {actor.namespace!r} has no fencing tokens")
     check_key(ActorKey(actor.namespace, actor.actor_type, actor.actor_id))
     return actor.namespace, actor.actor_type, actor.actor_id, actor.fence
 
@@ -322,7 +324,7 @@ def build_finish_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     reminder, following = finish.reminder, finish.following
     written = ("due_at_ms", "set_ms", "token", "period_ms", "schedule", "payload")
     return (
-        *build_fence_arguments(actor),
+        *(actor.namespace, actor.actor_type, actor.actor_id, actor.fence),
         *(reminder.key.position, reminder.name, reminder.token, int(finish.required)),
         *(None if following is None else getattr(following, name) for name in written),
         *(finish.value, finish.expected_version),

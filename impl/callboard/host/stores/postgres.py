@@ -287,7 +287,9 @@ class PostgresStore(StateStore):
         context of an actor.
 
         The statement fails once a later host has loaded the actor's state, or has committed the statement. If it
-        succeeds, a later host can do neither before the transaction ends. Under policy `eventual` it refuses nobody.
+        succeeds, a later host can do neither before the transaction ends.
+
+        Raises StoreError under policy `eventual`, which has no fencing tokens.
         """
         return _sql("SELECT callboard_fence_check({})", build_fence_arguments(actor))
 

@@ -302,7 +302,7 @@ class InvokeRequest(_message.Message):
     actor_id: _builtins.str
     method: _builtins.str
     arguments: _builtins.bytes
-    """msgpack: a map from parameter to value"""
+    """msgpack: a map from parameter to value; "-unset" lists unset fields of pydantic models"""
     chain_id: _builtins.str
     """empty: the call begins a chain"""
     depth: _builtins.int
@@ -350,15 +350,12 @@ class InvokeReply(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     STREAMED_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
-    CHANGED_FIELD_NUMBER: _builtins.int
     result: _builtins.bytes
     """msgpack"""
     streamed: _builtins.bytes
     """one of several results; an empty `result` follows the last one"""
     number: _builtins.int
     """of the call"""
-    changed: _builtins.bool
-    """The actor's state has changed since the last streamed result: the caller reports at once when it has taken this one."""
     @_builtins.property
     def failure(self) -> Global___Failure: ...
     def __init__(
@@ -368,11 +365,10 @@ class InvokeReply(_message.Message):
         failure: Global___Failure | None = ...,
         streamed: _builtins.bytes = ...,
         number: _builtins.int = ...,
-        changed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "outcome", b"outcome", "result", b"result", "streamed", b"streamed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "failure", b"failure", "number", b"number", "outcome", b"outcome", "result", b"result", "streamed", b"streamed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "number", b"number", "outcome", b"outcome", "result", b"result", "streamed", b"streamed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["result", "failure", "streamed"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
