@@ -19,6 +19,7 @@ from callboard.host import (
     Actor,
     ActorKey,
     Client,
+    Commit,
     Host,
     HostRefusedError,
     HostSettings,
@@ -106,7 +107,7 @@ class Counter(Actor):
         key = ActorKey("ledger", self.context.actor_type, self.context.actor_id)
         try:
             stored = await Counter.ledger.load(key, fence)
-            await Counter.ledger.save(key, token.encode(), expected_version=stored.version, fence=fence)
+            await Counter.ledger.commit(Commit(key, token.encode(), expected_version=stored.version, fence=fence))
         except StaleFenceError:
             write(kind="refused", actor=self.context.actor_id, fence=fence)
 

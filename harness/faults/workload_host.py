@@ -28,6 +28,7 @@ from callboard.host import (
     Actor,
     ActorKey,
     CallSettings,
+    Commit,
     Host,
     HostRefusedError,
     HostSettings,
@@ -131,9 +132,9 @@ class TracedStore(SqliteStore):
         self._record_lease_check(key, fence, "load")
         return await super().load(key, fence)
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        self._record_lease_check(key, fence, "save")
-        return await super().save(key, value, expected_version=expected_version, fence=fence)
+    async def commit(self, commit: Commit) -> int:
+        self._record_lease_check(commit.key, commit.fence, "save")
+        return await super().commit(commit)
 
     def _record_lease_check(self, key: ActorKey, fence: int, access: str) -> None:
         """An access has passed the host's gate, which was asked after `asked_ns`."""

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import pytest
 
+from callboard.host import Commit
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.actor.turn import Turn
 from callboard.host.client.stream import CallStream, ServerCallStream
@@ -20,7 +21,6 @@ from callboard.host.common.invocation import Invocation
 from callboard.host.common.results import Results
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
-from callboard.host.runtime.context import ActivationContext
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.executor import TurnExecutor
@@ -29,6 +29,7 @@ from callboard.host.runtime.reminders import delivery
 from callboard.host.runtime.reminders.scanner import ReminderScanner
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.table import ActivationTable
+from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.host.service import ActorService
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
@@ -118,30 +119,25 @@ def early_calls_are_not_woken(patched: pytest.MonkeyPatch) -> None:
 @bug("SeenIsStored", needs=Scope.CLUSTER)
 def results_leave_before_the_save(patched: pytest.MonkeyPatch) -> None:
     """A streamed result goes to its reader before the change that it shows is saved."""
-    patched.setattr(PersistentAttribute, "has_changed", lambda _attribute: False)
+    patched.setattr(ActivationTransaction, "has_changes", lambda _transaction: False)
 
 
 @bug("SeenIsStored", needs=Scope.CLUSTER)
 def saves_are_dropped(patched: pytest.MonkeyPatch) -> None:
     """Each tenth save returns without writing to the store."""
-    original, saves = ActivationContext.save, count(1)
+    original, saves = ActivationTransaction._write, count(1)
 
-    async def save(self: ActivationContext, value: bytes) -> None:
-        if next(saves) % 10:
-            await original(self, value)
+    async def write(self: ActivationTransaction, commit: Commit) -> None:
+        if commit.value is None or next(saves) % 10:
+            await original(self, commit)
 
-    patched.setattr(ActivationContext, "save", save)
+    patched.setattr(ActivationTransaction, "_write", write)
 
 
 @bug("SeenIsStored", needs=Scope.CLUSTER)
 def activations_begin_with_an_empty_state(patched: pytest.MonkeyPatch) -> None:
     """An activation loads the version of its persistent attribute, but not its value: its first save loses the rest."""
-
-    async def load(self: PersistentAttribute, **_options: bool) -> None:
-        await self.context._load()
-        self._set()
-
-    patched.setattr(PersistentAttribute, "load", load)
+    patched.setattr(PersistentAttribute, "load", lambda attribute, _stored: attribute.reset())
 
 
 @bug("DefiniteOrUnknown", needs=Scope.CLUSTER)
@@ -192,16 +188,16 @@ def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
 @bug("NoUnexpectedErrors", needs=Scope.CLUSTER)
 def loads_do_not_wait_for_saves(patched: pytest.MonkeyPatch) -> None:
     """A load beside a save takes the older version, so that the actor's next save is a conflict with itself."""
-    original = ActivationContext.load
+    original = ActivationTransaction.load
 
-    async def load(self: ActivationContext) -> bytes | None:
+    async def load(self: ActivationTransaction) -> bytes | None:
         unlocked = copy(self)
-        unlocked._access = asyncio.Lock()
+        unlocked._lock = asyncio.Lock()
         value = await original(unlocked)
-        self._version = unlocked._version
+        self._version, self._unread = unlocked._version, False
         return value
 
-    patched.setattr(ActivationContext, "load", load)
+    patched.setattr(ActivationTransaction, "load", load)
 
 
 @bug(needs=Scope.CLUSTER)
@@ -244,13 +240,21 @@ def leaving_hosts_wait_for_ever(patched: pytest.MonkeyPatch) -> None:
 @bug("RemindersFire", needs=Scope.CLUSTER)
 def lost_reminders_are_acknowledged(patched: pytest.MonkeyPatch) -> None:
     """An actor is not told that the store has refused its reminder."""
-    original = Reminders.save
+    original = ActivationTransaction._write_changes
+    synchronize = ActivationTransaction._synchronize
 
-    async def save(*arguments: Any) -> None:
-        with suppress(StoreError):
-            await original(*arguments)
+    async def write(self: ActivationTransaction, *arguments: Any) -> None:
+        with suppress(*([StoreError] if self._pending else [])):
+            if self._version is not None:
+                await original(self, *arguments)
+        self._pending.clear()
 
-    patched.setattr(Reminders, "save", save)
+    async def synchronize_quietly(self: ActivationTransaction) -> None:
+        with suppress(*([StoreError] if self._pending else [])):
+            await synchronize(self)
+
+    patched.setattr(ActivationTransaction, "_write_changes", write)
+    patched.setattr(ActivationTransaction, "_synchronize", synchronize_quietly)
 
 
 @bug("RemindersFire", needs=Scope.CLUSTER)

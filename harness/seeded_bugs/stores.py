@@ -10,6 +10,7 @@ from attrs import evolve
 
 from callboard.core.state import slot_membership, store_owners
 from callboard.core.state.slot_records import HostNamespace, StoreOwnership
+from callboard.host import Commit
 from callboard.host.stores import base
 from callboard.host.stores.base import ActorKey, MemoryStore, Stored
 from callboard.host.stores.sqlite import SqliteStore
@@ -88,24 +89,21 @@ def stores_compare_only_versions(patched: pytest.MonkeyPatch) -> None:
 def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
     """A store takes writes of any fence and version."""
 
-    async def save(store: MemoryStore, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        version = store._values.get(key, Stored(None, 0)).version + 1
-        store._values[key] = Stored(value, version)
-        return version
+    in_memory, in_file = MemoryStore.commit, SqliteStore._apply_commit
 
-    async def save_in_file(
-        store: SqliteStore, key: ActorKey, value: bytes, *, expected_version: int, fence: int
-    ) -> int:
-        def write(connection: Any) -> int:
-            _, version, _ = store._check_fence(connection, key, 0)
-            row = (key.namespace, key.actor_type, key.actor_id, value, version + 1, fence)
-            connection.execute("INSERT OR REPLACE INTO callboard_actor VALUES (?, ?, ?, ?, ?, ?)", row)
-            return version + 1
+    async def commit_in_memory(store: MemoryStore, commit: Commit) -> int:
+        version = store._values.get(commit.key, Stored(None, 0)).version
+        return await in_memory(store, evolve(commit, expected_version=version, fence=0))
 
-        return await store._run_in_transaction(write)
+    def commit_in_file(store: SqliteStore, commit: Commit, connection: Any) -> int:
+        key = commit.key
+        _, version, _ = store._check_fence(connection, key, 0)
+        lower = "UPDATE callboard_actor SET fence = ? WHERE (namespace, type, id) = (?, ?, ?)"
+        connection.execute(lower, (commit.fence, key.namespace, key.actor_type, key.actor_id))
+        return in_file(store, evolve(commit, expected_version=version, fence=0), connection)
 
-    patched.setattr(MemoryStore, "save", save)
-    patched.setattr(SqliteStore, "save", save_in_file)
+    patched.setattr(MemoryStore, "commit", commit_in_memory)
+    patched.setattr(SqliteStore, "_apply_commit", commit_in_file)
 
 
 @bug("StoreHasOneCluster")
@@ -128,16 +126,17 @@ def leases_of_the_other_cluster_are_forgotten(patched: pytest.MonkeyPatch) -> No
 @bug("DefiniteOrUnknown", needs=Scope.CLUSTER)
 def the_store_reads_from_a_lagging_copy(patched: pytest.MonkeyPatch) -> None:
     """An actor that is activated within a second after a write does not see that write."""
-    original, former = MemoryStore.save, dict[ActorKey, tuple[float, Stored]]()
+    original, former = MemoryStore.commit, dict[ActorKey, tuple[float, Stored]]()
 
-    async def save(self: MemoryStore, key: ActorKey, *value: Any, **named: Any) -> int:
+    async def commit(self: MemoryStore, commit: Commit) -> int:
+        key = commit.key
         former[key] = asyncio.get_running_loop().time(), self._values.get(key, Stored(None, 0))
-        return await original(self, key, *value, **named)
+        return await original(self, commit)
 
     async def load(self: MemoryStore, key: ActorKey, _fence: int) -> Stored:
         saved_s, before = former.get(key, (0.0, Stored(None, 0)))
         lags = asyncio.get_running_loop().time() < saved_s + 1
         return before if lags else self._values.get(key, Stored(None, 0))
 
-    patched.setattr(MemoryStore, "save", save)
+    patched.setattr(MemoryStore, "commit", commit)
     patched.setattr(MemoryStore, "load", load)

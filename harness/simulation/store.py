@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 from attrs import define, field
 
 from callboard.core.state.slot_records import StoreOwnership
-from callboard.host import ActorKey, ActorQuery, MemoryStore, Stored
+from callboard.host import ActorKey, ActorQuery, Commit, MemoryStore, Stored
 from callboard.host.common.errors import StaleFenceError, StoreTakenError, StoreUnavailableError, VersionConflictError
 from callboard.host.stores.base import Reminder, ReminderQuery
 from callboard.testing.virtual_time import call_outside
@@ -160,12 +160,11 @@ class StoreClient:
         """See `StateStore`."""
         return await self._access(lambda: self.store.load(key, fence), key, fence)
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+    async def commit(self, commit: Commit) -> int:
         """See `StateStore`."""
+        key, fence = commit.key, commit.fence
         try:
-            return await self._access(
-                lambda: self.store.save(key, value, expected_version=expected_version, fence=fence), key, fence
-            )
+            return await self._access(lambda: self.store.commit(commit), key, fence)
         except VersionConflictError:
             if fence and key not in self.store.in_doubt:
                 self.store.conflicts.append(key)
@@ -173,10 +172,6 @@ class StoreClient:
         except BaseException:
             self.store.in_doubt.add(key)
             raise
-
-    async def delete(self, key: ActorKey, *, fence: int) -> None:
-        """See `StateStore`."""
-        await self._access(lambda: self.store.delete(key, fence=fence), key, fence)
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         """See `StateStore`."""

@@ -10,6 +10,7 @@ Read them in this order:
     barrier      rounds of lock, update, unlock
     exclusive    how a slot changes hands
     actors       turns of actors in one host
+    turns        what a turn commits to the state store
     stores       which placement cluster a state store serves
     history      which hosts have vanished
 

@@ -284,7 +284,7 @@ async def test_a_store_that_is_down_is_logged_once_and_no_actor_is_blamed(
         await asyncio.gather(reader.add(1), writer.add(1))
         with monkeypatch.context() as patched:
             patched.setattr(cluster.store, "load", down)
-            patched.setattr(cluster.store, "save", down)
+            patched.setattr(cluster.store, "commit", down)
             for number in (1, 0, 0):  # after a failed save even a read has to write
                 with pytest.raises(ActorFailedError, match="StoreUnavailableError: no database") as failed:
                     await writer.add(number)

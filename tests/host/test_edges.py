@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from callboard.host import Actor, ActorFailedError, ActorKey, HostSettings, MemoryStore, method
+from callboard.host import Actor, ActorFailedError, ActorKey, Commit, HostSettings, MemoryStore, method
 from callboard.host.actor.state import MARK
 from callboard.host.common.errors import BusyError
 from callboard.host.common.limits import shorten_for_drift
@@ -87,7 +87,9 @@ class Plain(Actor):
 
 async def test_an_actor_that_keeps_bytes_does_not_get_those_of_a_persistent_attribute() -> None:
     store = MemoryStore()
-    await store.save(ActorKey(NAMESPACE, "Plain", "a"), MARK + b"of a newer release", expected_version=0, fence=0)
+    await store.commit(
+        Commit(ActorKey(NAMESPACE, "Plain", "a"), MARK + b"of a newer release", expected_version=0, fence=0)
+    )
     host = LoneHost(Plain, store=store)
     host.give()
     with pytest.raises(ActorFailedError, match="only a newer release can use it"):

@@ -20,6 +20,7 @@ from callboard.host import (
     ActorKey,
     CallError,
     CallSettings,
+    Commit,
     MemoryStore,
     OutcomeUnknownError,
     Stored,
@@ -119,7 +120,7 @@ async def test_a_host_remembers_the_newest_actors_whose_saves_may_still_arrive()
         for name in "abc":
             tickets = cluster.client.actor(Tickets, name)
             await tickets.take(1)
-            with patch.object(cluster.store, "save", side_effect=StoreUnavailableError("no answer")):
+            with patch.object(cluster.store, "commit", side_effect=StoreUnavailableError("no answer")):
                 with pytest.raises(CallError, match="no answer"):
                     await tickets.take(1)
                 await settle()
@@ -408,10 +409,10 @@ class SlowStore(MemoryStore):
             await asyncio.sleep(0.05)
         return await super().load(key, fence)
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+    async def commit(self, commit: Commit) -> int:
         async with self._queue:
             await asyncio.sleep(0.05)
-        return await super().save(key, value, expected_version=expected_version, fence=fence)
+        return await super().commit(commit)
 
 
 class Tally(Actor):

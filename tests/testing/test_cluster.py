@@ -19,6 +19,7 @@ from callboard.host import (
     BadCallError,
     CallError,
     CallSettings,
+    Commit,
     DeactivationReason,
     Host,
     MemoryStore,
@@ -190,7 +191,7 @@ async def test_an_isolated_host_stops_by_itself_and_its_late_writes_are_refused(
         assert cluster.owner(Cart, "alice") != owner
         (key,) = store._values
         with pytest.raises(StaleFenceError):
-            await store.save(key, b"late", expected_version=3, fence=fence)
+            await store.commit(Commit(key, b"late", expected_version=3, fence=fence))
         await cluster.rejoin(owner)
         assert await cart.add() == 4
 
@@ -243,7 +244,7 @@ async def test_chance_comes_from_the_seed_and_not_from_earlier_clusters() -> Non
 class WithoutOwnership:
     """A store of an application, written for an earlier release. It is empty, and so counts as false."""
 
-    open = load = save = save_reminder = load_reminder = delete_reminder = list_reminders = close = MemoryStore.open
+    open = load = commit = save_reminder = load_reminder = delete_reminder = list_reminders = close = MemoryStore.open
 
     def __len__(self) -> int:
         return 0

@@ -41,7 +41,17 @@ from callboard.host.host import Host, run
 from callboard.host.router import Router, Watched
 from callboard.host.runtime.driver import HostRefusedError
 from callboard.host.settings import HostSettings, HostTls
-from callboard.host.stores.base import ActorKey, ActorQuery, MemoryStore, Reminder, ReminderQuery, StateStore, Stored
+from callboard.host.stores.base import (
+    ActorKey,
+    ActorQuery,
+    Commit,
+    MemoryStore,
+    Reminder,
+    ReminderChange,
+    ReminderQuery,
+    StateStore,
+    Stored,
+)
 from callboard.host.stores.postgres import PostgresStore
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.host.sync import SyncRouter
@@ -59,6 +69,7 @@ __all__ = [
     "CallOptions",
     "CallSettings",
     "Client",
+    "Commit",
     "DeactivationReason",
     "Host",
     "HostRefusedError",
@@ -72,6 +83,7 @@ __all__ = [
     "PostgresStore",
     "ReentrancyError",
     "Reminder",
+    "ReminderChange",
     "ReminderQuery",
     "ReminderSettings",
     "Router",

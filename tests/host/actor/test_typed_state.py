@@ -19,6 +19,7 @@ from callboard.host import (
     ActorFailedError,
     ActorKey,
     CallError,
+    Commit,
     DeactivationReason,
     MemoryStore,
     Stored,
@@ -162,9 +163,9 @@ class FarStore(MemoryStore):
         await asyncio.sleep(0.15)
         return await super().load(key, fence)
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+    async def commit(self, commit: Commit) -> int:
         await asyncio.sleep(0.15)
-        return await super().save(key, value, expected_version=expected_version, fence=fence)
+        return await super().commit(commit)
 
 
 async def test_an_actor_whose_calls_ran_into_their_deadlines_catches_up_under_steady_load() -> None:
@@ -229,6 +230,7 @@ async def test_an_interleaving_call_after_a_delete_finds_the_new_actor() -> None
         @method
         async def close(self) -> None:
             await self.context.delete()
+            await self.context.save_state()
             await self.context.actor(Room, "a").say("closed")  # belongs to this turn, so it does not wait
             await asyncio.sleep(1)
 
@@ -277,7 +279,7 @@ async def test_earlier_versions_are_upgraded_and_later_ones_refused() -> None:
         ("new", MARK + msgspec.msgpack.encode((3, {}))),
         ("odd", MARK + msgspec.msgpack.encode((2, {"cents": "many"}))),
     ):
-        await store.save(ActorKey("test", "Priced", actor_id), value, expected_version=0, fence=0)
+        await store.commit(Commit(ActorKey("test", "Priced", actor_id), value, expected_version=0, fence=0))
     async with ActorTestCluster(actors=[Priced], store=store) as cluster:
         assert await cluster.client.actor(Priced, "blob").cents() == 250
         assert await cluster.client.actor(Priced, "old").cents() == 300
@@ -306,7 +308,7 @@ async def test_an_added_field_keeps_the_first_value_that_was_made_for_it() -> No
 
     store, numbered = MemoryStore(), MARK + msgspec.msgpack.encode((1, {"number": 7}))
     for actor_id, value in (("a", MARK + msgspec.msgpack.encode((1, {"cents": 3}))), ("b", numbered)):
-        await store.save(ActorKey("test", "Customer", actor_id), value, expected_version=0, fence=0)
+        await store.commit(Commit(ActorKey("test", "Customer", actor_id), value, expected_version=0, fence=0))
     async with ActorTestCluster(actors=[Customer], store=store) as cluster:
         customer = cluster.client.actor(Customer, "a")
         assert await customer.number() == await customer.number()
@@ -367,7 +369,7 @@ async def test_a_default_that_changes_slowly_is_computed_once(kind: type[Any], i
     store = MemoryStore()
     if is_added:
         earlier = MARK + msgspec.msgpack.encode((1, {}))
-        await store.save(ActorKey("test", "Customer", "a"), earlier, expected_version=0, fence=0)
+        await store.commit(Commit(ActorKey("test", "Customer", "a"), earlier, expected_version=0, fence=0))
     async with ActorTestCluster(actors=[Customer], store=store) as cluster:
         TODAY[0] = 1
         first = await cluster.client.actor(Customer, "a").show()
@@ -483,9 +485,9 @@ def test_mistakes_are_named_where_they_are_made() -> None:
 
 async def test_a_task_that_outlives_its_method_may_call_the_actor_during_the_save() -> None:
     class SlowStore(MemoryStore):
-        async def save(self, *arguments: Any, **options: Any) -> Any:
+        async def commit(self, *arguments: Any, **options: Any) -> Any:
             await asyncio.sleep(1)
-            return await super().save(*arguments, **options)
+            return await super().commit(*arguments, **options)
 
     class Counter(Actor):
         number = persistent(int)
@@ -648,8 +650,8 @@ async def test_a_stream_that_catches_its_cancellation_does_not_wait_for_its_read
 
 async def test_a_load_by_hand_does_not_hide_a_save_whose_outcome_is_unknown() -> None:
     class LosesReply(MemoryStore):
-        async def save(self, *arguments: Any, **options: Any) -> int:
-            if (version := await super().save(*arguments, **options)) == 1:
+        async def commit(self, *arguments: Any, **options: Any) -> int:
+            if (version := await super().commit(*arguments, **options)) == 1:
                 raise StoreUnavailableError("the answer is lost")
             return version
 

@@ -14,7 +14,7 @@ import pytest
 from attrs import evolve
 
 from callboard.core.hosts.messages import HeldSpan
-from callboard.host import Actor, ActorFailedError, ActorKey, MemoryStore, Reminder, ReminderQuery, method
+from callboard.host import Actor, ActorFailedError, ActorKey, Commit, MemoryStore, Reminder, ReminderQuery, method
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.host.runtime.cron import compute_next_time_ms
@@ -248,7 +248,7 @@ async def test_attempts_for_one_time_are_counted_over_hosts(hosts: Hosts) -> Non
     await host.actor(Sleeper).remind("wake", 1000, MINUTE_MS)
     await advance(5000)
     (kept,) = await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Sleeper"))
-    assert (kept.attempts, kept.unfinished) == (3, 1), "a handler that raises has not ended its host"
+    assert (kept.attempts, kept.unfinished) == (3, 0), "a handler that raises has not ended its host"
     host.take_away()
     hosts.add()
     await advance(MINUTE_MS)
@@ -277,12 +277,12 @@ class Slow(MemoryStore):
             raise StoreUnavailableError("no answer")
         return await super().load_reminder(key, name, fence=fence)
 
-    async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
+    async def commit(self, commit: Commit) -> int:
         await self._wait()
-        if key not in self.failed:
-            self.failed.add(key)
+        if commit.key not in self.failed:
+            self.failed.add(commit.key)
             raise StoreUnavailableError("no answer")
-        return await super().delete_reminder(key, name, fence=fence, token=token)
+        return await super().commit(commit)
 
 
 @pytest.mark.parametrize("store", [Slow()])
@@ -423,9 +423,9 @@ class Locked(MemoryStore):
             raise StoreUnavailableError("lock timeout")
         return await super().load_reminder(key, name, fence=fence)
 
-    async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
-        await self.load_reminder(key, name, fence=fence)
-        return await super().delete_reminder(key, name, fence=fence, token=token)
+    async def commit(self, commit: Commit) -> int:
+        await self.load_reminder(commit.key, "locks", fence=commit.fence)
+        return await super().commit(commit)
 
 
 @pytest.mark.parametrize("store", [Locked()])
@@ -457,16 +457,12 @@ class LosesReplies(MemoryStore):
 
     loses = True
 
-    async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
-        kept = await super().save_reminder(reminder, fence=fence, replaces=replaces)
-        if self.loses:
-            raise StoreUnavailableError("no answer")
-        return kept
-
-    async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
-        if self.loses:
-            raise StoreUnavailableError("no answer")
-        return await super().delete_reminder(key, name, fence=fence, token=token)
+    async def commit(self, commit: Commit) -> int:
+        if not self.loses or not commit.reminders:
+            return await super().commit(commit)
+        if commit.reminders[0].reminder is not None:
+            await super().commit(commit)
+        raise StoreUnavailableError("no answer")
 
 
 @pytest.mark.parametrize("store", [LosesReplies()])
@@ -699,8 +695,11 @@ class AcknowledgesLate(MemoryStore):
     """Takes 20 ms to acknowledge that an actor has set a reminder with the payload "slow"."""
 
     async def save_reminder(self, reminder: Reminder, **named: Any) -> bool:
-        is_slow = reminder.payload == b"slow" and not reminder.attempts
-        return await asyncio.sleep(0.02 if is_slow else 0.008, await super().save_reminder(reminder, **named))
+        return await asyncio.sleep(0.008, await super().save_reminder(reminder, **named))
+
+    async def commit(self, commit: Commit) -> int:
+        is_slow = any(each.reminder and each.reminder.payload == b"slow" for each in commit.reminders)
+        return await asyncio.sleep(0.02 if is_slow else 0.008 * len(commit.reminders), await super().commit(commit))
 
 
 class Replanned(Actor):
@@ -775,7 +774,7 @@ async def test_no_order_of_writes_and_answers_leaves_a_reminder_overdue(monkeypa
         times = random.choice([0, 300, 3000, 30_000]), random.choice([None, 5000, 30_000])
         await (actor.cancel() if random.random() < 0.2 else actor.plan(*times))
 
-    for name in ("save_reminder", "load_reminder", "delete_reminder"):
+    for name in ("save_reminder", "load_reminder", "commit"):
         monkeypatch.setattr(store, name, partial(delayed, getattr(store, name)))
     await store.open()
     limits = RuntimeLimits(reminders=ReminderSettings(accesses_max=1000, deliveries_max=1000))

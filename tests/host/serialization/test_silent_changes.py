@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 import pytest
 
-from callboard.host import Actor, ActorFailedError, ActorKey, BadCallError, MemoryStore, method, persistent
+from callboard.host import Actor, ActorFailedError, ActorKey, BadCallError, Commit, MemoryStore, method, persistent
 from callboard.host.actor.state import MARK, Persistent
 from callboard.testing import ActorTestCluster
 from callboard.testing.property_checks import check_releases
@@ -38,7 +38,7 @@ async def test_a_new_default_does_not_change_a_chosen_value(stored: Any) -> None
 
     store = MemoryStore()
     if stored is not None:
-        await store.save(ActorKey("test", "Profile", "a"), encode_state(stored), expected_version=0, fence=0)
+        await store.commit(Commit(ActorKey("test", "Profile", "a"), encode_state(stored), expected_version=0, fence=0))
     for kind in (release("light"), release("dark")):
         async with ActorTestCluster([kind], store=store) as cluster:
             assert await cluster.client.actor(kind, "a").choose("light") == "light"

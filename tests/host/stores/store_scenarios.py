@@ -11,6 +11,7 @@ from attrs import evolve
 from callboard.host import (
     ActorKey,
     ActorQuery,
+    Commit,
     Reminder,
     ReminderQuery,
     StaleFenceError,
@@ -41,14 +42,14 @@ DUE_MS = 1_700_000_000_000
 async def values_have_versions(connect: Connect) -> None:
     one, two = await connect(), await connect()
     assert await one.load(KEY, 0) == Stored(None, 0)
-    assert await one.save(KEY, b"first", expected_version=0, fence=0) == 1
+    assert await one.commit(Commit(KEY, b"first", expected_version=0, fence=0)) == 1
     assert await two.load(KEY, 0) == Stored(b"first", 1)
-    assert await two.save(KEY, b"", expected_version=1, fence=0) == 2
+    assert await two.commit(Commit(KEY, b"", expected_version=1, fence=0)) == 2
     for wrong in (0, 1, 3):
         with pytest.raises(VersionConflictError, match=f"shop/Cart/alice has version 2, not {wrong}"):
-            await one.save(KEY, b"lost", expected_version=wrong, fence=0)
+            await one.commit(Commit(KEY, b"lost", expected_version=wrong, fence=0))
     with pytest.raises(VersionConflictError, match="shop/Cart/bob has version 0, not 1"):
-        await one.save(BOB, b"lost", expected_version=1, fence=0)
+        await one.commit(Commit(BOB, b"lost", expected_version=1, fence=0))
     assert await one.load(KEY, 0) == Stored(b"", 2)
     others = [ActorKey("other", "Cart", "alice"), ActorKey("shop", "Lamp", "alice"), BOB]
     assert [await one.load(each, 0) for each in others] == [Stored(None, 0)] * 3
@@ -56,14 +57,14 @@ async def values_have_versions(connect: Connect) -> None:
 
 async def old_fences_are_rejected(connect: Connect) -> None:
     old, new = await connect(), await connect()
-    assert await old.save(KEY, b"old", expected_version=0, fence=5) == 1
+    assert await old.commit(Commit(KEY, b"old", expected_version=0, fence=5)) == 1
     assert await old.load(KEY, 5) == Stored(b"old", 1)
     assert await new.load(KEY, 6) == Stored(b"old", 1), "a successor's first read"
     with pytest.raises(StaleFenceError, match="shop/Cart/alice: fence 5 is older than 6"):
-        await old.save(KEY, b"late", expected_version=1, fence=5)
+        await old.commit(Commit(KEY, b"late", expected_version=1, fence=5))
     with pytest.raises(StaleFenceError, match="shop/Cart/alice: fence 5 is older than 6"):
         await old.load(KEY, 5)
-    assert await new.save(KEY, b"new", expected_version=1, fence=7) == 2
+    assert await new.commit(Commit(KEY, b"new", expected_version=1, fence=7)) == 2
     with pytest.raises(StaleFenceError, match="fence 6 is older than 7"):
         await new.load(KEY, 6)
     assert await new.load(KEY, 0) == Stored(b"new", 2), "0 is not checked"
@@ -72,9 +73,9 @@ async def old_fences_are_rejected(connect: Connect) -> None:
 
 async def a_rejected_write_changes_nothing(connect: Connect) -> None:
     store = await connect()
-    await store.save(KEY, b"value", expected_version=0, fence=5)
+    await store.commit(Commit(KEY, b"value", expected_version=0, fence=5))
     with pytest.raises(VersionConflictError):
-        await store.save(KEY, b"other", expected_version=0, fence=9)
+        await store.commit(Commit(KEY, b"other", expected_version=0, fence=9))
     assert await store.load(KEY, 5) == Stored(b"value", 1), "neither the value nor the fence"
 
 
@@ -101,9 +102,9 @@ async def ownership_shuts_other_clusters_out(connect: Connect) -> None:
     """StoreHasOneCluster: also from actors that the new cluster has not touched."""
     old, new = await connect(), await connect()
     assert await old.get_ownership("shop") == StoreOwnership()
-    await old.save(KEY, b"old", expected_version=0, fence=5)
+    await old.commit(Commit(KEY, b"old", expected_version=0, fence=5))
     await old.save_reminder(reminder(), fence=7)
-    await old.save(ActorKey("other", "Cart", "alice"), b"old", expected_version=0, fence=9)
+    await old.commit(Commit(ActorKey("other", "Cart", "alice"), b"old", expected_version=0, fence=9))
     assert await new.get_ownership("shop") == StoreOwnership(fence=7)
     first, second = StoreOwnership("first", 1 << 32, 6000), StoreOwnership("second", 2 << 32, 500)
     assert await new.set_ownership("shop", first, replaces="")
@@ -112,9 +113,9 @@ async def ownership_shuts_other_clusters_out(connect: Connect) -> None:
     assert await old.get_ownership("shop") == first
     accesses: tuple[Callable[[], Awaitable[object]], ...] = (
         lambda: old.load(KEY, 7),
-        lambda: old.save(KEY, b"late", expected_version=1, fence=8),
+        lambda: old.commit(Commit(KEY, b"late", expected_version=1, fence=8)),
         lambda: old.load(BOB, 8),
-        lambda: old.save(BOB, b"late", expected_version=0, fence=8),
+        lambda: old.commit(Commit(BOB, b"late", expected_version=0, fence=8)),
         lambda: old.save_reminder(reminder(token="late"), fence=8),
         lambda: old.load_reminder(KEY, "wake", fence=8),
         lambda: old.delete_reminder(KEY, "wake", fence=8),
@@ -123,7 +124,7 @@ async def ownership_shuts_other_clusters_out(connect: Connect) -> None:
         with pytest.raises(StoreTakenError, match=r"\(generation 0\) has lost .* \(generation 1\).* take-store shop"):
             await access()
     assert await new.load(KEY, 0) == Stored(b"old", 1), "0 is not checked"
-    assert await new.save(KEY, b"new", expected_version=1, fence=(1 << 32) + 1) == 2
+    assert await new.commit(Commit(KEY, b"new", expected_version=1, fence=(1 << 32) + 1)) == 2
     assert await new.load(BOB, (1 << 32) + 1) == Stored(None, 0)
     assert await new.load_reminder(KEY, "wake", fence=(1 << 32) + 1) == reminder()
     assert await new.set_ownership("shop", second, replaces="first")
@@ -139,21 +140,24 @@ async def no_fence_is_the_last(connect: Connect) -> None:
     highest, lower = (1 << 63) - 1, 5 << 32
     assert await old.set_ownership("shop", StoreOwnership("last", highest, highest), replaces="")
     assert await old.get_ownership("shop") == StoreOwnership("last", highest, highest)
-    assert await old.save(KEY, b"old", expected_version=0, fence=highest) == 1
+    assert await old.commit(Commit(KEY, b"old", expected_version=0, fence=highest)) == 1
     assert await old.save_reminder(reminder(), fence=highest)
     assert await new.set_ownership("shop", StoreOwnership("next", lower, 1), replaces="last")
-    for late in (lambda: old.save(KEY, b"late", expected_version=1, fence=highest), lambda: old.load(BOB, highest)):
+    for late in (
+        lambda: old.commit(Commit(KEY, b"late", expected_version=1, fence=highest)),
+        lambda: old.load(BOB, highest),
+    ):
         with pytest.raises(StoreTakenError, match=r"\(generation 2147483647\) has lost .* \(generation 5\)"):
             await late()
     assert await new.load(KEY, lower + 2) == Stored(b"old", 1)
     with pytest.raises(StaleFenceError, match="is older than"):
         await new.load(KEY, lower + 1)
-    assert await new.save(KEY, b"new", expected_version=1, fence=lower + 2) == 2
-    assert await new.save(KEY, b"newer", expected_version=2, fence=lower + 3) == 3
+    assert await new.commit(Commit(KEY, b"new", expected_version=1, fence=lower + 2)) == 2
+    assert await new.commit(Commit(KEY, b"newer", expected_version=2, fence=lower + 3)) == 3
     assert await new.load_reminder(KEY, "wake", fence=lower + 3) == reminder()
     assert await new.load(KEY, 0) == Stored(b"newer", 3)
     with pytest.raises(StoreTakenError):
-        await old.delete(KEY, fence=highest)
+        await old.commit(Commit(KEY, expected_version=1, fence=highest, delete=True))
 
 
 async def ids_are_of_the_data(connect: Connect) -> None:
@@ -164,14 +168,14 @@ async def ids_are_of_the_data(connect: Connect) -> None:
 async def sizes_are_bounded(connect: Connect) -> None:
     store = await connect()
     largest = bytes(VALUE_BYTES_MAX)
-    await store.save(KEY, largest, expected_version=0, fence=0)
+    await store.commit(Commit(KEY, largest, expected_version=0, fence=0))
     assert (await store.load(KEY, 0)).value == largest
     with pytest.raises(StoreError, match=f"has {VALUE_BYTES_MAX + 1} bytes; the limit is {VALUE_BYTES_MAX}"):
-        await store.save(KEY, largest + b"x", expected_version=1, fence=0)
+        await store.commit(Commit(KEY, largest + b"x", expected_version=1, fence=0))
     with pytest.raises(StoreError, match=r"^state of shop/Cart/alice is of type str: stores keep bytes$"):
-        await store.save(KEY, "text", expected_version=1, fence=0)  # type: ignore[arg-type]
+        await store.commit(Commit(KEY, "text", expected_version=1, fence=0))  # type: ignore[arg-type]
     longest = ActorKey("n" * 255, "t" * 255, "é" * (ID_BYTES_MAX // 2))
-    assert await store.save(longest, b"v", expected_version=0, fence=1) == 1
+    assert await store.commit(Commit(longest, b"v", expected_version=0, fence=1)) == 1
     assert await store.save_reminder(reminder(longest, name="n" * 255), fence=1)
     for wrong, text in (
         (ActorKey("shop", "Cart", "x" * (ID_BYTES_MAX + 1)), "actor id 'xxx.*has 1025 bytes; the limit is 1024"),
@@ -181,7 +185,7 @@ async def sizes_are_bounded(connect: Connect) -> None:
         (ActorKey("shop", "T" * 256, "a"), "actor type 'TTT.*has 256 bytes; the limit is 255"),
     ):
         with pytest.raises(StoreError, match=text):
-            await store.save(wrong, b"", expected_version=0, fence=0)
+            await store.commit(Commit(wrong, b"", expected_version=0, fence=0))
         with pytest.raises(StoreError, match=text):
             await store.load(wrong, 0)
 
@@ -256,22 +260,22 @@ async def reminders_come_in_pages(connect: Connect) -> None:
 async def what_is_deleted_stays_away(connect: Connect) -> None:
     """Also if a former owner, or an earlier write of the present one, comes late."""
     old, new = await connect(), await connect()
-    await old.save(KEY, b"v", expected_version=0, fence=5)
+    await old.commit(Commit(KEY, b"v", expected_version=0, fence=5))
     await old.save_reminder(reminder(), fence=5)
     await old.save_reminder(reminder(BOB), fence=5)
     with pytest.raises(StaleFenceError):
-        await old.delete(KEY, fence=4)
+        await old.commit(Commit(KEY, expected_version=1, fence=4, delete=True))
     assert await old.load(KEY, 5) == Stored(b"v", 1)
-    await new.delete(KEY, fence=6)
+    await new.commit(Commit(KEY, expected_version=1, fence=6, delete=True))
     assert [each.key for each in await new.list_reminders(everything())] == [BOB]
     with pytest.raises(StaleFenceError):
-        await old.save(KEY, b"late", expected_version=1, fence=5)
+        await old.commit(Commit(KEY, b"late", expected_version=1, fence=5))
     with pytest.raises(VersionConflictError):
-        await new.save(KEY, b"late", expected_version=1, fence=6)
+        await new.commit(Commit(KEY, b"late", expected_version=1, fence=6))
     deleted = await new.load(KEY, 6)
     assert (deleted.value, deleted.version > 1) == (None, True)
-    assert await new.save(KEY, b"new", expected_version=deleted.version, fence=6) == deleted.version + 1
-    await new.delete(BOB, fence=6)
+    assert await new.commit(Commit(KEY, b"new", expected_version=deleted.version, fence=6)) == deleted.version + 1
+    await new.commit(Commit(BOB, expected_version=0, fence=6, delete=True))
     assert await new.list_reminders(everything()) == ()
 
 
@@ -279,11 +283,11 @@ async def actors_come_in_pages(connect: Connect) -> None:
     store = await connect()
     ids = ["Zoo", "a", "b'c", "ä", *(f"cart-{number}" for number in range(30))]
     for each in ids:
-        await store.save(ActorKey("shop", "Cart", each), b"", expected_version=0, fence=1)
+        await store.commit(Commit(ActorKey("shop", "Cart", each), b"", expected_version=0, fence=1))
     await store.load(ActorKey("shop", "Cart", "empty"), 1)
-    await store.delete(ActorKey("shop", "Cart", "deleted"), fence=1)
-    await store.save(ActorKey("shop", "Lamp", "lamp"), b"", expected_version=0, fence=1)
-    await store.save(ActorKey("other", "Cart", "other"), b"", expected_version=0, fence=1)
+    await store.commit(Commit(ActorKey("shop", "Cart", "deleted"), expected_version=0, fence=1, delete=True))
+    await store.commit(Commit(ActorKey("shop", "Lamp", "lamp"), b"", expected_version=0, fence=1))
+    await store.commit(Commit(ActorKey("other", "Cart", "other"), b"", expected_version=0, fence=1))
     for limit in (1, 7, 34, 1000):
         found: list[str] = []
         while page := await store.list_actors(ActorQuery("shop", "Cart", found[-1] if found else "", limit)):
@@ -303,7 +307,7 @@ async def writers_at_the_same_time_lose_nothing(connect: Connect) -> None:
             stored = await store.load(KEY, 3)
             try:
                 count = int(stored.value or b"0") + 1
-                await store.save(KEY, str(count).encode(), expected_version=stored.version, fence=3)
+                await store.commit(Commit(KEY, str(count).encode(), expected_version=stored.version, fence=3))
                 done += 1
             except VersionConflictError:
                 continue
@@ -321,7 +325,7 @@ async def a_read_shuts_writers_out_immediately(connect: Connect) -> None:
     async def write_on() -> None:
         nonlocal version
         while True:
-            version = await old.save(KEY, b"v", expected_version=version, fence=1)
+            version = await old.commit(Commit(KEY, b"v", expected_version=version, fence=1))
             if version == 20:
                 began.set()
             await asyncio.sleep(0)

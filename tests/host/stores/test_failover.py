@@ -12,6 +12,7 @@ import pytest
 from callboard.host import (
     Actor,
     ActorKey,
+    Commit,
     PostgresStore,
     Reminder,
     StaleFenceError,
@@ -60,7 +61,7 @@ async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_acto
         async with ActorTestCluster(actors=[Counter], hosts=2, store=store) as cluster:
             counters = [cluster.client.actor(Counter, str(number)) for number in range(8)]
             assert [await each.add(1) for each in counters] == [1] * 8
-            await store.save(KEY, b"without a floor", expected_version=0, fence=6)
+            await store.commit(Commit(KEY, b"without a floor", expected_version=0, fence=6))
             standby.cut_off()
             await store.load(KEY, 7)
             assert [await each.add(10) for each in counters] == [11] * 8
@@ -70,7 +71,7 @@ async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_acto
             other, application = PostgresStore(dsn), await asyncpg.connect(dsn)
             await other.open()
             with pytest.raises(StaleFenceError, match="has failed over, and may have forgotten fences"):
-                await other.save(KEY, b"late", expected_version=1, fence=6)
+                await other.commit(Commit(KEY, b"late", expected_version=1, fence=6))
             with pytest.raises(asyncpg.RaiseError, match="the database has failed over"):
                 await application.execute(PostgresStore.fence_check(context(6)))
             assert await other.get_ownership("unused") == StoreOwnership()
@@ -101,7 +102,7 @@ async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: P
     def writes(store: PostgresStore, one: ActorKey, other: ActorKey) -> list[asyncio.Future[Any]]:
         """A single statement, and a transaction."""
         reminder = Reminder(other, "r", 0, None, b"", "t")
-        accesses = store.save(one, b"v", expected_version=0, fence=1), store.save_reminder(reminder, fence=1)
+        accesses = store.commit(Commit(one, b"v", expected_version=0, fence=1)), store.save_reminder(reminder, fence=1)
         return [asyncio.ensure_future(access) for access in accesses]
 
     watcher = await asyncpg.connect(dsn)

@@ -14,6 +14,7 @@ import pytest
 
 from callboard.host import (
     ActorKey,
+    Commit,
     PostgresStore,
     SqliteStore,
     StaleFenceError,
@@ -77,7 +78,7 @@ async def test_who_waited_for_the_lock_of_an_actor_sees_the_newest_floor(databas
     dsn, actor = database_server.new_database(), context(5)
     store = PostgresStore(dsn)
     await store.open()
-    await store.save(actor.key, b"old", expected_version=0, fence=5)
+    await store.commit(Commit(actor.key, b"old", expected_version=0, fence=5))
     successor, application, watcher = [await asyncpg.connect(dsn) for _ in range(3)]
     using = successor.transaction()
     await using.start()
@@ -85,8 +86,8 @@ async def test_who_waited_for_the_lock_of_an_actor_sees_the_newest_floor(databas
     late = [
         asyncio.ensure_future(access)
         for access in (
-            store.save(actor.key, b"late", expected_version=1, fence=5),
-            store.save(actor.key, b"late", expected_version=1, fence=6),
+            store.commit(Commit(actor.key, b"late", expected_version=1, fence=5)),
+            store.commit(Commit(actor.key, b"late", expected_version=1, fence=6)),
             store.load(actor.key, 6),
             application.execute(PostgresStore.fence_check(actor)),
         )
@@ -185,7 +186,7 @@ async def test_a_pooler_that_ignores_settings_is_noticed(database_server: Postgr
         async def count(actor_id: str) -> int:
             key, version = ActorKey("shop", "Cart", actor_id), 0
             for _ in range(5):
-                version = await store.save(key, b"v", expected_version=version, fence=1)
+                version = await store.commit(Commit(key, b"v", expected_version=version, fence=1))
             return (await store.load(key, 1)).version
 
         assert await asyncio.gather(*(count(str(number)) for number in range(20))) == [5] * 20

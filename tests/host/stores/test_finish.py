@@ -23,8 +23,8 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.runtime.activation import Delivery
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
+from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.testing import ActorTestCluster
 
 HOUR_MS = 3_600_000
@@ -191,6 +191,7 @@ async def rolls_back_and_sets_itself_again(job: Job) -> None:
 async def commits_and_sets_itself_again(job: Job) -> None:
     await commits(job)
     await _sets_itself_again(job)
+    await job.context.save_state()
     with suppress(*REJECTED):
         await commits(job)
     raise ConnectionError
@@ -272,13 +273,18 @@ async def test_each_job_counts_once(cluster: ActorTestCluster, period_ms: int | 
 @pytest.mark.parametrize("bug", ["the host does not ask what is stored", "the host believes in each commit"])
 async def test_seeded_bugs_are_noticed(cluster: ActorTestCluster, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if "ask" in bug:
-        monkeypatch.setattr(Delivery, "is_finishing", False)
+        monkeypatch.setattr(ActivationTransaction, "resolve_finish", lambda *_: asyncio.sleep(0))
     else:
+
+        async def only_load(transaction: ActivationTransaction, *_versions: int) -> Any:
+            return await transaction._get_store().load(transaction._activation.key, 0), False
+
         load = ReminderDelivery.load
 
         async def nothing_left(reminders: ReminderDelivery, activation: Any, name: str) -> Any:
             return None if activation.delivery else await load(reminders, activation, name)
 
+        monkeypatch.setattr(ActivationTransaction, "_supersede", only_load)
         monkeypatch.setattr(ReminderDelivery, "load", nothing_left)
     with pytest.raises(AssertionError):
         await each_job_counts_once(cluster, None)

@@ -12,6 +12,7 @@ from callboard.host import (
     Actor,
     ActorFailedError,
     CallError,
+    Commit,
     DeactivationReason,
     MemoryStore,
     StoreUnavailableError,
@@ -28,22 +29,16 @@ class StoreFault(MemoryStore):
         super().__init__()
         self.plan = list(plan)
 
-    async def save(self, key: Any, value: bytes, *, expected_version: int, fence: int) -> int:
-        what = self.plan.pop(0) if self.plan else "works"
+    async def commit(self, commit: Commit) -> int:
+        what = self.plan.pop(0) if self.plan and (commit.value or commit.reminders) else "works"
         if what == "fails":
             raise StoreUnavailableError("no connection")
-        version = await super().save(key, value, expected_version=expected_version, fence=fence)
+        version = await super().commit(commit)
         if what == "answer lost":
             raise StoreUnavailableError("written, but the answer was lost")
         if what == "hangs":
             await asyncio.get_running_loop().create_future()
         return version
-
-    async def save_reminder(self, reminder: Any, *, fence: int, replaces: str | None = None) -> bool:
-        if self.plan and self.plan[0] == "no reminders":
-            self.plan.pop(0)
-            raise StoreUnavailableError("no connection")
-        return await super().save_reminder(reminder, fence=fence, replaces=replaces)
 
 
 class Cart(Actor):
@@ -120,7 +115,7 @@ async def test_it_does_not_matter_whether_the_actor_hides_the_error(last_error: 
 
 
 async def test_unsaved_state_is_saved_at_the_end_if_only_a_reminder_failed() -> None:
-    async with ActorTestCluster(actors=[Cart], store=StoreFault("no reminders")) as cluster:
+    async with ActorTestCluster(actors=[Cart], store=StoreFault("fails")) as cluster:
         with pytest.raises(ActorFailedError, match="StoreUnavailableError"):
             await cluster.client.actor(Cart, "a").add_without_saving()
         await settle()

@@ -13,6 +13,7 @@ import pytest
 
 from callboard.host import (
     ActorKey,
+    Commit,
     Host,
     MemoryStore,
     PostgresStore,
@@ -85,9 +86,9 @@ async def test_conformance(kind: str, scenario: StoreScenario, connect: Connect)
 async def test_deleted_actors_are_forgotten_after_a_while(connect: Connect) -> None:
     store = await connect()
     assert isinstance(store, SqliteStore | PostgresStore)
-    await store.save(BOB, b"v", expected_version=0, fence=7)
-    await store.save(KEY, b"v", expected_version=0, fence=7)
-    await store.delete(KEY, fence=7)
+    await store.commit(Commit(BOB, b"v", expected_version=0, fence=7))
+    await store.commit(Commit(KEY, b"v", expected_version=0, fence=7))
+    await store.commit(Commit(KEY, expected_version=1, fence=7, delete=True))
     assert await store.forget_deleted("shop") == 0
     with pytest.raises(StaleFenceError):
         await store.load(KEY, 6)
@@ -124,9 +125,9 @@ async def test_the_next_release_leaves_a_store_to_this_one(
         key, ownership = ActorKey(f"shop{number}", "Cart", "a"), StoreOwnership("ours", 0, 1)
         assert await store.set_ownership(key.namespace, ownership, replaces="")
         assert await store.save_reminder(Reminder(key, "r", 1, None, b"", "t"), fence=1)
-        await store.save(key, b"v", expected_version=0, fence=1)
+        await store.commit(Commit(key, b"v", expected_version=0, fence=1))
         assert await store.load(key, 2) == Stored(b"v", 1)
-        await store.delete(key, fence=2)
+        await store.commit(Commit(key, expected_version=1, fence=2, delete=True))
 
 
 # -- seeded bugs -----------------------------------------------------------------------------------------
@@ -135,8 +136,9 @@ async def test_the_next_release_leaves_a_store_to_this_one(
 class TwoSteps(MemoryStore):
     """Compares, and writes a moment later."""
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        self._check(key, fence)
+    async def commit(self, commit: Commit) -> int:
+        key, value, expected_version = commit.key, commit.value, commit.expected_version
+        self._check(key, commit.fence)
         present = (await self.load(key, 0)).version
         await asyncio.sleep(0)
         if present != expected_version:
@@ -233,13 +235,13 @@ async def test_sqlite_that_is_locked_or_damaged(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     store = SqliteStore(path, timeout_ms=20)
     await store.open()
-    await store.save(KEY, bytes(100_000), expected_version=0, fence=1)
+    await store.commit(Commit(KEY, bytes(100_000), expected_version=0, fence=1))
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(StoreUnavailableError, match=f"store {path}: database is locked"):
-            await store.save(KEY, b"v", expected_version=1, fence=1)
+            await store.commit(Commit(KEY, b"v", expected_version=1, fence=1))
         other.execute("ROLLBACK")
-    assert await store.save(KEY, bytes(100_000), expected_version=1, fence=1) == 2, "it goes on afterwards"
+    assert await store.commit(Commit(KEY, bytes(100_000), expected_version=1, fence=1)) == 2, "it goes on afterwards"
     await store.close()
     with pytest.raises(StoreUnavailableError, match="is not open"):
         await store.load(KEY, 0)
@@ -257,13 +259,13 @@ async def test_sqlite_stores_nothing_in_a_file_that_somebody_has_deleted(
     store = SqliteStore(Path("state.db"))
     await store.open()
     monkeypatch.chdir("/")
-    await store.save(KEY, b"1", expected_version=0, fence=1)
+    await store.commit(Commit(KEY, b"1", expected_version=0, fence=1))
     for replaced in (False, True):
         (tmp_path / "state.db").unlink(missing_ok=True)
         if replaced:
             (tmp_path / "state.db").touch()
         with pytest.raises(StoreUnavailableError, match=r"state\.db was deleted or replaced while hosts use it"):
-            await store.save(KEY, b"2", expected_version=1, fence=1)
+            await store.commit(Commit(KEY, b"2", expected_version=1, fence=1))
     await store.close()
 
 
@@ -327,13 +329,13 @@ async def test_postgres_rows_that_are_locked(database_server: PostgresServer) ->
     store, other = PostgresStore(dsn, timeout_ms=2000), PostgresStore(dsn)
     await other.open()  # it makes the tables, which may take longer than `store` waits
     await store.open()
-    await other.save(KEY, b"v", expected_version=0, fence=1)
+    await other.commit(Commit(KEY, b"v", expected_version=0, fence=1))
     async with other._open_transaction() as connection:
         await other._check_fence(connection, KEY, 1)
         with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not answer a statement"):
-            await store.save(KEY, b"w", expected_version=1, fence=1)
+            await store.commit(Commit(KEY, b"w", expected_version=1, fence=1))
         assert await store.load(KEY, 1) == Stored(b"v", 1), "reads wait for nobody"
-    assert await store.save(KEY, b"w", expected_version=1, fence=1) == 2
+    assert await store.commit(Commit(KEY, b"w", expected_version=1, fence=1)) == 2
     await store.close()
     await other.close()
 
@@ -341,7 +343,7 @@ async def test_postgres_rows_that_are_locked(database_server: PostgresServer) ->
 async def test_postgres_goes_on_after_its_server_was_gone(database_server: PostgresServer) -> None:
     store = PostgresStore(database_server.new_database(), timeout_ms=60_000)
     await store.open()
-    await store.save(KEY, b"v", expected_version=0, fence=1)
+    await store.commit(Commit(KEY, b"v", expected_version=0, fence=1))
     database_server.stop()
     with pytest.raises(StoreUnavailableError, match=r"store postgresql://127\.0\.0\.1:\d+/state_"):
         await store.load(KEY, 1)

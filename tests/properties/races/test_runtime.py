@@ -12,12 +12,12 @@ import msgspec
 import pytest
 
 from callboard.host import Actor, ActorKey, CallError, DeactivationReason, StateStore, method, persistent
-from callboard.host.actor.state import MARK, PersistentAttribute
+from callboard.host.actor.state import MARK
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
 from callboard.host.common.limits import REPLY_MS, RuntimeLimits
-from callboard.host.runtime.context import ActivationContext
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
+from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.testing.virtual_time import advance, run, settle
 from tests.host.lone_host import NAMESPACE, SETTINGS, LoneHost
 from tests.properties.races.held import Event, HeldStore, nothing
@@ -194,8 +194,8 @@ test_what_a_caller_has_seen_is_stored = guarantees_hold(Saves, scripts=200)
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "failure"),
     [
-        (ActivationContext, "_in_doubt", False, "has no cause to fail"),
-        (PersistentAttribute, "has_changed", lambda _: False, "a caller has seen what is not stored"),
+        (ActivationTransaction, "in_doubt", False, "has no cause to fail"),
+        (ActivationTransaction, "has_changes", lambda _: False, "a caller has seen what is not stored"),
     ],
 )
 def test_the_machine_finds_a_seeded_bug(

@@ -30,6 +30,7 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import FORMER_LIFE, HostNamespace, HostRecord
 from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
+from callboard.host import Commit
 from callboard.host.common.errors import StaleFenceError, StoreTakenError
 from callboard.host.stores.base import ActorKey, MemoryStore
 from spec.model.stores import Cluster, Store, StoreHasOneCluster
@@ -157,7 +158,7 @@ class StoreMachine(SideBySide):
         version = now(at.store.load(key, 0)).version
         for access in (
             lambda: now(at.store.load(key, fence)),
-            lambda: now(at.store.save(key, b"", expected_version=version, fence=fence)),
+            lambda: now(at.store.commit(Commit(key, b"", expected_version=version, fence=fence))),
         ):
             try:
                 access()

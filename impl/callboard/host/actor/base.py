@@ -14,9 +14,10 @@ also within one process: what a caller passes is always a copy.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from datetime import datetime
 from enum import StrEnum
 from typing import Any, ClassVar, TypeVar, Unpack, cast
@@ -27,6 +28,7 @@ from callboard.host.common.invocation import CallOptions
 from callboard.host.stores.base import Finish, Reminder
 
 A = TypeVar("A", bound="Actor")
+Result = TypeVar("Result")
 
 HOOKS = {"on_activate": ("self",), "on_deactivate": ("self", "reason"), "on_reminder": ("self", "name", "payload")}
 """The methods that hosts call, with their parameters."""
@@ -53,6 +55,10 @@ class ActorContext(ABC):
     """An actor's access to its own identity, its state, and its host.
 
     Other threads may read its properties. Methods that load, store or change anything raise RuntimeError there.
+    These methods, `actor` and `fence` also raise RuntimeError in a task or thread that a failed turn left behind.
+
+    A turn's state change, reminder changes and deletion commit together when it ends, or not at all. Outside a turn,
+    as in a background task, each change commits immediately.
     """
 
     @property
@@ -87,6 +93,34 @@ class ActorContext(ABC):
         """In `on_reminder`: the number of this attempt for the time `due`, from 1, counted over all hosts. Raises
         RuntimeError elsewhere."""
 
+    @property
+    @abstractmethod
+    def leaving(self) -> bool:
+        """Whether the activation is ending, usually because the actor should move. A long turn should return soon."""
+
+    @abstractmethod
+    async def wait_until_leaving(self) -> None:
+        """Return once `leaving` is true."""
+
+    @abstractmethod
+    def start_task(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Run a coroutine in the background until it returns or the activation ends.
+
+        On deactivation or a move, the host cancels the task after the last turn, and waits up to 10 s for it before
+        `on_deactivate`. It also cancels the task on lease loss, and if the calling turn fails before its next commit.
+        The task does not keep the actor active. If it raises, the exception is logged.
+
+        Args:
+            work: The coroutine. Its calls have their own deadlines, and may go to this actor.
+
+        Returns:
+            The task, which you may await or cancel.
+
+        Raises:
+            RuntimeError: Called in or after `on_deactivate`.
+            ValueError: The actor already has 1,000 tasks.
+        """
+
     @abstractmethod
     def now(self) -> datetime:
         """The present time, in UTC. In `callboard.testing` it is the cluster's virtual time."""
@@ -111,7 +145,9 @@ class ActorContext(ABC):
 
     @abstractmethod
     async def save(self, value: bytes) -> None:
-        """Replace the stored state, under the turn's fence. Raises StoreError, OutcomeUnknownError; TypeError if the
+        """Replace the stored state now, and commit the turn's reminder changes with it.
+
+        Raises StoreError, OutcomeUnknownError; TypeError if the
         class declares a persistent attribute, which is stored in the same place. Call `load` first in each activation:
         `save` raises VersionConflictError if the store has a state that this activation has neither read nor written.
 
@@ -122,16 +158,16 @@ class ActorContext(ABC):
 
     @abstractmethod
     async def save_state(self) -> None:
-        """Save the persistent attribute now, if it has changed, and not only when the turn ends.
+        """Commit the turn's changes so far: the persistent attribute, reminder changes and a deletion.
 
         Raises StoreError, StateError, OutcomeUnknownError; TypeError if the class declares no persistent attribute.
         """
 
     @abstractmethod
     async def delete(self) -> None:
-        """Delete the stored state and all reminders of this actor. Raises StoreError, OutcomeUnknownError.
+        """Delete the stored state and all reminders when the turn commits. Raises StoreError, OutcomeUnknownError.
 
-        The activation ends with this turn, and stores nothing any more. The next call finds a new actor.
+        The activation then ends, and stores nothing more. The next call finds a new actor.
         Raises RuntimeError in `on_activate`: the method of the first call would run, and its change would be lost.
         """
 
@@ -145,6 +181,7 @@ class ActorContext(ABC):
 
         The timer replaces one of the same name. Timers do not keep an activation alive, and a failed access to the
         store can end the activation: use a reminder for what must happen. Raises ValueError: too many timers.
+        A failed turn's timer changes are undone.
         """
 
     @abstractmethod
@@ -166,9 +203,8 @@ class ActorContext(ABC):
         Either in `due_ms` from now, and then every `period_ms`. Or at each time of `schedule`, for example
         "0 9 * * MON-FRI Europe/Berlin": the five fields of cron, and a time zone.
 
-        The reminder is in the state store when this returns, also if the turn fails afterwards, and replaces one of the
-        same name, even one that is overdue. Only the reminder that `on_reminder` is handling stays until its delivery
-        succeeds, and is replaced then: so each attempt has to set it anew. In `on_activate`, a repeating reminder keeps
+        The reminder is stored when the turn commits, and replaces one of the same name, even one that is overdue.
+        The commit fails if the actor would have more than 100 reminders. In `on_activate`, a repeating reminder keeps
         its next time if its period or schedule and its payload are unchanged. A reminder is delivered at least once:
         module `callboard.host.runtime.reminders` says when. Raises ValueError for an impossible `due_ms` or `schedule`;
         StoreError, also for a `period_ms` or `payload` that no store takes; OutcomeUnknownError; TypeError if the actor
@@ -177,11 +213,11 @@ class ActorContext(ABC):
 
     @abstractmethod
     async def reminders(self) -> tuple[Reminder, ...]:
-        """The reminders of this actor. Raises StoreError, OutcomeUnknownError."""
+        """The reminders of this actor, including pending changes. Raises StoreError, OutcomeUnknownError."""
 
     @abstractmethod
     async def cancel_reminder(self, name: str) -> bool:
-        """Delete a reminder at once, also if the turn fails afterwards. Returns whether there was one.
+        """Delete a reminder when the turn commits. Returns whether there was one.
 
         Raises StoreError, OutcomeUnknownError.
         """

@@ -19,15 +19,15 @@ caller has seen is stored. If a turn raises, the host undoes what the turn has c
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Any, Protocol, TypeGuard, TypeVar, cast
+from threading import get_ident
+from typing import Any, TypeGuard, TypeVar, cast
 
 import msgspec
 from attrs import define, field
 
-from callboard.host.common.errors import StoreError
+from callboard.host.actor.scope import Scope, check_scope
 from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import decode_plain, encode, format_error
 from callboard.host.serialization.inspection import count_keys, find_stray_attribute, pin_defaults
@@ -40,7 +40,6 @@ from callboard.host.stores.base import ActorKey
 log = get_logger(__name__)
 
 T = TypeVar("T")
-Result = TypeVar("Result")
 Upgrade = Callable[[int, Any], Any]
 
 TOO_EARLY = "use it in on_activate or later, not in __init__, and call actors by `client.actor(...)`"
@@ -77,7 +76,7 @@ def check_declared_in_class(actor: object) -> None:
 
 
 class Persistent:
-    """The declaration of a persistent attribute. In instances, the value takes its place."""
+    """The declaration of a persistent attribute. As a descriptor, it guards each access to the value."""
 
     def __init__(self, kind: Any, version: int, upgrade: Upgrade | None) -> None:
         self.kind = kind
@@ -126,7 +125,21 @@ class Persistent:
     def __get__(self, instance: object | None, owner: type) -> Any:
         if instance is None:
             return self
-        raise AttributeError(f"{self.name} is not loaded yet: {TOO_EARLY}")
+        found = vars(instance).get(self.attribute, self)
+        if isinstance(found, _Cell):
+            found.check_access(self.name)
+            return found.value
+        if isinstance(found, Persistent):
+            raise AttributeError(f"{self.name} is not loaded yet: {TOO_EARLY}")
+        return found
+
+    def __set__(self, instance: object, value: Any) -> None:
+        found = vars(instance).get(self.attribute)
+        if isinstance(found, _Cell):
+            found.check_access(self.name)
+            found.value = value
+        else:  # no host has loaded this instance
+            vars(instance)[self.attribute] = value
 
     def encode(self, value: Any) -> bytes:
         """Raises an exception if the value cannot be encoded."""
@@ -218,71 +231,52 @@ class Persistent:
         return value
 
 
-class StateAccess(Protocol):
-    """What a persistent attribute needs from its actor's context. Underscores hide members from actors."""
+@define(eq=False)
+class _Cell:
+    """Holds the attribute's value. A rollback replaces the cell, so a thread that has just passed `check_access`
+    reaches only the discarded one."""
 
-    @property
-    def _deleted(self) -> bool: ...
+    value: Any
+    key: ActorKey
+    loop_thread: int = field(factory=get_ident)
 
-    @property
-    def _finishing(self) -> bool: ...
-
-    @property
-    def _in_doubt(self) -> bool: ...
-
-    async def _load(self) -> bytes | None: ...
-
-    async def save(self, value: bytes) -> None: ...
-
-    async def _resolve_finish(self) -> None: ...
-
-    def _end_outdated(self) -> None: ...
+    def check_access(self, name: str) -> None:
+        if check_scope(self.key) is None and get_ident() != self.loop_thread:
+            raise RuntimeError(
+                f"{self.key}: a thread can use {name} only during the turn that started it with asyncio.to_thread"
+            )
 
 
 @define(eq=False)
 class PersistentAttribute:
-    """The persistent attribute of one activation."""
+    """The persistent attribute of one activation: its value, and how that differs from the stored one."""
 
     declared: Persistent
     actor: object
     key: ActorKey
-    context: StateAccess
-    shared: Callable[[], bool]
-    """Whether other turns than the present one run in the activation."""
-    undone: int = field(init=False, default=0)
-    """How often changes were undone."""
-    ending: set[asyncio.Task[Any] | None] = field(init=False, factory=set)
-    """The tasks of turns whose methods have returned, and that now save the attribute."""
+    _cell: _Cell = field(init=False)
     _saved: bytes | None = field(init=False, default=None)
     """The value in the store, encoded."""
     _unchanged: bytes = field(init=False, default=b"")
     """The encoded attribute, as long as nobody has changed it."""
     unknown: UnknownFields | None = field(init=False, default=None)
     """Fields that only other releases of the actor's class have."""
-    _received: dict[asyncio.Task[Any], Collection[UnknownFields]] = field(init=False, factory=dict)
+    received: dict[Scope, Collection[UnknownFields]] = field(init=False, factory=dict)
     """Such fields in what turns that run have received, which may become a part of the attribute."""
-    _saving: asyncio.Lock = field(init=False, factory=asyncio.Lock)
-    _offered: tuple[bytes | None, bytes] = field(init=False, default=(None, b""))
-    """What `_saved` and `_unchanged` become if the transaction of a reminder commits."""
 
-    async def load(self, *, rewrite: bool = False) -> None:
-        """Set the attribute to what is stored. Raises StoreError, StateError, OutcomeUnknownError.
-
-        `rewrite`: the next save writes also an unchanged value. Its new version refuses a late save of the activation
-        before, which could undo what callers see from now on.
-        """
+    def load(self, stored: bytes | None) -> None:
+        """Give the attribute its first value. Raises StateError."""
         # The `__init__` of a dataclass assigns the declaration itself, as the default of a field.
         if not isinstance(vars(self.actor).get(self.declared.attribute, self.declared), Persistent):
             raise StateError(
                 f"__init__ sets {self.declared.name}, which the stored state would replace: "
                 "make the first value the default of a field of a dataclass"
             )
-        self._saved = await self.context._load()
-        self._set()
-        if rewrite and self._saved is not None:
-            self._unchanged = b""
+        self._saved = stored
+        self.reset()
 
-    def _set(self) -> None:
+    def reset(self) -> None:
+        """Replace the value with a new object, decoded from the stored state. Raises StateError."""
         try:
             value = self.declared.decode(self._saved)
             self._unchanged = self.declared.encode_baseline(value, self._saved)
@@ -292,78 +286,40 @@ class PersistentAttribute:
             if self.declared.has_current_version(self._saved):
                 text += ". If you have changed the class, give `persistent` a higher `version` and an `upgrade`"
             raise StateError(f"the stored state of {self.key} does not fit {self.declared.name}: {text}") from error
-        setattr(self.actor, self.declared.attribute, value)
+        self._cell = vars(self.actor)[self.declared.attribute] = _Cell(value, self.key)
 
-    async def save(self) -> None:
-        """Save the attribute if it has changed. Raises StoreError, StateError, OutcomeUnknownError."""
-        while True:
-            async with self._saving:
-                if not self.context._finishing:
-                    return await self._save()
-            await self.context._resolve_finish()
-
-    async def _save(self) -> None:
-        if self.context._deleted:
-            return
+    def prepare(self) -> tuple[bytes | None, bytes]:
+        """Return what to store (None if nothing changed), and the encoding for `mark_saved`. Raises StateError."""
         encoded = self._encode()
-        stored = self._prepare_write(encoded)
-        if stored is None:
-            return
-        try:
-            await self.context.save(stored)
-        except StoreError:
-            if not self.context._deleted:
-                raise
+        return self._prepare_write(encoded), encoded
+
+    def mark_saved(self, stored: bytes | None, encoded: bytes) -> None:
+        """Record that the result of `prepare` was committed."""
         self._saved, self._unchanged = stored, encoded
 
-    def offer(self) -> bytes | None:
-        """Return what the transaction of a reminder has to store; None if nothing has changed. Raises StateError."""
-        encoded = self._encode()
-        stored = self._prepare_write(encoded)
-        self._offered = stored or self._saved, encoded
-        return stored
-
-    def accept_offer(self, stored: bytes | None) -> bool:
-        """Note what the store has after the transaction of a reminder. Returns whether that is what was offered."""
-        offered, self._offered = self._offered, (None, b"")
-        self._saved = stored
-        if stored == offered[0]:
-            self._unchanged = offered[1]
-        return stored == offered[0]
-
-    def undo(self) -> bool:
-        """Undo what has changed since the last save, unless other turns run too. Returns whether it did.
-
-        Raises StateError, and ends the activation, if the class no longer accepts the saved value.
-        """
-        if self.shared():
+    def rebase(self, stored: bytes | None) -> bool:
+        """Record what the store holds, and keep the value. Returns whether the stored state has changed."""
+        if stored == self._saved:
             return False
-        self.undone += 1
-        try:
-            self._set()
-        except BaseException:
-            self.context._end_outdated()
-            raise
+        self.mark_saved(stored, b"")
         return True
 
     def has_changed(self) -> bool:
-        """Whether `save` may write. Raises StateError for a value that cannot be encoded."""
-        if self.context._deleted:
-            return False
-        return self.context._in_doubt or any(self._received.values()) or self._encode() != self._unchanged
+        """Whether a commit may have to write the attribute. Raises StateError for a value that cannot be encoded."""
+        return any(self.received.values()) or self._encode() != self._unchanged
 
     def find_unsaved_unknown(self) -> UnknownFields | None:
         """The unknown fields that the next save gives to the present objects."""
         with suppress(Exception):  # the save reports a state that cannot be stored
             if self.unknown is not None:
                 encoded = self._encode()
-                value = getattr(self.actor, self.declared.attribute)
+                value = self._cell.value
                 found: UnknownFields | None = self.declared.restore_fields([self.unknown], value, encoded)[1]
                 return found
         return None
 
     def _encode(self) -> bytes:
-        value = getattr(self.actor, self.declared.attribute)
+        value = self._cell.value
         try:
             encoded: bytes = self.declared.encode(value)
         except Exception as error:
@@ -374,19 +330,19 @@ class PersistentAttribute:
 
     def _prepare_write(self, encoded: bytes) -> bytes | None:
         """What is to be stored; None if the store has it already. Raises StateError."""
-        if encoded != self._unchanged or self.context._in_doubt:
+        if encoded != self._unchanged:
             return self._validate_and_merge(encoded)
-        if not any(self._received.values()):
+        if not any(self.received.values()):
             return None
         stored = self._validate_and_merge(encoded)  # a received object may differ only in fields of a newer release
         return None if stored in (self._saved, encoded) else stored
 
     def _validate_and_merge(self, encoded: bytes) -> bytes:
         """Add the unknown fields to the encoded attribute. Raises StateError if it would not be loaded as it is."""
-        value = getattr(self.actor, self.declared.attribute)
+        value = self._cell.value
         try:
             self.declared.check(value, encoded, self._unchanged)
-            found = [each for received in self._received.values() for each in received]
+            found = [each for received in self.received.values() for each in received]
             if self.unknown is not None:
                 found.append(self.unknown)  # last: a received object keeps its own fields, whichever one it replaces
             if found:
@@ -400,37 +356,6 @@ class PersistentAttribute:
         """The error for a value that would not be loaded as it is."""
         text = _collapse_whitespace(format_error(self.declared.name, problem))
         return StateError(f"{self.declared.name} of {self.key} cannot be saved: {text}")
-
-    async def save_after(
-        self, work: Awaitable[Result], received: Collection[UnknownFields], *, follows: bool
-    ) -> Result:
-        """Await a turn, then save the attribute. If either raises, undo what has changed since the last save, unless
-        other turns run too. `received`: unknown fields in what the turn receives, also later.
-
-        `follows`: the turn is an interleaving stream. Its cancellation undoes nothing: such a stream should only
-        read, and a reader that leaves must not undo the changes of the actor's background tasks.
-        """
-        turn = asyncio.current_task()
-        if turn is not None:
-            self._received[turn] = received
-        try:
-            result = await work
-            self.ending.add(turn)
-            await self.save()
-        except BaseException as error:
-            if follows and isinstance(error, asyncio.CancelledError):
-                raise
-            try:
-                async with self._saving:  # a method that streams beside the turn may be saving what it shows
-                    pass
-            finally:
-                self.undo()
-            raise
-        finally:
-            self.ending.discard(turn)
-            if turn is not None:
-                self._received.pop(turn, None)
-        return result
 
 
 def _format_type(kind: Any) -> str:

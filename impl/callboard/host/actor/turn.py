@@ -61,6 +61,8 @@ class Turn:
     """The host has cancelled all turns, because its lease is about to end or it stops."""
     over: bool = False
     """The turn has ended, or its caller gave up before the method began: then the method must not begin."""
+    is_saving: bool = False
+    """The method has returned, and the turn only commits its changes."""
     handled: bool = False
     """`on_reminder` or a method that streams has returned, and the turn only stores the outcome."""
     timer: asyncio.TimerHandle | None = None
@@ -83,11 +85,6 @@ class Turn:
     def is_timer(self) -> bool:
         """Whether the turn runs the callback of a timer."""
         return self.method == "timer" and bool(self.which)
-
-    @property
-    def is_saving(self) -> bool:
-        """Whether the method has returned, and the turn only saves its change."""
-        return self.began and self.attribute is not None and self.task in self.attribute.ending
 
     def extend_chain(self, token: Callable[[], str]) -> Chain:
         """The chain to which the calls of this turn belong. `token` names a new one."""

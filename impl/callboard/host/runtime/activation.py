@@ -5,22 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 from attrs import define, field
 
 from callboard.core.hosts.host_events import HeldGrant
 from callboard.host.actor.base import Actor, DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
+from callboard.host.actor.scope import Scope
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import BusyError, NotOwnerError, NotServedError, ReentrancyError
 from callboard.host.common.invocation import Chain
 from callboard.host.common.stats import TypeStats
-from callboard.host.stores.base import ActorKey, Reminder
+from callboard.host.stores.base import ActorKey, Finish, Reminder, ReminderChange
 from callboard.util.futures import fail
 
-Result = TypeVar("Result")
 Body: TypeAlias = Callable[[], Awaitable[None]]
 """What a turn runs. It leaves its result in the turn."""
 
@@ -39,23 +39,79 @@ class Delivery:
     """One attempt to deliver a reminder, while `on_reminder` runs."""
 
     reminder: Reminder
-    stored: Reminder | None
-    """What the store has under the reminder's name: `reminder`, with a new token after a rollback. None if the actor
-    has cancelled the reminder, or an interleaving method has replaced it."""
-    successor: Reminder | None = None
-    """The reminder that the handler has set under the same name. The host stores it only when the delivery ends: if
-    it replaced `reminder` earlier, the death of the host would lose this run."""
-    required: Reminder | None = None
-    """What `stored` was at the last `finish`, whose SQL fails unless the store still has it."""
-    offered: asyncio.Event | None = None
-    """Exists once the application has the SQL that ends the reminder. Set when the host knows what is stored."""
+    scope: Scope
+    change: ReminderChange | None = None
+    """The handler's pending change to its own reminder. If another turn committed it, a crash would lose this run."""
+    completion: ReminderChange | None = None
+    """Deletes or advances the reminder. Set once the handler has returned."""
+    replaced: bool = False
+    """A commit may have replaced or deleted the stored reminder."""
+    offers: list[Finish] = field(factory=list)
+    """The statements of `finish` whose outcome is unknown. At most one of them can commit."""
+    offered_state: bytes = b""
+    """The encoded persistent attribute at the last `finish`."""
+    resolved: asyncio.Event = field(factory=asyncio.Event)
+    """Set when `offers` becomes empty."""
+    finished: bool = False
+    """The application committed a statement of `finish`."""
     rolled_back: bool = False
-    """The application did not commit this SQL, and cannot do so any more."""
+    """The application committed none of these statements, and no longer can."""
+
+
+@define(eq=False)
+class Timer:
+    """A timer of an actor."""
+
+    callback: Callable[[], Any]
+    period_ms: int | None
+    due_s: float | None = None
+    """The due time on the event loop's clock. None once the callback has started."""
+    waiter: asyncio.TimerHandle | asyncio.Task[None] | None = None
+    """Waits for the due time, and then for the timer's turn."""
+
+    def cancel(self) -> None:
+        """Stop waiting. A callback that has started continues."""
+        if self.waiter is not None and self.due_s is not None:
+            self.waiter.cancel()
+        self.waiter = None
+
+
+class Transaction(Protocol):
+    """The uncommitted changes of an activation. Methods that use the store raise StoreError or OutcomeUnknownError."""
+
+    rollbacks: int
+    """How often the persistent attribute was reset to the stored state."""
 
     @property
-    def is_finishing(self) -> bool:
-        """Whether the application has the SQL of `finish`, and the host does not know the outcome yet."""
-        return self.offered is not None and not self.offered.is_set()
+    def in_doubt(self) -> bool:
+        """Whether an unconfirmed commit may still reach the store under the activation's fence."""
+
+    async def run(self, turn: Turn, body: Body) -> None:
+        """Run a method or hook, and commit. If either fails, roll back, unless other turns share the changes."""
+
+    async def load(self) -> bytes | None:
+        """Return the stored state."""
+
+    async def synchronize(self) -> None:
+        """Learn the stored version if it is unknown, and resolve a commit in doubt."""
+
+    def has_changes(self) -> bool:
+        """Whether `commit` may have anything to do."""
+
+    async def commit(self) -> None:
+        """Commit the pending changes before the turn ends."""
+
+    def get_reminder_changes(self, scope: Scope | None) -> dict[str, ReminderChange]:
+        """Return the reminder changes that a commit by this scope would include, by name."""
+
+    async def change_reminder(self, change: ReminderChange) -> None:
+        """Add a change to the calling turn, or commit it immediately outside a turn."""
+
+    async def resolve_finish(self, delivery: Delivery) -> None:
+        """Find out whether the application committed `finish`, and prevent it from doing so later."""
+
+    def abandon(self) -> None:
+        """End the activation without further commits, because its memory cannot be reconciled with the store."""
 
 
 @define(eq=False)
@@ -88,8 +144,12 @@ class Activation:
     """`on_deactivate` is the turn that runs."""
     last_turn_ends_ms: int | None = None
     """When `on_deactivate` must be over, because the gate shuts soon."""
-    timers: dict[str, asyncio.TimerHandle | asyncio.Task[None]] = field(factory=dict)
-    """What to cancel to end each timer: the task that waits for the timer's turn, or else the event loop's handle."""
+    timers: dict[str, Timer] = field(factory=dict)
+    tasks: dict[asyncio.Task[Any], None] = field(factory=dict)
+    """The running tasks of `start_task`, in the order of their start."""
+    transaction: Transaction = field(init=False)
+    _leaving: asyncio.Event | None = field(init=False, default=None)
+    """Created on demand, to keep idle actors small."""
     ready: asyncio.Event = field(factory=asyncio.Event)
     """Set once the actor is activated, or the activation has ended."""
     closed: asyncio.Event = field(factory=asyncio.Event)
@@ -224,12 +284,22 @@ class Activation:
         self.stats.waits.add(self.loop.time() - since_s)
         return body
 
-    def wrap_with_save(self, turn: Turn, work: Awaitable[Result]) -> Awaitable[Result]:
-        """Extend a turn's work: save the persistent attribute after it, or undo the changes if the work raises."""
-        turn.attribute = self.attribute
-        if self.attribute is None:
-            return work
-        return self.attribute.save_after(work, turn.received, follows=self.beside.get(turn, False))
+    def mark_closing(self, reason: DeactivationReason) -> None:
+        """Record why the activation ends, and wake those who wait for that."""
+        self.closing = reason
+        if self._leaving is not None:
+            self._leaving.set()
+
+    async def wait_until_closing(self) -> None:
+        """Return once the activation has begun to end."""
+        if self.closing is None:
+            self._leaving = self._leaving or asyncio.Event()
+            await self._leaving.wait()
+
+    def cancel_tasks(self) -> None:
+        """Cancel all background tasks."""
+        for task in self.tasks:
+            task.cancel()
 
     def reject_waiting(self, error: Exception) -> None:
         """Fail all calls that wait for a turn."""

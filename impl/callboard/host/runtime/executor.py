@@ -133,7 +133,7 @@ class TurnExecutor:
         if call.results is None:
             turn.result = called.encode_result(await work, call.result_bytes_max)
             return
-        attribute, results = activation.attribute, call.results
+        transaction, results = activation.transaction, call.results
 
         def renew_deadline() -> bool:
             return turn.extend(self._clock.now_ms() + results.wait_ms)
@@ -147,18 +147,18 @@ class TurnExecutor:
                 result = called.encode_result(item, call.result_bytes_max)
                 if not renew_deadline():
                     await end_unread()
-                if attribute is not None and attribute.has_changed():
-                    undone = attribute.undone
-                    if not called.interleaves:  # else save at once: the change may be another turn's, which may undo it
+                if transaction.has_changes():
+                    rollbacks = transaction.rollbacks
+                    if not called.interleaves:  # else commit now: the change may be another turn's, which may undo it
                         await results.wait_until_read(renew_deadline)
-                    await attribute.save()
-                    if attribute.undone != undone:
+                    await transaction.commit()
+                    if transaction.rollbacks != rollbacks:
                         raise OutcomeUnknownError(f"a turn of {activation.key} failed, and its changes were undone")
                 self._admission.check_lease(activation, self._clock.now_ms())
                 await results.put(result)
                 renew_deadline()
         turn.handled = True
-        if attribute is not None and not called.interleaves and attribute.has_changed():
+        if not called.interleaves and transaction.has_changes():
             if results.ahead and turn.reply.done():  # the method has caught its cancellation
                 await end_unread()
             await results.wait_until_read(renew_deadline)  # the turn's end saves a change too
@@ -223,7 +223,7 @@ class TurnExecutor:
         failed = None
         try:
             await monitor_stalls(
-                activation.wrap_with_save(turn, body()), turn, began_ms, self._clock, self._arm_deadline
+                activation.transaction.run(turn, body), turn, began_ms, self._clock, self._arm_deadline
             )
         except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the turn was ended from outside
             failed = self._failures.convert(ActorFailedError, turn, error)
@@ -280,9 +280,9 @@ class TurnExecutor:
                     if turn.over and not activation.waiting:  # every caller has given up, so skip the load
                         self.begin_closing(activation, DeactivationReason.IDLE)
                         return
-                    await activation.attribute.load(rewrite=self._table.has_late_write(activation.key))
+                    activation.attribute.load(await activation.transaction.load())
             await self._run_hook(
-                turn, "on_activate", activation.wrap_with_save(turn, activation.actor.on_activate()), HOOK_MS
+                turn, "on_activate", activation.transaction.run(turn, activation.actor.on_activate), HOOK_MS
             )
         except BaseException as error:  # noqa: BLE001  # as above
             self.begin_closing(activation, DeactivationReason.IDLE)
@@ -296,7 +296,6 @@ class TurnExecutor:
         for variable, value in copy_context().items():  # without those of this turn, such as its span
             if variable not in before or before[variable] is not value:
                 activation.variables.run(variable.set, value)
-        self._table.clear_late_write(activation.key)
         activation.activated = True
         activation.ready.set()
 
@@ -350,11 +349,12 @@ class TurnExecutor:
 
     def begin_closing(self, activation: Activation, reason: DeactivationReason) -> None:
         """Begin no more turns of this activation, and end it after the one that runs."""
+        was_closing = activation.closing is not None
+        activation.mark_closing(activation.closing or reason)
         if reason not in STAYING:
             self._table.reject_waiting(activation)
-        if activation.closing is not None:
+        if was_closing:
             return
-        activation.closing = reason
         activation.cancel_timers()
         if activation.running is None:
             self._finish(activation)
@@ -374,7 +374,12 @@ class TurnExecutor:
         self._start(activation, turn, do_nothing)
 
     async def _deactivate(self, activation: Activation, turn: Turn) -> None:
-        """Run `on_deactivate`, if the actor was activated and its host still has the right."""
+        """End the background tasks. Then run `on_deactivate`, if the actor was activated and the grant is valid."""
+        if activation.tasks:
+            activation.cancel_tasks()
+            await asyncio.wait(activation.tasks, timeout=OVERDUE_MS / 1000)
+            for task in activation.tasks:
+                self._warnings.warn("a background task ignores its cancellation", task=task.get_name(), ms=OVERDUE_MS)
         if (
             not activation.activated
             or activation.closing is None
@@ -383,8 +388,10 @@ class TurnExecutor:
             return
         ends_ms = activation.last_turn_ends_ms
         try:
-            last = activation.wrap_with_save(turn, activation.actor.on_deactivate(activation.closing))
-            await self._run_hook(turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - turn.since_ms)
+            last = activation.transaction.run(turn, partial(activation.actor.on_deactivate, activation.closing))
+            await self._run_hook(
+                turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - self._clock.now_ms()
+            )
         except BaseException as error:  # noqa: BLE001  # an actor does not end its host
             self._failures.record(turn, error)
 
@@ -404,9 +411,10 @@ class TurnExecutor:
 
     async def close(self) -> None:
         """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
-        tasks = []
+        tasks: list[asyncio.Task[Any]] = []
         for activation in list(self._table):
-            activation.closing = activation.closing or DeactivationReason.LEAVING
+            activation.mark_closing(activation.closing or DeactivationReason.LEAVING)
+            tasks += activation.tasks
             tasks += [turn.task for turn in (*activation.turns, *activation.beside) if turn.task is not None]
             self._table.remove(activation)
             activation.cancel()

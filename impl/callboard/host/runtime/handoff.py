@@ -165,7 +165,7 @@ class Handoff:
         reason = DeactivationReason.LEASE if effect.reason is EndReason.LEASE else DeactivationReason.MOVED
         turns_of = TurnsOf.DRAINING if effect.reason is EndReason.RELEASED else TurnsOf.ALL
         for activation in self._select_activations(effect.spans, turns_of):
-            activation.closing = reason
+            activation.mark_closing(reason)
             activation.cancel()
             self._table.remove(activation)
         self._draining.difference_update(iter_slots(effect.spans))

@@ -18,6 +18,7 @@ from callboard.core.hosts.host_events import (
 )
 from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.definition import ActorType
+from callboard.host.actor.state import PersistentAttribute
 from callboard.host.client.client import Client
 from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.logs import TurnWarnings
@@ -34,6 +35,7 @@ from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.store_access import StoreAccess
 from callboard.host.runtime.table import ActivationTable
 from callboard.host.runtime.timers import Timers
+from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.host.stores.base import StateStore
 from callboard.system import System
 
@@ -116,11 +118,16 @@ class Runtime:
             scanner=self.reminders.scanner,
         )
         self._services = ContextServices(
-            clock, client, self.admission, self.executor, self._access, self._timers, self.reminders
+            clock, client, self.admission, self.executor, self._warnings, self._timers, self.reminders
         )
 
     def _create_context(self, activation: Activation) -> ActorContext:
-        return ActivationContext(self._services, activation)
+        if activation.kind.persistent is not None:
+            activation.attribute = PersistentAttribute(activation.kind.persistent, activation.actor, activation.key)
+        in_doubt = self.table.pop_late_write(activation.key)
+        transaction = ActivationTransaction(activation, self._access, self.executor, self.reminders, in_doubt=in_doubt)
+        activation.transaction = transaction
+        return ActivationContext(self._services, activation, transaction)
 
     def _on_idle(self, activation: Activation) -> None:
         self.executor.begin_closing(activation, DeactivationReason.IDLE)
@@ -136,6 +143,7 @@ class Runtime:
                 self.handoff.handle_grant(effect)
             case StopAdmitting():
                 self.handoff.stop_admitting(effect)
+                self.reminders.delivery.handle_move(effect.spans)
             case ReportTurns():
                 self.handoff.report_turns(effect)
             case Retained():

@@ -64,7 +64,7 @@ class StoreAccess:
 
     def _handle_failure(self, activation: Activation, error: BaseException) -> None:
         """An access to the store failed: end the activation after its turn, as its memory may differ from the store. If
-        only the store's answer is missing, a persistent attribute goes on: its next save writes it again."""
+        only the store's answer is missing, a persistent attribute stays: the next turn resolves the doubt."""
         if isinstance(error, StaleFenceError):
             self._stats.stale_rejected += 1
         if isinstance(error, StoreTakenError) and self._rejected_generation is None:

@@ -82,13 +82,11 @@ class ActivationTable:
         """Return the activations that were created under this grant."""
         return [each for each in self._by_slot.get((grant.actor_type, grant.slot), ()) if each.grant is grant]
 
-    def has_late_write(self, key: ActorKey) -> bool:
-        """Whether a save by the actor's previous activation may still reach the store."""
-        return key in self._late_writers
-
-    def clear_late_write(self, key: ActorKey) -> None:
-        """Record that a new activation has superseded such a save."""
+    def pop_late_write(self, key: ActorKey) -> bool:
+        """Return whether a commit of the actor's previous activation may still arrive. The caller must resolve it."""
+        found = key in self._late_writers
         self._late_writers.pop(key, None)
+        return found
 
     def get_or_create(self, kind: ActorType, actor_id: str, slot: int, grant: HeldGrant) -> Activation:
         """The actor's activation under this right, made if there is none. It may be about to end."""
@@ -132,13 +130,14 @@ class ActivationTable:
         activation.closed.set()
         activation.ready.set()
         activation.cancel_timers()
+        activation.cancel_tasks()
         if activation.closing in STAYING:
             text = f"{activation.key} was deactivated: {activation.closing}"
             activation.reject_waiting(ActivationEndedError(text))
         self.reject_waiting(activation)
         key, place = activation.key, (activation.key.actor_type, activation.slot)
         self._activations.pop((key.actor_type, key.actor_id), None)
-        if activation.attribute is not None and activation.attribute.context._in_doubt:  # noqa: SLF001
+        if activation.transaction.in_doubt:
             self._late_writers[key] = None
             if len(self._late_writers) > self._limits.activations_max:
                 del self._late_writers[next(iter(self._late_writers))]

@@ -9,15 +9,38 @@ from typing import Any
 
 from attrs import define, field
 
+from callboard.host.actor.scope import check_scope
 from callboard.host.common.errors import ActorFailedError, CallError, NotOwnerError
 from callboard.host.common.logs import get_logger
 from callboard.host.common.validation import find_number_problem
-from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.activation import Activation, Timer
 
 log = get_logger(__name__)
 
 AGAIN_MS = 200
 """A timer without a period waits so long for its next attempt, if its turn could not begin."""
+
+
+@define(eq=False)
+class _TimerUndo:
+    """Restores the timer that a failed turn replaced or cancelled, unless other code has changed it since."""
+
+    activation: Activation
+    name: str
+    original: Timer | None
+    replacement: Timer | None
+    arm: Callable[[Activation, str, Timer, float], None]
+
+    def __call__(self) -> None:
+        activation, timer = self.activation, self.original
+        if activation.closing is not None or activation.timers.get(self.name) is not self.replacement:
+            return
+        if self.replacement is not None:
+            activation.timers.pop(self.name).cancel()
+        if timer is not None and timer.due_s is not None:
+            self.arm(activation, self.name, timer, max(0, timer.due_s - activation.loop.time()))
+        elif timer is not None and timer.period_ms is not None:
+            self.arm(activation, self.name, timer, timer.period_ms / 1000)
 
 
 @define(eq=False)
@@ -42,56 +65,67 @@ class Timers:
             raise ValueError(f"timer {name!r} of {activation.key}: {problem}")
         if not callable(callback):
             raise TypeError(f"timer {name!r} of {activation.key}: {callback!r:.80} is no function")
-        present = activation.timers.pop(name, None)
-        if present is not None:
-            present.cancel()
         if activation.closing is not None:
             return
-        if len(activation.timers) >= self.per_actor_max:
+        if name not in activation.timers and len(activation.timers) >= self.per_actor_max:
             raise ValueError(f"{activation.key} has {len(activation.timers)} timers, the most allowed")
+        timer = Timer(callback, period_ms)
+        self._replace(activation, name, timer)
+        self._arm(activation, name, timer, due_ms / 1000)
 
-        def due() -> None:
-            task = asyncio.ensure_future(self._fire(activation, name, timer, callback, period_ms))
+    def cancel(self, activation: Activation, name: str) -> None:
+        """Cancel the timer of this name, if there is one."""
+        self._replace(activation, name, None)
+
+    def _replace(self, activation: Activation, name: str, timer: Timer | None) -> None:
+        """Remove the current timer in favor of `timer`, and record how to undo that if the calling turn fails."""
+        scope, former = check_scope(activation.key), activation.timers.pop(name, None)
+        if former is not None:
+            former.cancel()
+        if scope is None:
+            return
+        earlier = scope.undo.get(name)
+        if isinstance(earlier, _TimerUndo) and earlier.replacement is former:
+            earlier.replacement = timer
+        else:
+            scope.undo[name] = _TimerUndo(activation, name, former, timer, self._arm)
+
+    def _arm(self, activation: Activation, name: str, timer: Timer, delay_s: float) -> None:
+        def fire() -> None:
+            task = asyncio.ensure_future(self._fire(activation, name, timer))
+            if not task.done():
+                timer.waiter = task
             self._firing.add(task)
             task.add_done_callback(self._firing.discard)
 
-        timer = activation.timers[name] = asyncio.get_running_loop().call_later(due_ms / 1000, due)
+        activation.timers[name] = timer
+        timer.due_s, timer.waiter = activation.loop.time() + delay_s, activation.loop.call_later(delay_s, fire)
 
-    async def _fire(
-        self,
-        activation: Activation,
-        name: str,
-        timer: asyncio.TimerHandle,
-        callback: Callable[[], Any],
-        period_ms: int | None,
-    ) -> None:
-        """Run the timer's turn. Then start the timer anew if it has a period, or if the turn could not begin."""
-        timers, task, again_ms = activation.timers, asyncio.current_task(), period_ms
-        assert task is not None, "`start` has made the task"
-        if timers.get(name) is not timer:
-            return
-        timers[name] = task  # whoever cancels the task takes the turn out of the mailbox
+    async def _fire(self, activation: Activation, name: str, timer: Timer) -> None:
+        """Run the timer's turn. Then restart the timer if it has a period, or if the turn could not begin."""
+        timer.waiter = task = asyncio.current_task()  # an eager task runs before `fire` assigns it
+        again_ms = timer.period_ms
 
         async def body() -> None:
-            if timers.get(name) is not task:
+            if timer.waiter is not task:
                 return
-            timers[name] = timer  # from now on the turn goes on, even if the actor cancels the timer
-            result = callback()
+            timer.due_s = None
+            result = timer.callback()
             if inspect.isawaitable(result) and not isinstance(result, asyncio.Task):  # tasks outlive the turn
                 await result
 
         try:
             await self.run_internal_turn(activation, f"timer {name!r}", body)
         except NotOwnerError:
-            again_ms = period_ms or AGAIN_MS
+            again_ms = timer.period_ms or AGAIN_MS
         except ActorFailedError:
             pass  # the runtime has logged what the actor raised
         except CallError as error:
             log.warning("a timer failed", actor=str(activation.key), timer=name, error=str(error))
-        if timers.get(name) is timer or timers.get(name) is task:  # neither cancelled nor started anew meanwhile
-            del timers[name]
+        if timer.waiter is task:  # neither cancelled nor replaced
+            del activation.timers[name]
             if again_ms is not None:
-                self.start(activation, name, callback, again_ms, period_ms)
+                self._arm(activation, name, timer, again_ms / 1000)
 
     async def close(self) -> None:
         """Cancel the turns that timers have begun."""

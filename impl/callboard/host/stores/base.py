@@ -16,15 +16,21 @@ the most slots that there can be), so that a host can look for those of the slot
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import LiteralString, Protocol, TypeAlias, cast
 
-from attrs import evolve, frozen
+from attrs import evolve, field, frozen
 
 from callboard.core.state.slot_records import SLOT_BITS_MAX, StoreOwnership, slot_of
 from callboard.core.state.store_owners import IN_MEMORY
 from callboard.core.state.versions import COUNTER_BITS
-from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, VersionConflictError
+from callboard.host.common.errors import (
+    StaleFenceError,
+    StoreError,
+    StoreTakenError,
+    StoreUnavailableError,
+    VersionConflictError,
+)
 from callboard.host.common.validation import find_number_problem
 
 DELETED_KEPT_MS = 30 * 24 * 3600 * 1000
@@ -65,7 +71,7 @@ class ActorKey:
 
 @frozen
 class Stored:
-    """The stored state of an actor, None if it has none. `version` is 0 at first, and rises with each write."""
+    """The stored state of an actor, None if it has none. `version` is 0 at first, and rises with each commit."""
 
     value: bytes | None
     version: int
@@ -100,18 +106,54 @@ class Reminder:
 
 
 @frozen
-class Finish:
-    """What a transaction of the application writes to end a delivery.
+class ReminderChange:
+    """Sets or deletes one reminder as part of a `Commit`.
 
-    It deletes `reminder`, or writes `following` in its place. `required`: the transaction fails if the stored reminder
-    has another token. `value`: the actor's state, to be written over `expected_version`; None if it has not changed.
+    Attributes:
+        name: The reminder's name.
+        reminder: The new reminder, or None to delete it.
+        if_token: If given, this change is skipped unless the stored reminder has this token.
     """
 
-    reminder: Reminder
-    following: Reminder | None
-    required: bool
-    value: bytes | None
-    expected_version: int
+    name: str
+    reminder: Reminder | None
+    if_token: str | None = None
+
+
+@frozen
+class Commit:
+    """Changes to one actor that a store applies together or not at all.
+
+    Every commit raises the actor's version, even an empty one, so a delayed commit cannot overtake a later one.
+
+    Attributes:
+        key: The actor.
+        value: The new state, or None to keep the stored one.
+        expected_version: The version that the store must have.
+        fence: The writer's fencing token.
+        reminders: At most one change for each name.
+        delete: Delete the state and all reminders. Excludes `value` and `reminders`. Version and fence remain.
+    """
+
+    key: ActorKey
+    value: bytes | None = None
+    expected_version: int = field(kw_only=True)
+    fence: int = field(kw_only=True)
+    reminders: tuple[ReminderChange, ...] = field(default=(), kw_only=True)
+    delete: bool = field(default=False, kw_only=True)
+
+
+@frozen
+class Finish:
+    """A commit that runs inside a transaction of the application.
+
+    Attributes:
+        commit: The changes, including the completion of the reminder.
+        required: If given, the transaction fails unless the store still has this reminder with this token.
+    """
+
+    commit: Commit
+    required: Reminder | None
 
 
 class FencedActor(Protocol):
@@ -190,17 +232,16 @@ class StateStore(Protocol):
     async def load(self, key: ActorKey, fence: int) -> Stored:
         """Read, under `fence`."""
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        """Write if the version is the expected one, under `fence`. Returns the new version.
+    async def commit(self, commit: Commit) -> int:
+        """Apply all changes atomically.
+
+        Returns:
+            The new version: `expected_version + 1`, or any higher number after a deletion.
 
         Raises:
-            VersionConflictError: it is not.
+            VersionConflictError: The stored version is not the expected one.
+            StoreError: The actor would have more than 100 reminders.
         """
-
-    async def delete(self, key: ActorKey, *, fence: int) -> None:
-        """Delete the value and all reminders of an actor, under `fence`. The version rises, and stays with the fence:
-        what a former owner still writes is refused. A deletion that was given up must not take effect after a later
-        save of the actor."""
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         """One page of the ids of actors that have a value, in their order; shorter than the limit only if it is the
@@ -208,7 +249,8 @@ class StateStore(Protocol):
 
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
         """Write a reminder, in place of one of that name. With `replaces`: only if its token is that one; returns
-        whether it was. Raises StoreError if the actor would have more than 100."""
+        whether it was. Raises StoreError if the actor would have more than 100. For attempt counters and tools:
+        turns use `commit`."""
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         """Read one reminder, under `fence`."""
@@ -244,12 +286,51 @@ def check_key(key: ActorKey) -> None:
         _check_text(what, text, limit)
 
 
-def check_value(key: ActorKey, value: bytes) -> None:
-    """Raises StoreError if the key or the value is too large, or the value is not of bytes."""
+def check_commit(commit: Commit) -> None:
+    """Raise StoreError if a part of the commit exceeds a limit or contradicts another part."""
+    key, value = commit.key, commit.value
     check_key(key)
-    _check_bytes(f"state of {key}", value)
-    if len(value) > VALUE_BYTES_MAX:
-        raise StoreError(f"state of {key} has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
+    if value is not None:
+        _check_bytes(f"state of {key}", value)
+        if len(value) > VALUE_BYTES_MAX:
+            raise StoreError(f"state of {key} has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
+    if commit.delete and (value is not None or commit.reminders):
+        raise StoreError(f"commit of {key}: delete=True excludes value and reminders")
+    names = set()
+    for change in commit.reminders:
+        check_reminder_name(change.name)
+        if change.name in names:
+            raise StoreError(f"commit of {key}: reminder {change.name!r} is changed twice")
+        names.add(change.name)
+        if (reminder := change.reminder) is not None:
+            check_reminder(reminder)
+            if (reminder.key, reminder.name) != (key, change.name):
+                raise StoreError(f"commit of {key}: change {change.name!r} sets {reminder.name!r} of {reminder.key}")
+
+
+def select_changes(commit: Commit, tokens: Mapping[str, str]) -> list[ReminderChange]:
+    """Return the reminder changes that take effect, given the stored tokens by name. Each affects exactly one row.
+
+    Raises:
+        StoreError: The actor would have too many reminders.
+    """
+    if commit.delete:
+        return [ReminderChange(name, None) for name in tokens]
+    changes = [
+        each
+        for each in commit.reminders
+        if each.if_token in {None, tokens.get(each.name)} and (each.reminder is not None or each.name in tokens)
+    ]
+    added = sum((each.reminder is not None) - (each.name in tokens) for each in changes)
+    if len(tokens) + added > REMINDERS_PER_ACTOR_MAX:
+        raise make_reminder_limit_error(commit.key)
+    return changes
+
+
+def check_row_count(key: ActorKey, count: int) -> None:
+    """Raise StoreUnavailableError unless a write affected exactly one row. A trigger or policy can suppress it."""
+    if count != 1:
+        raise StoreUnavailableError(f"{key}: a write affected {count} rows instead of 1, and was rolled back")
 
 
 def _check_bytes(what: str, value: object) -> None:
@@ -318,17 +399,22 @@ def build_fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     return actor.namespace, actor.actor_type, actor.actor_id, actor.fence
 
 
-def build_finish_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
-    """What `finish` passes to the database. Raises what `ActorContext._begin_finish` does."""
+def build_finish_rows(actor: FencedActor) -> list[tuple[SqlValue, ...]]:
+    """Return the arguments of `callboard_commit`: a row for the actor, then one for each reminder change.
+
+    Raises what `ActorContext._begin_finish` does.
+    """
     finish = actor._begin_finish()  # noqa: SLF001
-    reminder, following = finish.reminder, finish.following
-    written = ("due_at_ms", "set_ms", "token", "period_ms", "schedule", "payload")
-    return (
-        *(actor.namespace, actor.actor_type, actor.actor_id, actor.fence),
-        *(reminder.key.position, reminder.name, reminder.token, int(finish.required)),
-        *(None if following is None else getattr(following, name) for name in written),
-        *(finish.value, finish.expected_version),
-    )
+    commit, required = finish.commit, finish.required
+    identity = (actor.namespace, actor.actor_type, actor.actor_id, commit.fence, commit.key.position)
+    columns = ("due_at_ms", "set_ms", "token", "period_ms", "schedule", "payload")
+    condition = (None, None) if required is None else (required.name, required.token)
+    rows = [(*identity, commit.expected_version, commit.value, int(commit.delete), *condition, *[None] * len(columns))]
+    # Deletions come first, because the limit on reminders is checked after each row.
+    for change in sorted(commit.reminders, key=lambda each: each.reminder is not None):
+        values = (None if change.reminder is None else getattr(change.reminder, name) for name in columns)
+        rows.append((*identity, None, None, 0, change.name, change.if_token, *values))
+    return rows
 
 
 def render_sql(template: str, arguments: Iterable[SqlValue], *, text: str, binary: str) -> LiteralString:
@@ -403,20 +489,27 @@ class MemoryStore(StateStore):
         self._advance_fence(key, fence)
         return self._values.get(key, Stored(None, 0))
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        check_value(key, value)
-        self._check(key, fence)
+    async def commit(self, commit: Commit) -> int:
+        check_commit(commit)
+        key = commit.key
+        self._check(key, commit.fence)
         present = self._values.get(key, Stored(None, 0))
-        if present.version != expected_version:
-            raise make_conflict_error(key, present.version, expected_version)
-        self._advance_fence(key, fence)
-        self._values[key] = Stored(value, expected_version + 1)
-        return expected_version + 1
-
-    async def delete(self, key: ActorKey, *, fence: int) -> None:
-        version = (await self.load(key, fence)).version
-        self._values[key] = Stored(None, version + 1)
-        self._reminders.pop(key, None)
+        if present.version != commit.expected_version:
+            raise make_conflict_error(key, present.version, commit.expected_version)
+        reminders = self._reminders.get(key, {})
+        for change in select_changes(commit, {name: each.token for name, each in reminders.items()}):
+            if change.reminder is None:
+                del reminders[change.name]
+            else:
+                reminders[change.name] = change.reminder
+        if reminders:
+            self._reminders[key] = reminders
+        else:
+            self._reminders.pop(key, None)
+        self._advance_fence(key, commit.fence)
+        value = present.value if commit.value is None and not commit.delete else commit.value
+        self._values[key] = Stored(value, present.version + 1)
+        return present.version + 1
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)

@@ -23,21 +23,24 @@ from callboard.host.stores.base import (
     WAITING_MAX,
     ActorKey,
     ActorQuery,
+    Commit,
     FencedActor,
     Reminder,
     ReminderQuery,
     StateStore,
     Stored,
     build_fence_arguments,
-    build_finish_arguments,
+    build_finish_rows,
+    check_commit,
     check_key,
     check_page,
     check_reminder,
-    check_value,
+    check_row_count,
     find_fence_error,
     make_conflict_error,
     make_reminder_limit_error,
     render_sql,
+    select_changes,
 )
 from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
@@ -45,7 +48,8 @@ from callboard.util.permits import Permits
 FORMAT = 1
 """The format of new stores. No host changes that of an existing store: older hosts could not use it any more."""
 _LOCK = 0x63616C6C62  # one opening at a time: CREATE TABLE IF NOT EXISTS is no protection against another one
-_SCHEMA = """
+_NOW_MS = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
+_SCHEMA = f"""
 CREATE OR REPLACE FUNCTION callboard_history() RETURNS TEXT LANGUAGE plpgsql AS $$
 BEGIN
     RETURN (pg_control_system()).system_identifier || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8);
@@ -98,37 +102,53 @@ BEGIN
     UPDATE callboard_actor SET fence = ours
         WHERE namespace = actor_namespace AND type = actor_type AND id = actor_id AND ours > 0;
 END $$;
-CREATE OR REPLACE FUNCTION callboard_finish(
-    actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT,
-    actor_position INTEGER, reminder TEXT, delivered TEXT, required INTEGER,
+CREATE OR REPLACE FUNCTION callboard_commit(
+    actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT, actor_position INTEGER,
+    expected BIGINT, state BYTEA, deletes INTEGER, reminder TEXT, if_token TEXT,
     next_due_ms BIGINT, next_set_ms BIGINT, next_token TEXT, next_period_ms BIGINT, next_schedule TEXT,
-    next_payload BYTEA, state BYTEA, expected BIGINT
+    next_payload BYTEA
 ) RETURNS VOID LANGUAGE plpgsql AS $$
+DECLARE matches BOOLEAN;
 BEGIN
-    PERFORM callboard_fence_check(actor_namespace, actor_type, actor_id, ours);
-    IF next_token IS NULL THEN
-        DELETE FROM callboard_reminder WHERE (namespace, type, position, id, name, token)
-            = (actor_namespace, actor_type, actor_position, actor_id, reminder, delivered);
-    ELSE
-        UPDATE callboard_reminder
-            SET due_ms = next_due_ms, set_ms = next_set_ms, token = next_token, attempts = 0, unfinished = 0,
-                period_ms = next_period_ms, schedule = next_schedule, payload = next_payload
-            WHERE (namespace, type, position, id, name, token)
-                = (actor_namespace, actor_type, actor_position, actor_id, reminder, delivered);
+    IF expected IS NOT NULL THEN
+        PERFORM callboard_fence_check(actor_namespace, actor_type, actor_id, ours);
     END IF;
-    IF NOT FOUND AND required = 1 THEN
-        RAISE EXCEPTION '%/%/%: reminder % was finished, cancelled or delivered anew meanwhile',
-            actor_namespace, actor_type, actor_id, reminder;
-    END IF;
-    IF state IS NOT NULL THEN
-        UPDATE callboard_actor SET value = state, version = version + 1
+    matches := if_token IS NULL OR EXISTS (
+        SELECT FROM callboard_reminder WHERE (namespace, type, position, id, name, token)
+            = (actor_namespace, actor_type, actor_position, actor_id, reminder, if_token)
+    );
+    IF expected IS NOT NULL THEN
+        IF NOT matches THEN
+            RAISE EXCEPTION '%/%/%: reminder % was already finished, cancelled or redelivered',
+                actor_namespace, actor_type, actor_id, reminder;
+        END IF;
+        UPDATE callboard_actor SET value = CASE deletes WHEN 0 THEN coalesce(state, value) END,
+                version = greatest(version + 1, deletes * {_NOW_MS})
             WHERE (namespace, type, id, version) = (actor_namespace, actor_type, actor_id, expected);
         IF NOT FOUND THEN
             RAISE EXCEPTION '%/%/%: the state was saved meanwhile', actor_namespace, actor_type, actor_id;
         END IF;
+        DELETE FROM callboard_reminder WHERE deletes = 1
+            AND (namespace, type, position, id) = (actor_namespace, actor_type, actor_position, actor_id);
+    ELSIF matches THEN
+        DELETE FROM callboard_reminder WHERE (namespace, type, position, id, name)
+            = (actor_namespace, actor_type, actor_position, actor_id, reminder);
+        IF next_token IS NOT NULL THEN
+            INSERT INTO callboard_reminder
+                    (namespace, type, position, id, name, due_ms, set_ms, token, period_ms, schedule, payload, attempts)
+                SELECT actor_namespace, actor_type, actor_position, actor_id, reminder,
+                    next_due_ms, next_set_ms, next_token, next_period_ms, next_schedule, next_payload, 0
+                FROM callboard_reminder
+                WHERE (namespace, type, position, id) = (actor_namespace, actor_type, actor_position, actor_id)
+                HAVING count(*) < {REMINDERS_PER_ACTOR_MAX};
+            IF NOT FOUND THEN
+                RAISE EXCEPTION '%/%/% has {REMINDERS_PER_ACTOR_MAX} reminders, the most allowed',
+                    actor_namespace, actor_type, actor_id;
+            END IF;
+        END IF;
     END IF;
 END $$;
-"""
+"""  # noqa: S608
 """Only adds what a database lacks, and only what hosts of older releases can ignore (see FORMAT).
 
 The history of a database is its system identifier and its timeline: a standby that takes over begins another timeline.
@@ -136,7 +156,7 @@ A floor holds for the history in which it was set; in another one `callboard_flo
 
 `callboard_fence_check` writes its row also if the fence stays. Under REPEATABLE READ, a later host that has waited for
 that row then fails; after a mere lock it would go on, and read without the earlier host's last commit."""
-_LACKS_SCHEMA = "SELECT to_regproc('callboard_floor_of') IS NULL OR to_regclass('callboard_store') IS NULL"
+_LACKS_SCHEMA = "SELECT to_regproc('callboard_commit') IS NULL OR to_regclass('callboard_store') IS NULL"
 """Names the newest part of the schema, and a table that somebody may have dropped to begin anew. Only the first host of
 a release that adds to the schema needs the right to do so."""
 _NO_DSN = (
@@ -151,7 +171,6 @@ _FAILOVER = f"CASE f.history WHEN callboard_history() THEN '' ELSE '{FAILOVER}' 
 _SEARCH_TIMEOUT_MS = 300_000
 """The time limit of a search through all actors: for the highest fence of a namespace, which runs once in the life of a
 store, and for deleted ones."""
-_NOW_MS = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 _WHERE = "WHERE namespace = $1 AND type = $2 AND id = $3"
 _OF_ACTOR = "WHERE namespace = $1 AND type = $2 AND position = $3 AND id = $4"
 _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
@@ -298,13 +317,13 @@ class PostgresStore(StateStore):
         """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
         database, with any driver. `actor`: the context of the actor.
 
-        The statement does what `fence_check` does, deletes the reminder or moves a repeating one on, and saves the
-        persistent attribute as it is now. It fails if this has happened before. If the transaction does not commit, the
-        host undoes the changes of the attribute, and delivers the reminder again.
+        The statement does what `fence_check` does, deletes the reminder or moves a repeating one on, and commits the
+        turn's changes so far. It fails if this has happened before. If the transaction does not commit, the
+        host undoes these changes, and delivers the reminder again.
 
         Raises RuntimeError outside of `on_reminder`; StateError, StoreError, OutcomeUnknownError as `save_state` does.
         """
-        return _sql("SELECT callboard_finish({})", build_finish_arguments(actor))
+        return "SELECT " + ", ".join(_sql("callboard_commit({})", row) for row in build_finish_rows(actor))
 
     async def open(self) -> str:
         try:
@@ -428,32 +447,26 @@ class PostgresStore(StateStore):
             self._compare(key, fence, row)
             return Stored(row["value"], row["version"])
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        # One statement where nothing is in the way; else the transaction finds out what is.
-        check_value(key, value)
-        update = (
-            "UPDATE callboard_actor SET value = $4, version = version + 1 "  # noqa: S608
-            f"{_WHERE} AND version = $5 AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = {_OWNERSHIP} >> 32))"
-        )
+    async def commit(self, commit: Commit) -> int:
+        check_commit(commit)
+        key, changes_reminders = commit.key, commit.delete or bool(commit.reminders)
         async with self._borrow_connection() as connection:
-            if await connection.execute(update, *_unpack_key(key), value, expected_version, fence) == "UPDATE 1":
-                return expected_version + 1
+            # Most commits change only the state, under a fence that the row already has: one statement suffices.
+            if not changes_reminders and (version := await _update_actor(connection, commit)) is not None:
+                return version
             async with connection.transaction():
-                version = await self._check_fence(connection, key, fence)
-                if version != expected_version:
-                    raise make_conflict_error(key, version, expected_version)
-                await connection.execute(update, *_unpack_key(key), value, expected_version, fence)
-        return expected_version + 1
-
-    async def delete(self, key: ActorKey, *, fence: int) -> None:
-        check_key(key)
-        async with self._open_transaction() as connection:
-            await self._check_fence(connection, key, fence)
-            version = f"greatest(version + 1, {_NOW_MS})"  # see `forget_deleted`
-            empty = f"UPDATE callboard_actor SET value = NULL, version = {version} {_WHERE}"  # noqa: S608
-            await connection.execute(empty, *_unpack_key(key))
-            actor = (key.namespace, key.actor_type, key.position, key.actor_id)
-            await connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR}", *actor)  # noqa: S608
+                found = await self._check_fence(connection, key, commit.fence)
+                if found != commit.expected_version:
+                    raise make_conflict_error(key, found, commit.expected_version)
+                version = await _update_actor(connection, commit)
+                if version is None:  # the row is locked, but another cluster may have taken the store
+                    await self._check_fence(connection, key, commit.fence)
+                    check_row_count(key, 0)
+                assert version is not None
+                if changes_reminders:
+                    for change in select_changes(commit, await _read_tokens(connection, key)):
+                        await _write_reminder(connection, key, change.name, change.reminder)
+        return version
 
     async def forget_deleted(self, namespace: str, *, after_ms: int = DELETED_KEPT_MS) -> int:
         """Remove id, version and fence of actors that were deleted at least `after_ms` ago. Returns how many.
@@ -493,6 +506,7 @@ class PostgresStore(StateStore):
             write = f"UPDATE callboard_actor SET fence = $4 {_WHERE} AND $4::bigint >> 32 = {_OWNERSHIP} >> 32"  # noqa: S608
             if await connection.execute(write, *_unpack_key(key), fence) != "UPDATE 1":
                 self._compare(key, fence, await connection.fetchrow(select, *_unpack_key(key)))
+                check_row_count(key, 0)
         return int(row["version"])
 
     def _compare(self, key: ActorKey, fence: int, row: Any) -> None:
@@ -509,25 +523,15 @@ class PostgresStore(StateStore):
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
         check_reminder(reminder)
         key = reminder.key
-        actor = (key.namespace, key.actor_type, key.position, key.actor_id)
         async with self._open_transaction() as connection:
             await self._check_fence(connection, key, fence)
-            tokens = dict(await connection.fetch(f"SELECT name, token FROM callboard_reminder {_OF_ACTOR}", *actor))  # noqa: S608
+            tokens = await _read_tokens(connection, key)
             present = tokens.get(reminder.name)
             if replaces is not None and present != replaces:
                 return False
             if present is None and len(tokens) >= REMINDERS_PER_ACTOR_MAX:
                 raise make_reminder_limit_error(key)
-            await connection.execute(
-                f"INSERT INTO callboard_reminder (namespace, type, position, {_COLUMNS}) "  # noqa: S608
-                "VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) "
-                "ON CONFLICT (namespace, type, position, id, name) DO UPDATE SET due_ms = excluded.due_ms, "
-                "period_ms = excluded.period_ms, payload = excluded.payload, token = excluded.token, "
-                "schedule = excluded.schedule, attempts = excluded.attempts, unfinished = excluded.unfinished, "
-                "set_ms = excluded.set_ms",
-                *(*actor, reminder.name, reminder.due_at_ms, reminder.period_ms, reminder.payload, reminder.token),
-                *(reminder.schedule, reminder.attempts, reminder.unfinished, reminder.set_ms),
-            )
+            await _write_reminder(connection, key, reminder.name, reminder)
         return True
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
@@ -621,6 +625,43 @@ class PostgresStore(StateStore):
                 await pool.close()
         except TimeoutError:
             pool.terminate()
+
+
+async def _update_actor(connection: _Session, commit: Commit) -> int | None:
+    """Write the actor's row if its version and fence match. Returns the new version, or None if no row changed."""
+    changes = "value = coalesce($4, value), version = version + 1"
+    if commit.delete:
+        changes = f"value = $4, version = greatest(version + 1, {_NOW_MS})"  # see `forget_deleted`
+    version: int | None = await connection.fetchval(
+        f"UPDATE callboard_actor SET {changes} {_WHERE} AND version = $5 "  # noqa: S608
+        f"AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = {_OWNERSHIP} >> 32)) RETURNING version",
+        *(*_unpack_key(commit.key), commit.value, commit.expected_version, commit.fence),
+    )
+    return version
+
+
+async def _read_tokens(connection: _Session, key: ActorKey) -> dict[str, str]:
+    actor = (key.namespace, key.actor_type, key.position, key.actor_id)
+    return dict(await connection.fetch(f"SELECT name, token FROM callboard_reminder {_OF_ACTOR}", *actor))  # noqa: S608
+
+
+async def _write_reminder(connection: _Session, key: ActorKey, name: str, reminder: Reminder | None) -> None:
+    """Set a reminder, or delete an existing one if `reminder` is None."""
+    actor = (key.namespace, key.actor_type, key.position, key.actor_id)
+    if reminder is None:
+        status = await connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR} AND name = $5", *actor, name)  # noqa: S608
+    else:
+        status = await connection.execute(
+            f"INSERT INTO callboard_reminder (namespace, type, position, {_COLUMNS}) "  # noqa: S608
+            "VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) "
+            "ON CONFLICT (namespace, type, position, id, name) DO UPDATE SET due_ms = excluded.due_ms, "
+            "period_ms = excluded.period_ms, payload = excluded.payload, token = excluded.token, "
+            "schedule = excluded.schedule, attempts = excluded.attempts, unfinished = excluded.unfinished, "
+            "set_ms = excluded.set_ms",
+            *(*actor, reminder.name, reminder.due_at_ms, reminder.period_ms, reminder.payload, reminder.token),
+            *(reminder.schedule, reminder.attempts, reminder.unfinished, reminder.set_ms),
+        )
+    check_row_count(key, int(status.rpartition(" ")[2]))
 
 
 def _unpack_key(key: ActorKey) -> tuple[str, str, str]:

@@ -23,21 +23,24 @@ from callboard.host.stores.base import (
     WAITING_MAX,
     ActorKey,
     ActorQuery,
+    Commit,
     FencedActor,
     Reminder,
     ReminderQuery,
     StateStore,
     Stored,
     build_fence_arguments,
-    build_finish_arguments,
+    build_finish_rows,
+    check_commit,
     check_key,
     check_page,
     check_reminder,
-    check_value,
+    check_row_count,
     find_fence_error,
     make_conflict_error,
     make_reminder_limit_error,
     render_sql,
+    select_changes,
 )
 from callboard.util.permits import Permits
 
@@ -50,7 +53,12 @@ _ADDED = (
     ("callboard_reminder", "set_ms", "INTEGER NOT NULL DEFAULT 0"),
 )
 """Table, name and type of columns that a host adds to a store that lacks them. Older hosts can ignore them."""
-_SCHEMA = """
+_NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+_NEW_REMINDERS = (
+    "callboard_reminder WHERE (namespace, type, position, id) = (NEW.namespace, NEW.type, NEW.position, NEW.id)"
+)
+_TOKEN_MATCHES = f"(NEW.if_token IS NULL OR NEW.if_token IN (SELECT token FROM {_NEW_REMINDERS} AND name = NEW.name))"  # noqa: S608
+_SCHEMA = f"""
 CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS callboard_actor (
     namespace TEXT NOT NULL, type TEXT NOT NULL, id TEXT NOT NULL,
@@ -78,33 +86,32 @@ CREATE TRIGGER IF NOT EXISTS callboard_fence_checked INSTEAD OF INSERT ON callbo
     INSERT INTO callboard_actor (namespace, type, id, fence) VALUES (NEW.namespace, NEW.type, NEW.id, NEW.fence)
         ON CONFLICT DO UPDATE SET fence = excluded.fence WHERE excluded.fence > 0;
 END;
-CREATE VIEW IF NOT EXISTS callboard_finish (
-    namespace, type, id, fence, position, name, token, required,
-    due_ms, set_ms, next_token, period_ms, schedule, payload, value, version
+CREATE VIEW IF NOT EXISTS callboard_commit (
+    namespace, type, id, fence, position, version, value, deletes, name, if_token,
+    due_ms, set_ms, token, period_ms, schedule, payload
 ) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 WHERE 0;
-CREATE TRIGGER IF NOT EXISTS callboard_finished INSTEAD OF INSERT ON callboard_finish BEGIN
+CREATE TRIGGER IF NOT EXISTS callboard_commit_actor INSTEAD OF INSERT ON callboard_commit
+WHEN NEW.version IS NOT NULL BEGIN
     INSERT INTO callboard_fence_check VALUES (NEW.namespace, NEW.type, NEW.id, NEW.fence);
-    SELECT RAISE(ABORT, 'the reminder was finished, cancelled or delivered anew meanwhile')
-        WHERE NEW.required AND NOT EXISTS (
-            SELECT 1 FROM callboard_reminder WHERE (namespace, type, position, id, name, token)
-                = (NEW.namespace, NEW.type, NEW.position, NEW.id, NEW.name, NEW.token)
-        );
-    SELECT RAISE(ABORT, 'the state was saved meanwhile') FROM callboard_actor
-        WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id)
-            AND NEW.value IS NOT NULL AND version <> NEW.version;
-    DELETE FROM callboard_reminder WHERE NEW.next_token IS NULL AND (namespace, type, position, id, name, token)
-        = (NEW.namespace, NEW.type, NEW.position, NEW.id, NEW.name, NEW.token);
-    UPDATE callboard_reminder
-        SET due_ms = NEW.due_ms, set_ms = NEW.set_ms, token = NEW.next_token, attempts = 0, unfinished = 0,
-            period_ms = NEW.period_ms, schedule = NEW.schedule, payload = NEW.payload
-        WHERE (namespace, type, position, id, name, token)
-            = (NEW.namespace, NEW.type, NEW.position, NEW.id, NEW.name, NEW.token);
-    UPDATE callboard_actor SET value = NEW.value, version = version + 1
-        WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id) AND NEW.value IS NOT NULL;
+    SELECT RAISE(ABORT, 'the reminder was already finished, cancelled or redelivered') WHERE NOT {_TOKEN_MATCHES};
+    UPDATE callboard_actor SET value = CASE NEW.deletes WHEN 0 THEN coalesce(NEW.value, value) END,
+            version = max(version + 1, NEW.deletes * {_NOW_MS})
+        WHERE (namespace, type, id, version) = (NEW.namespace, NEW.type, NEW.id, NEW.version);
+    SELECT RAISE(ABORT, 'the state was saved meanwhile') WHERE changes() <> 1;
+    DELETE FROM {_NEW_REMINDERS} AND NEW.deletes;
 END;
-"""
-_NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
-_WRITE_ACTOR = "INSERT OR REPLACE INTO callboard_actor (namespace, type, id, value, version, fence)"
+CREATE TRIGGER IF NOT EXISTS callboard_commit_reminder INSTEAD OF INSERT ON callboard_commit
+WHEN NEW.version IS NULL AND {_TOKEN_MATCHES} BEGIN
+    DELETE FROM {_NEW_REMINDERS} AND name = NEW.name;
+    INSERT INTO callboard_reminder
+            (namespace, type, position, id, name, due_ms, set_ms, token, period_ms, schedule, payload, attempts)
+        SELECT NEW.namespace, NEW.type, NEW.position, NEW.id, NEW.name,
+            NEW.due_ms, NEW.set_ms, NEW.token, NEW.period_ms, NEW.schedule, NEW.payload, 0
+        WHERE NEW.token IS NOT NULL AND (SELECT count(*) FROM {_NEW_REMINDERS}) < {REMINDERS_PER_ACTOR_MAX};
+    SELECT RAISE(ABORT, 'the actor has {REMINDERS_PER_ACTOR_MAX} reminders, the most allowed')
+        WHERE NEW.token IS NOT NULL AND changes() <> 1;
+END;
+"""  # noqa: S608
 _WHERE = "WHERE namespace = ? AND type = ? AND id = ?"
 _OF_ACTOR = "WHERE namespace = ? AND type = ? AND position = ? AND id = ?"
 _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
@@ -136,7 +143,7 @@ class SqliteStore(StateStore):
     def finish(actor: FencedActor) -> LiteralString:
         """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
         file. `PostgresStore.finish` says what the statement does, and what this method raises."""
-        return _sql("INSERT INTO callboard_finish VALUES ({})", build_finish_arguments(actor))
+        return "INSERT INTO callboard_commit VALUES " + ", ".join(_sql("({})", row) for row in build_finish_rows(actor))  # noqa: S608
 
     async def open(self) -> str:
         return await self._run(self._open)
@@ -242,33 +249,33 @@ class SqliteStore(StateStore):
 
         return await self._run_in_transaction(load)
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        check_value(key, value)
+    async def commit(self, commit: Commit) -> int:
+        check_commit(commit)
+        return await self._run_in_transaction(partial(self._apply_commit, commit))
 
-        def save(connection: sqlite3.Connection) -> int:
-            _, version, newest = self._check_fence(connection, key, fence)
-            if version != expected_version:
-                raise make_conflict_error(key, version, expected_version)
-            connection.execute(
-                f"{_WRITE_ACTOR} VALUES (?, ?, ?, ?, ?, ?)",
-                (key.namespace, key.actor_type, key.actor_id, value, version + 1, newest),
-            )
-            return version + 1
-
-        return await self._run_in_transaction(save)
-
-    async def delete(self, key: ActorKey, *, fence: int) -> None:
-        check_key(key)
-
-        def delete(connection: sqlite3.Connection) -> None:
-            _, version, newest = self._check_fence(connection, key, fence)
-            identity = (key.namespace, key.actor_type, key.actor_id)
-            row = (*identity, version + 1, newest)  # see `forget_deleted` for the version
-            connection.execute(f"{_WRITE_ACTOR} VALUES (?, ?, ?, NULL, max(?, {_NOW_MS}), ?)", row)
+    def _apply_commit(self, commit: Commit, connection: sqlite3.Connection) -> int:
+        key = commit.key
+        _, version, newest = self._check_fence(connection, key, commit.fence)
+        if version != commit.expected_version:
+            raise make_conflict_error(key, version, commit.expected_version)
+        version += 1
+        if commit.delete:  # see `forget_deleted`
+            version = max(version, int(connection.execute(f"SELECT {_NOW_MS}").fetchone()[0]))
+        write = (
+            "INSERT OR REPLACE INTO callboard_actor (namespace, type, id, value, version, fence) "
+            "VALUES (?, ?, ?, ?, ?, ?)"
+        )
+        if commit.value is None and not commit.delete:
+            write += " ON CONFLICT DO UPDATE SET version = excluded.version"
+        row = (key.namespace, key.actor_type, key.actor_id, commit.value, version, newest)
+        written = connection.execute(write, row)
+        check_row_count(key, written.rowcount)
+        if commit.delete or commit.reminders:
             actor = (key.namespace, key.actor_type, key.position, key.actor_id)
-            connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR}", actor)  # noqa: S608
-
-        await self._run_in_transaction(delete)
+            tokens = dict(connection.execute(f"SELECT name, token FROM callboard_reminder {_OF_ACTOR}", actor))  # noqa: S608
+            for change in select_changes(commit, tokens):
+                _write_reminder(connection, key, change.name, change.reminder)
+        return version
 
     async def forget_deleted(self, namespace: str, *, after_ms: int = DELETED_KEPT_MS) -> int:
         """Remove id, version and fence of actors that were deleted at least `after_ms` ago. Returns how many.
@@ -306,11 +313,12 @@ class SqliteStore(StateStore):
             raise problem
         if fence in {0, newest}:
             return value, version, newest
-        connection.execute(
+        written = connection.execute(
             "INSERT INTO callboard_actor (namespace, type, id, fence) VALUES (?, ?, ?, ?) "
             "ON CONFLICT DO UPDATE SET fence = excluded.fence",
             (*identity, fence),
         )
+        check_row_count(key, written.rowcount)
         return value, version, fence
 
     # -- reminders ---------------------------------------------------------------------------------------
@@ -329,13 +337,7 @@ class SqliteStore(StateStore):
                 counted = connection.execute(f"SELECT count(*) FROM callboard_reminder {_OF_ACTOR}", actor)  # noqa: S608
                 if counted.fetchone()[0] >= REMINDERS_PER_ACTOR_MAX:
                     raise make_reminder_limit_error(key)
-            times = (reminder.due_at_ms, reminder.period_ms)
-            what = (reminder.name, *times, reminder.payload, reminder.token, reminder.schedule)
-            connection.execute(
-                f"INSERT OR REPLACE INTO callboard_reminder (namespace, type, position, {_COLUMNS}) "  # noqa: S608
-                "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                (*actor, *what, reminder.attempts, reminder.unfinished, reminder.set_ms),
-            )
+            _write_reminder(connection, key, reminder.name, reminder)
             return True
 
         return await self._run_in_transaction(save)
@@ -447,6 +449,21 @@ def _read_ownership(connection: sqlite3.Connection, namespace: str) -> StoreOwne
         "SELECT max(fence) FROM callboard_actor WHERE namespace = ?", (namespace,)
     ).fetchone()
     return StoreOwnership(fence=highest or 0)
+
+
+def _write_reminder(connection: sqlite3.Connection, key: ActorKey, name: str, reminder: Reminder | None) -> None:
+    """Set a reminder, or delete an existing one if `reminder` is None."""
+    identity = (key.namespace, key.actor_type, key.position, key.actor_id, name)
+    if reminder is None:
+        written = connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR} AND name = ?", identity)  # noqa: S608
+    else:
+        values = (reminder.due_at_ms, reminder.period_ms, reminder.payload, reminder.token, reminder.schedule)
+        written = connection.execute(
+            f"INSERT OR REPLACE INTO callboard_reminder (namespace, type, position, {_COLUMNS}) "  # noqa: S608
+            "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (*identity, *values, reminder.attempts, reminder.unfinished, reminder.set_ms),
+        )
+    check_row_count(key, written.rowcount)
 
 
 def _parse_reminder(connection: sqlite3.Connection, key: ActorKey, name: str) -> Reminder | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice
@@ -11,7 +11,9 @@ from typing import TypeVar
 
 from attrs import evolve
 
+from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.scope import check_scope
 from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import (
     ActorFailedError,
@@ -19,19 +21,21 @@ from callboard.host.common.errors import (
     GrantLostError,
     NotOwnerError,
     NotServedError,
+    StaleFenceError,
     StoreError,
     StoreUnavailableError,
 )
 from callboard.host.common.limits import ReminderSettings
 from callboard.host.common.logs import TurnWarnings, get_logger
 from callboard.host.runtime.activation import Activation, ActivationEndedError, Delivery
+from callboard.host.runtime.admission import iter_slots
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.queue import Name, QueueEntry, ReminderQueue
 from callboard.host.runtime.reminders.times import compute_next_ms
 from callboard.host.runtime.steady_clock import SteadyClock
 from callboard.host.runtime.store_access import StoreAccess
-from callboard.host.stores.base import Reminder
+from callboard.host.stores.base import Reminder, ReminderChange, StateStore
 from callboard.system import System
 from callboard.util.log_throttle import LogThrottle
 
@@ -54,6 +58,7 @@ class ReminderDelivery:
         self,
         *,
         system: System,
+        store: StateStore,
         settings: ReminderSettings,
         clock: SteadyClock,
         queue: ReminderQueue,
@@ -63,6 +68,7 @@ class ReminderDelivery:
         warnings: TurnWarnings,
     ) -> None:
         self._system = system
+        self._store = store
         self._settings = settings
         self._clock = clock
         self._queue = queue
@@ -74,6 +80,9 @@ class ReminderDelivery:
         self._places: dict[QueueEntry, None] = {}
         """Those of the `_deliveries` that neither wait for other turns of their actors nor have run for long, the
         oldest first."""
+        self._attempts: dict[QueueEntry, tuple[Reminder, int]] = {}
+        """The deliveries that the store counts as unfinished, each with the stored reminder and its fence."""
+        self._resets: dict[asyncio.Task[None], None] = {}
         self._place_check: asyncio.TimerHandle | None = None
         self._at_store: set[QueueEntry] = set()
         """Those of the `_deliveries` that wait for the store."""
@@ -144,6 +153,7 @@ class ReminderDelivery:
 
     def _on_delivery_done(self, done: asyncio.Task[None]) -> None:
         entry = self._deliveries.pop(done)
+        self._attempts.pop(entry, None)
         self._places.pop(entry, None)
         self._at_store.discard(entry)
         self.deliver_ready()
@@ -160,7 +170,10 @@ class ReminderDelivery:
         except CallError as error:
             failures = entry.failures + 1
             next_ms = self._clock.wall_ms() + self._compute_backoff_ms(failures)
-            if not isinstance(error, ActorFailedError):  # the runtime has logged what the actor raised
+            if isinstance(error, ActorFailedError):  # the runtime has logged what the actor raised
+                with self._track_store_use(entry):
+                    await self._reset_crash_count(self._attempts.pop(entry, None))
+            else:
                 self._log_failure(str(entry), error)
         if next_ms is not None:
             self._queue.schedule(name, entry.slot, next_ms, failures=failures, lost=lost, again=entry.again)
@@ -181,6 +194,9 @@ class ReminderDelivery:
                 self._acquire_permit(entry)
             try:
                 found = await self._begin_attempt(activation, entry, begun)
+                if isinstance(found, Reminder):
+                    with self._track_store_use(entry):
+                        await activation.transaction.synchronize()  # `finish` needs the version
             except StoreUnavailableError as error:
                 return error  # the runtime would log it as the actor's
             if begun and not waited and isinstance(found, int):
@@ -231,31 +247,36 @@ class ReminderDelivery:
             if attempt.due_at_ms > now_ms:
                 return attempt.due_at_ms
             token = self._system.generate_token()
-            attempt = evolve(attempt, attempts=reminder.attempts + 1, unfinished=entry.lost + 1, token=token)
+            lost = min(entry.lost, reminder.unfinished)  # the former owner may have reset the count since the scan
+            attempt = evolve(attempt, attempts=reminder.attempts + 1, unfinished=lost + 1, token=token)
             written = await self._replace(activation, reminder, attempt)
             entry.again = ""
+            if written:
+                self._attempts[entry] = attempt, activation.grant.fence
+                if activation.closing in {DeactivationReason.MOVED, DeactivationReason.LEAVING}:
+                    await self._reset_crash_count(self._attempts.pop(entry))
             return attempt if written else attempt.due_at_ms
 
     async def _run_attempt(self, activation: Activation, entry: QueueEntry, reminder: Reminder) -> int | None:
-        """Deliver a reminder that is due. Returns when to look at it again; None if it is done."""
+        """Deliver a reminder that is due. Returns when to look at it again; None after a commit, which queues it."""
         compute_next_ms(reminder, reminder.due_at_ms)  # raises early for a schedule that this host cannot read
-        if activation.attribute is not None and activation.attribute.context._in_doubt:  # noqa: SLF001
-            await activation.attribute.save()  # `finish` needs the version
         if not await self._is_still_stored(activation, reminder):
             return reminder.due_at_ms  # another delivery looks at what the store has now
         self._access.get_checked_store(activation)  # this host may have lost the actor while it used the store
-        delivery = await self._handle(activation, entry, reminder)
-        if activation.deleted:
-            return None
-        if delivery.rolled_back:
-            raise RuntimeError(f"on_reminder has returned, but did not commit the SQL of `finish` for {entry}")
-        with self._track_store_use(entry):
-            if activation.attribute is not None:
-                await self._retry_store(activation, activation.attribute.save)  # before the reminder is deleted
-            if delivery.offered is None:
-                return await self._retry_store(activation, partial(self._complete, activation, delivery))
-        # The transaction has written the next time of a repeating reminder, which is this one or a later one.
-        return delivery.successor.due_at_ms if delivery.successor else compute_next_ms(reminder, reminder.due_at_ms)
+        scope = check_scope(activation.key)
+        assert scope is not None, "a delivery is a turn"
+        activation.delivery = delivery = Delivery(reminder, scope)
+        try:
+            await self._handle(activation, entry, delivery)
+            if delivery.rolled_back:
+                raise RuntimeError(f"on_reminder has returned, but did not commit the SQL of `finish` for {entry}")
+            if not delivery.finished:
+                delivery.completion = self.build_completion(reminder)
+            with self._track_store_use(entry):
+                await self._retry_store(activation, activation.transaction.commit)
+        finally:
+            activation.delivery = None
+        return None
 
     async def _is_still_stored(self, activation: Activation, reminder: Reminder) -> bool:
         """Whether the store still has this reminder: an interleaving method or a task may cancel or replace it."""
@@ -266,53 +287,31 @@ class ReminderDelivery:
                 return False
         return not activation.deleted
 
-    async def _handle(self, activation: Activation, entry: QueueEntry, reminder: Reminder) -> Delivery:
+    async def _handle(self, activation: Activation, entry: QueueEntry, delivery: Delivery) -> None:
         """Run `on_reminder`. However it ends, the activation knows afterwards what is stored, or stores nothing."""
-        activation.delivery = delivery = Delivery(reminder, stored=reminder)
         waits = True
         try:
-            await activation.actor.on_reminder(reminder.name, reminder.payload)
+            await activation.actor.on_reminder(delivery.reminder.name, delivery.reminder.payload)
         except GeneratorExit:
             waits = False  # the event loop has ended
             raise
         finally:
             if waits and (turn := get_current_turn()) is not None:
                 turn.handled = True
-            try:
-                if waits and delivery.is_finishing:
-                    with self._track_store_use(entry):
-                        await self.resolve_finish(activation, delivery)
-            finally:
-                activation.delivery = None
-        return delivery
+            if waits and delivery.offers:
+                with self._track_store_use(entry):
+                    await self.resolve_finish(activation, delivery)
 
     async def resolve_finish(self, activation: Activation, delivery: Delivery) -> None:
         """Find out what the application's transaction has stored, and make sure that it stores nothing later."""
-        offered, attribute, known = delivery.offered, activation.attribute, False
-        assert offered is not None, "the application has the SQL"
         try:
-            if not activation.deleted:
-                await self._retry_store(activation, partial(self.invalidate_finish, activation, delivery))
-            if attribute is not None and not activation.deleted:
-                stored = await self._retry_store(activation, attribute.context._load)  # noqa: SLF001
-                known = attribute.accept_offer(stored) or attribute.undo()
+            await self._retry_store(activation, partial(activation.transaction.resolve_finish, delivery))
+        except BaseException:
+            activation.transaction.abandon()
+            raise
         finally:
-            offered.set()
-            if attribute is not None and not known and not activation.deleted:
-                attribute.context._end_outdated()  # noqa: SLF001
-
-    async def invalidate_finish(self, activation: Activation, delivery: Delivery) -> None:
-        """Note whether the SQL of the last `finish` was rolled back, and refuse it from now on. Idempotent.
-
-        Each access waits for a transaction that has run the SQL. A new token refuses one that has not.
-        """
-        name, required = delivery.reminder.name, delivery.required
-        renewed = required and evolve(required, token=f"{required.token}+")
-        while (found := await self.load(activation, name)) and renewed and required and found.token == required.token:
-            await self._replace(activation, found, renewed)
-        delivery.rolled_back = bool(found and renewed and found.token == renewed.token)
-        if delivery.rolled_back:
-            delivery.stored = renewed
+            delivery.offers.clear()
+            delivery.resolved.set()
 
     async def _retry_store(self, activation: Activation, access: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat an access until the store answers, or the actor has to leave. The handler has done its work: to give
@@ -332,27 +331,37 @@ class ReminderDelivery:
                 self.deliver_ready()
             await asyncio.sleep(self._settings.retry_ms / 1000)
 
-    async def _complete(self, activation: Activation, delivery: Delivery) -> int | None:
-        """Delete a delivered reminder, or write its successor or its next time. Returns that time."""
-        reminder = delivery.reminder
-        following = delivery.successor or self.compute_next(reminder)
-        if following is not None:
-            await self._replace(activation, reminder, following)
-            return following.due_at_ms
-        store, fence = self._access.get_checked_store(activation), activation.grant.fence
-        deleting = store.delete_reminder(activation.key, reminder.name, fence=fence, token=reminder.token)
-        await self._access.run(activation, deleting)
-        return None
-
-    def compute_next(self, reminder: Reminder) -> Reminder | None:
-        """A delivered reminder at its first time that has not passed yet. None if the reminder is done."""
+    def build_completion(self, reminder: Reminder) -> ReminderChange:
+        """Return the change that deletes a delivered reminder, or advances it to its next time in the future."""
         now_ms = max(self._clock.wall_ms(), reminder.due_at_ms)  # the clock may have been set back
-        next_ms = compute_next_ms(reminder, now_ms)
-        if next_ms is None:
-            return None
-        return evolve(
-            reminder, due_at_ms=next_ms, set_ms=now_ms, token=self._system.generate_token(), attempts=0, unfinished=0
-        )
+        following = None
+        if (next_ms := compute_next_ms(reminder, now_ms)) is not None:
+            token = self._system.generate_token()
+            following = evolve(reminder, due_at_ms=next_ms, set_ms=now_ms, token=token, attempts=0, unfinished=0)
+        return ReminderChange(reminder.name, following, if_token=reminder.token)
+
+    def handle_move(self, spans: Iterable[SlotRun]) -> None:
+        """Record that the running attempts in these slots end by a graceful move, not by a crash.
+
+        This cannot wait until the handlers end: a host that reaches its leave timeout has no time left to write.
+        """
+        slots = set(iter_slots(spans)) if self._attempts and not self._closed else set()
+        for entry in [each for each in self._attempts if (each.name[0], each.slot) in slots]:
+            task = asyncio.ensure_future(self._reset_crash_count(self._attempts.pop(entry)))
+            self._resets[task] = None
+            task.add_done_callback(self._resets.pop)
+
+    async def _reset_crash_count(self, attempt: tuple[Reminder, int] | None) -> None:
+        """Record that an attempt did not crash its host. The token guards this write, so it needs no lease."""
+        if attempt is None:
+            return
+        reminder, fence = attempt
+        try:
+            await self._store.save_reminder(evolve(reminder, unfinished=0), fence=fence, replaces=reminder.token)
+        except StaleFenceError:
+            pass  # the next owner has already taken over
+        except StoreError as error:
+            self._log_failure(f"{reminder.key}: {reminder.name}", error)
 
     async def load(self, activation: Activation, name: str) -> Reminder | None:
         """Read one of the actor's reminders from the store."""
@@ -370,7 +379,7 @@ class ReminderDelivery:
         self._closed = True
         if self._place_check is not None:
             self._place_check.cancel()
-        return list(self._deliveries)
+        return [*self._deliveries, *self._resets]
 
 
 def _format_names(entries: list[QueueEntry]) -> str:

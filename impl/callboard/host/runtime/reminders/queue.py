@@ -7,7 +7,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable
 
-from attrs import define, evolve, field
+from attrs import define, field
 
 from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, SteadyClock
 
@@ -68,7 +68,6 @@ class ReminderQueue:
         An earlier plan stays: writes and deliveries end in any order, and a look that comes too early only plans anew.
         """
         if name in self.entries and self.entries[name].due_ms <= due_ms:
-            self.entries[name] = evolve(self.entries[name])  # a newer plan, for `discard`
             return
         self.entries.pop(name, None)
         if (name[0], slot) not in self._window.slots or (due_ms >= self._window.horizon_ms and not lost and not again):
@@ -95,10 +94,9 @@ class ReminderQueue:
             return entry
         return None
 
-    def discard(self, before: QueueEntry | None) -> None:
-        """Remove an entry, unless a newer one has replaced it."""
-        if before is not None and self.entries.get(before.name) is before:
-            del self.entries[before.name]
+    def discard(self, name: Name) -> None:
+        """Remove a reminder's entry, if it has one."""
+        self.entries.pop(name, None)
 
     def discard_in(self, slots: set[tuple[str, int]]) -> None:
         """Remove the entries of these slots."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from operator import attrgetter
 
-from callboard.host.actor.turn import get_current_turn
+from callboard.host.actor.scope import check_scope
 from callboard.host.common.limits import ReminderSettings
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.runtime.activation import Activation
@@ -13,17 +13,25 @@ from callboard.host.runtime.admission import Placement
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
-from callboard.host.runtime.reminders.queue import QueueEntry, ReminderQueue, ScanWindow
+from callboard.host.runtime.reminders.queue import ReminderQueue, ScanWindow
 from callboard.host.runtime.reminders.scanner import ReminderScanner
 from callboard.host.runtime.reminders.times import ReminderTiming, compute_first_ms
 from callboard.host.runtime.steady_clock import SteadyClock
 from callboard.host.runtime.store_access import StoreAccess
-from callboard.host.stores.base import Reminder, StateStore, check_reminder, check_reminder_name, list_actor_reminders
+from callboard.host.stores.base import (
+    Commit,
+    Reminder,
+    ReminderChange,
+    StateStore,
+    check_reminder,
+    check_reminder_name,
+    list_actor_reminders,
+)
 from callboard.system import System
 
 
 class Reminders:
-    """Writes reminders to the store and keeps the queue consistent. `types`: the actor types that have reminders."""
+    """Adds reminder changes to turns and keeps the queue consistent. `types`: the actor types that have reminders."""
 
     def __init__(
         self,
@@ -47,6 +55,7 @@ class Reminders:
         self._queue = ReminderQueue(self._clock, window, self._on_due)
         self.delivery = ReminderDelivery(
             system=system,
+            store=store,
             settings=settings,
             clock=self._clock,
             queue=self._queue,
@@ -88,71 +97,54 @@ class Reminders:
             key, name, due_ms, times.period_ms, payload, self._system.generate_token(), times.schedule, set_ms=now_ms
         )
         check_reminder(reminder)
-        if await self._is_already_scheduled(activation, reminder) or await self._defer_replacement(
-            activation, reminder
-        ):
-            return
-        store = self._access.get_checked_store(activation)
-        place = (key.actor_type, key.actor_id, name)
-        before = self._queue.entries.get(place)
-        try:
-            await self._access.run(activation, store.save_reminder(reminder, fence=activation.grant.fence))
-        except BaseException:  # the store may have the new reminder or the one before it: look at both times
-            self._queue.schedule(place, activation.slot, due_ms)
-            raise
-        self._drop(activation, name, before)
-        self._queue.schedule(place, activation.slot, due_ms)
+        if not await self._is_already_scheduled(activation, reminder):
+            await activation.transaction.change_reminder(ReminderChange(name, reminder))
 
     async def _is_already_scheduled(self, activation: Activation, reminder: Reminder) -> bool:
         """Whether `on_activate` sets a repeating reminder that the store has already. To replace that reminder would
         put it off at each activation, also at the activation for its own delivery."""
         if activation.activated or (reminder.period_ms is None and reminder.schedule is None):
             return False
-        stored, plan = (
-            await self.delivery.load(activation, reminder.name),
-            attrgetter("period_ms", "schedule", "payload"),
-        )
+        stored, plan = await self._find(activation, reminder.name), attrgetter("period_ms", "schedule", "payload")
         return stored is not None and plan(stored) == plan(reminder)
 
-    async def _defer_replacement(self, activation: Activation, reminder: Reminder) -> bool:
-        """Keep a reminder for the end of the delivery, if the handler sets its own reminder anew before it has
-        committed its work. Returns whether the reminder was kept.
-
-        Other turns and background tasks write at once: if the handler fails, nobody repeats their `remind`."""
-        delivery = activation.delivery
-        if delivery is None or delivery.reminder.name != reminder.name or get_current_turn() is not activation.running:
-            _mark_replaced(activation, reminder.name)
-            return False
-        self._access.get_checked_store(activation)  # raises as it would for a write
-        if delivery.offered is not None:
-            await self.delivery.invalidate_finish(activation, delivery)
-        is_open = delivery.stored is not None and (delivery.offered is None or delivery.rolled_back)
-        delivery.successor = reminder if is_open else None
-        return is_open
+    async def _find(self, activation: Activation, name: str) -> Reminder | None:
+        """Return a reminder as the calling turn sees it."""
+        change = activation.transaction.get_reminder_changes(check_scope(activation.key)).get(name)
+        return await self.delivery.load(activation, name) if change is None else change.reminder
 
     async def list_for(self, activation: Activation) -> tuple[Reminder, ...]:
+        scope = check_scope(activation.key)
+        if scope is not None and scope.deletes:
+            return ()
+        changes = activation.transaction.get_reminder_changes(scope)  # another turn may commit them during the read
         stored = await list_actor_reminders(self._access.get_checked_store(activation), activation.key)
-        successor = activation.delivery and activation.delivery.stored and activation.delivery.successor
-        return tuple(successor if successor and each.name == successor.name else each for each in stored)
+        found = [each for each in stored if each.name not in changes]
+        found += [each.reminder for each in changes.values() if each.reminder is not None]
+        return tuple(sorted(found, key=attrgetter("name")))
 
     async def cancel(self, activation: Activation, name: str) -> bool:
         check_reminder_name(name)
-        key = activation.key
-        store = self._access.get_checked_store(activation)
-        _mark_replaced(activation, name)
-        place = (key.actor_type, key.actor_id, name)
-        before = self._queue.entries.get(place)
-        deleting = store.delete_reminder(key, name, fence=activation.grant.fence)
-        existed = await self._access.run(activation, deleting)
-        self._drop(activation, name, before)
-        return existed
+        name, transaction = str.__str__(name), activation.transaction
+        may_exist = transaction.in_doubt or name in transaction.get_reminder_changes(None)
+        exists = await self._find(activation, name) is not None
+        if exists or may_exist:
+            await transaction.change_reminder(ReminderChange(name, None))
+        return exists
 
-    def _drop(self, activation: Activation, name: str, before: QueueEntry | None) -> None:
-        """Cancel the planned delivery of a reminder that the store has deleted or replaced, even if a turn prepares it.
-        `before`: the plan when that write began. A newer plan stays, because it may belong to a later write."""
-        self._queue.discard(before)
-        if activation.preparing == name:
-            activation.preparing = None
+    def handle_commit(self, activation: Activation, commit: Commit, *, confirmed: bool) -> None:
+        """Update the queue after a commit. If a change may not have been applied, the earlier due time stays too."""
+        for change in commit.reminders:
+            name = (commit.key.actor_type, commit.key.actor_id, change.name)
+            if confirmed and change.if_token is None:
+                self._queue.discard(name)
+            if activation.preparing == change.name:
+                activation.preparing = None
+            delivery = activation.delivery
+            if delivery is not None and delivery.reminder.name == change.name:
+                delivery.replaced = True
+            if change.reminder is not None:
+                self._queue.schedule(name, activation.slot, change.reminder.due_at_ms)
 
     async def close(self) -> None:
         """Deliver nothing any more. Idempotent."""
@@ -162,11 +154,3 @@ class Reminders:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _mark_replaced(activation: Activation, name: str) -> None:
-    """If the reminder of this name is being delivered, note that the store may not have it any more. Its
-    successor stays, because the write may fail: else the new token keeps the successor out of the store."""
-    delivery = activation.delivery
-    if delivery is not None and delivery.reminder.name == name:
-        delivery.stored = None

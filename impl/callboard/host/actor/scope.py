@@ -1,0 +1,55 @@
+"""Links tasks and threads to the turn that started them, so that they lose access to the actor if it fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+
+from attrs import define, field
+
+from callboard.host.stores.base import ActorKey
+
+
+@define(eq=False)
+class Scope:
+    """One run of a method, hook or background task, together with the tasks and threads that it starts.
+
+    A `Turn` can have two scopes: `on_activate` commits separately from the method that caused it.
+    """
+
+    key: ActorKey
+    """Compared by identity: each activation has its own key object."""
+    is_open: bool = True
+    """The method or hook still runs, so changes wait for its commit."""
+    parent: Scope | None = None
+    """For a background task, the scope of the turn that started it."""
+    failed: bool = False
+    deletes: bool = False
+    """The actor is deleted when this scope commits."""
+    undo: dict[object, Callable[[], None]] = field(factory=dict)
+    """Reverts the timer changes and task starts since the last commit, by timer name or task."""
+
+
+_current_scope: ContextVar[Scope | None] = ContextVar("callboard_scope", default=None)
+enter_scope = _current_scope.set
+
+
+def check_scope(key: ActorKey) -> Scope | None:
+    """Check that the calling code may use the actor.
+
+    Returns:
+        The open scope that the code belongs to, or None if it runs outside the actor's turns.
+
+    Raises:
+        RuntimeError: A failed turn started the code.
+    """
+    scope = _current_scope.get()
+    if scope is None or scope.key is not key:
+        return None
+    if scope.failed:
+        raise RuntimeError(
+            f"{key}: the turn that started this task or thread failed or was cancelled, "
+            "so it can no longer use the actor's state or context"
+        )
+    scope = scope.parent or scope
+    return scope if scope.is_open else None

@@ -1,0 +1,50 @@
+"""Background tasks that end with their activation."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+from callboard.host.actor.scope import Scope, check_scope, enter_scope
+from callboard.host.actor.turn import enter_turn
+from callboard.host.common.logs import TurnWarnings
+from callboard.host.runtime.activation import Activation
+
+Result = TypeVar("Result")
+
+TASKS_PER_ACTOR_MAX = 1_000
+
+
+def start_task(
+    activation: Activation, work: Coroutine[Any, Any, Result], warnings: TurnWarnings
+) -> asyncio.Task[Result]:
+    """Implement `ActorContext.start_task`."""
+    parent = check_scope(activation.key)
+    if activation.deactivates or activation.closed.is_set():
+        raise RuntimeError(f"{activation.key} cannot start a task: its activation is ending")
+    if len(activation.tasks) >= TASKS_PER_ACTOR_MAX:
+        raise ValueError(f"{activation.key} has {len(activation.tasks)} tasks, the most allowed")
+    scope, variables = Scope(activation.key, is_open=False, parent=parent), copy_context()
+    variables.run(enter_scope, scope)
+    variables.run(enter_turn, None)  # the task's calls have their own deadlines and call chains
+    name = f"{activation.key}.task {getattr(work, '__name__', '')}"
+    task = activation.loop.create_task(work, name=name, context=variables)
+
+    def revoke() -> None:
+        scope.failed = True
+        task.cancel()
+
+    def forget(_task: object) -> None:
+        del activation.tasks[task]
+        if parent is not None:
+            parent.undo.pop(task, None)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            warnings.log_failure(name, error)
+
+    activation.tasks[task] = None
+    task.add_done_callback(forget)
+    if parent is not None:
+        parent.undo[task] = revoke
+    return task

@@ -1,0 +1,411 @@
+"""Collects the changes of an activation's turns, and commits or discards them together (`spec.model.turns`).
+
+Overlapping turns share the persistent attribute, so they also share the pending reminder changes that go with it. Two
+changes are committed only by the turn that made them: a deletion, and a handler's change to its own reminder.
+
+A commit without a response is *in doubt*: it may have been applied, or may still arrive. Every commit expects a version
+and raises it, so the doubt is resolved by reading the version and, if it is unchanged, raising it with an empty commit.
+The SQL statement of `finish` is resolved in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from attrs import evolve
+
+from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.scope import Scope, check_scope, enter_scope
+from callboard.host.actor.state import MARK, StateError
+from callboard.host.actor.turn import Turn
+from callboard.host.common.errors import OutcomeUnknownError, StoreError, StoreUnavailableError, VersionConflictError
+from callboard.host.runtime.activation import Activation, Delivery
+from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.reminders.service import Reminders
+from callboard.host.runtime.store_access import StoreAccess
+from callboard.host.stores.base import (
+    REMINDERS_PER_ACTOR_MAX,
+    Commit,
+    Finish,
+    ReminderChange,
+    StateStore,
+    Stored,
+    check_commit,
+    make_reminder_limit_error,
+)
+
+
+class ActivationTransaction:
+    """Implements `Transaction` for one activation. `in_doubt`: a commit of the previous activation may still arrive."""
+
+    def __init__(
+        self,
+        activation: Activation,
+        access: StoreAccess,
+        executor: TurnExecutor,
+        reminders: Reminders,
+        *,
+        in_doubt: bool,
+    ) -> None:
+        self._activation = activation
+        self._access = access
+        self._executor = executor
+        self._reminders = reminders
+        self._lock = asyncio.Lock()
+        """Serializes loads and commits, which would otherwise expect the same version."""
+        self._version: int | None = None
+        self._pending: dict[str, tuple[ReminderChange, Scope]] = {}
+        self._unconfirmed: Commit | None = None
+        """The commit that is in flight or in doubt."""
+        self._inherited_doubt = in_doubt
+        self._rolled_back = False
+        """Memory was rolled back while a commit was unconfirmed, so the store may be ahead of it."""
+        self._unread = False
+        """The store has a state that the actor has not loaded, which `save` must not replace."""
+        self._save_failed = False
+        self.rollbacks = 0
+
+    @property
+    def in_doubt(self) -> bool:
+        # Without a fence, another host may have raised the version. `StoreAccess` ends such an activation instead.
+        return (self._unconfirmed is not None or self._inherited_doubt) and self._activation.grant.fence > 0
+
+    # -- turns
+
+    async def run(self, turn: Turn, body: Callable[[], Awaitable[None]]) -> None:
+        activation, scope = self._activation, Scope(self._activation.key)
+        attribute = turn.attribute = activation.attribute
+        if self._rolled_back or self._inherited_doubt:
+            await self._catch_up()
+        enter_scope(scope)
+        if attribute is not None:
+            attribute.received[scope] = turn.received
+        try:
+            await body()
+            scope.is_open, turn.is_saving = False, turn.began
+            await self._commit(scope)
+        except BaseException as error:
+            scope.is_open, scope.failed = False, True
+            if not isinstance(error, GeneratorExit):  # the event loop has ended
+                await self._abort(turn, scope, error)
+            raise
+        finally:
+            turn.is_saving = False
+            if attribute is not None:
+                del attribute.received[scope]
+        enter_scope(None)
+
+    async def _catch_up(self) -> None:
+        try:
+            await self.synchronize()
+        except StoreError:
+            if not self._activation.deactivates:
+                raise
+            self._activation.outdated = True  # `on_deactivate` must still get to release its resources
+
+    async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
+        while scope.undo:
+            scope.undo.popitem()[1]()
+        # Cancellation is how an interleaving stream normally ends. That must not undo the work of background tasks.
+        reader_left = isinstance(error, asyncio.CancelledError) and self._activation.beside.get(turn, False)
+        if reader_left and all(author is not scope for _, author in self._pending.values()):
+            return
+        try:
+            async with self._lock:  # an interleaving stream may be committing what it is about to show
+                pass
+        finally:
+            if not self._activation.has_other_turns():
+                self._pending = {name: each for name, each in self._pending.items() if not each[1].failed}
+                self._rolled_back = self._unconfirmed is not None
+                self._reset_attribute()
+
+    def _reset_attribute(self) -> None:
+        if self._activation.attribute is not None:
+            self.rollbacks += 1
+            try:
+                self._activation.attribute.reset()
+            except BaseException:
+                self.abandon()
+                raise
+
+    def abandon(self) -> None:
+        self._activation.outdated = True
+        self._executor.begin_closing(self._activation, DeactivationReason.STORE)
+
+    # -- pending changes
+
+    def has_changes(self) -> bool:
+        scope, attribute = check_scope(self._activation.key), self._activation.attribute
+        if self._activation.deleted:
+            return False
+        if self._pending or (scope is not None and (scope.deletes or scope.undo)):
+            return True
+        return attribute is not None and (self.in_doubt or attribute.has_changed())
+
+    def get_reminder_changes(self, scope: Scope | None) -> dict[str, ReminderChange]:
+        changes = {name: change for name, (change, _) in self._pending.items()}
+        delivery = self._activation.delivery
+        if delivery is not None and delivery.scope is scope:
+            if delivery.change is not None:  # conditional, so that a cancellation from outside is not undone
+                token = None if delivery.replaced else delivery.reminder.token
+                changes[delivery.change.name] = evolve(delivery.change, if_token=token)
+            elif delivery.completion is not None:
+                changes.setdefault(delivery.completion.name, delivery.completion)
+        return changes
+
+    async def change_reminder(self, change: ReminderChange) -> None:
+        scope, delivery = self._check_writable(), self._activation.delivery
+        if delivery is not None and delivery.reminder.name == change.name and delivery.scope is scope:
+            delivery.change = change
+            return
+        if scope is None:
+            await self._commit(None, only=(change,))
+        else:
+            others = sum(each.reminder is not None for each, _ in self._pending.values() if each.name != change.name)
+            if change.reminder is not None and others >= REMINDERS_PER_ACTOR_MAX:
+                raise make_reminder_limit_error(self._activation.key)
+            self._pending[change.name] = change, scope
+        if delivery is not None and delivery.reminder.name == change.name:
+            delivery.change = None  # the later change wins
+
+    async def delete(self) -> None:
+        """Delete the actor when the calling turn commits, or immediately outside a turn."""
+        self._get_store()
+        if (scope := check_scope(self._activation.key)) is not None:
+            scope.deletes = True
+        else:
+            await self._commit(Scope(self._activation.key, deletes=True))
+
+    def _check_writable(self) -> Scope | None:
+        key = self._activation.key
+        scope = check_scope(key)
+        self._get_store()
+        if scope is not None and scope.deletes:
+            raise StoreError(f"{key} has deleted its state: only its next activation can store anything")
+        return scope
+
+    def _get_store(self) -> StateStore:
+        return self._access.get_checked_store(self._activation)
+
+    # -- loads and commits
+
+    async def load(self) -> bytes | None:
+        activation = self._activation
+        async with self._lock:
+            if self.in_doubt:
+                await self._synchronize()
+            loading = self._get_store().load(activation.key, activation.grant.fence)
+            stored = await self._access.run(activation, loading)
+            if activation.attribute is None and (stored.value or b"").startswith(MARK):
+                text = "which this host's class does not declare: only a newer release can use it"
+                raise StateError(f"the stored state of {activation.key} is a persistent attribute, {text}")
+            if activation.attribute is None or self._version is None:  # otherwise memory keeps its own version
+                self._version = stored.version
+            self._unread = self._save_failed = False
+            return stored.value
+
+    async def save(self, value: bytes) -> None:
+        """Commit raw state, together with the calling turn's reminder changes."""
+        scope, key = self._check_writable(), self._activation.key
+        if not isinstance(value, bytes):
+            raise StoreError(f"state of {key} is of type {type(value).__name__}: stores keep bytes")
+        if self._activation.deactivates and self._save_failed:
+            raise StoreError(
+                f"{key}: the last access to its state failed: on_deactivate must not replace what is stored"
+            )
+        await self._commit(scope, value=value, only=() if scope is None else None)
+
+    async def commit(self) -> None:
+        scope, rollbacks = check_scope(self._activation.key), self.rollbacks
+        await self._commit(scope)
+        if scope is None and self.rollbacks != rollbacks:
+            raise OutcomeUnknownError(f"a turn of {self._activation.key} failed, and unsaved changes were undone")
+
+    async def _commit(
+        self, scope: Scope | None, *, value: bytes | None = None, only: tuple[ReminderChange, ...] | None = None
+    ) -> None:
+        """Commit what is pending. With `only`, commit just these changes and `value`, and nothing of a running turn."""
+        activation = self._activation
+        may_write = activation.attribute is not None or value is not None or only or (scope and scope.deletes)
+        while may_write or self.get_reminder_changes(scope):
+            async with self._lock:
+                delivery = activation.delivery
+                if delivery is None or not delivery.offers:
+                    if value is None:  # a shielded `save` keeps its place in the queue, ahead of later turns
+                        check_scope(activation.key)
+                    await self._synchronize()
+                    if not activation.deleted or value is not None or only:
+                        await self._write_changes(scope, value, only)
+                    break
+            if delivery.scope is scope:
+                await self._reminders.delivery.resolve_finish(activation, delivery)
+            else:
+                await delivery.resolved.wait()
+        if scope is not None:
+            scope.undo.clear()
+
+    async def _write_changes(
+        self, scope: Scope | None, value: bytes | None, only: tuple[ReminderChange, ...] | None
+    ) -> None:
+        activation, encoded = self._activation, None
+        attribute, delivery = activation.attribute, activation.delivery
+        if scope is not None and scope.deletes:
+            try:
+                await self._write(self._build_commit(delete=True))
+                activation.deleted = True
+            finally:
+                self._executor.begin_closing(activation, DeactivationReason.REQUESTED)
+            return
+        if attribute is not None and only is None:
+            value, encoded = attribute.prepare()
+        changes = tuple(self.get_reminder_changes(scope).values()) if only is None else only
+        if value is None and not changes:
+            return
+        if value is not None and self._unread:
+            self._executor.begin_closing(activation, DeactivationReason.STORE)
+            raise VersionConflictError(f"{activation.key} has a state that this activation has not loaded")
+        written = {each.name: self._pending.get(each.name) for each in changes}
+        own_change = None if delivery is None else delivery.change
+        await self._write(self._build_commit(value, changes))
+        self._pending = {name: each for name, each in self._pending.items() if written.get(name) is not each}
+        if delivery is not None and delivery.scope is scope and delivery.change is own_change:
+            delivery.change = None
+        if attribute is not None and value is not None and encoded is not None:
+            attribute.mark_saved(value, encoded)
+            if self._rolled_back:
+                self._reset_attribute()
+        self._rolled_back = False
+
+    def _build_commit(
+        self, value: bytes | None = None, changes: tuple[ReminderChange, ...] = (), *, delete: bool = False
+    ) -> Commit:
+        assert self._version is not None, "synchronized"
+        key, fence = self._activation.key, self._activation.grant.fence
+        commit = Commit(key, value, expected_version=self._version, fence=fence, reminders=changes, delete=delete)
+        check_commit(commit)
+        return commit
+
+    async def _write(self, commit: Commit) -> None:
+        store, self._unconfirmed = self._get_store(), commit
+        try:
+            self._version = await self._access.run(self._activation, store.commit(commit))
+        except BaseException as error:
+            if isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError):
+                self._unconfirmed = None
+            else:
+                self._save_failed |= commit.value is not None or commit.delete
+                self._reminders.handle_commit(self._activation, commit, confirmed=False)
+            raise
+        self._unconfirmed = None
+        self._save_failed &= commit.value is None
+        self._reminders.handle_commit(self._activation, commit, confirmed=True)
+
+    # -- commits in doubt
+
+    async def synchronize(self) -> None:
+        async with self._lock:
+            await self._synchronize()
+
+    async def _synchronize(self) -> None:
+        activation = self._activation
+        if self._version is None:
+            loading = self._get_store().load(activation.key, activation.grant.fence)
+            stored = await self._access.run(activation, loading)
+            self._version, self._unread = stored.version, stored.value is not None
+        if not self.in_doubt:
+            self._rolled_back = False
+            return
+        doubtful = self._unconfirmed
+        stored, prevented = await self._access.run(activation, self._supersede(self._version, self._version))
+        self._version, self._unconfirmed, self._inherited_doubt = stored.version, None, False
+        rolled_back, self._rolled_back = self._rolled_back, False
+        if doubtful is None:
+            self._unread = stored.value is not None
+        elif doubtful.delete and not prevented and stored.value is None:
+            # An unconfirmed empty commit looks the same for an actor without state, so repeat the deletion.
+            await self._write(self._build_commit(delete=True))
+            activation.deleted = True
+        elif activation.attribute is not None and activation.attribute.rebase(stored.value) and rolled_back:
+            self._reset_attribute()
+
+    async def _supersede(self, first: int, last: int) -> tuple[Stored, bool]:
+        """Ensure that no commit that expects a version from `first` to `last` can be applied from now on.
+
+        Returns:
+            What is stored, and whether a commit that expects `last` is known not to have been applied.
+        """
+        key, fence = self._activation.key, self._activation.grant.fence
+        while first <= (stored := await self._get_store().load(key, fence)).version <= last:
+            first = stored.version + 1
+            with suppress(VersionConflictError):
+                version = await self._get_store().commit(Commit(key, expected_version=stored.version, fence=fence))
+                if version > last:
+                    return Stored(stored.value, version), True
+        return stored, False
+
+    # -- commits in a transaction of the application
+
+    def begin_finish(self, delivery: Delivery) -> Finish:
+        """Return what `finish` must write. The application may commit it at any time until `resolve_finish`."""
+        self._get_store()
+        attribute = self._activation.attribute
+        value, encoded = (None, b"") if attribute is None else attribute.prepare()
+        changes = self.get_reminder_changes(delivery.scope)
+        changes.setdefault(delivery.reminder.name, self._reminders.delivery.build_completion(delivery.reminder))
+        commit = (
+            self._build_commit(delete=True)
+            if delivery.scope.deletes
+            else self._build_commit(value, (*changes.values(),))
+        )
+        required = None if delivery.replaced and not delivery.finished else delivery.reminder
+        if self._unconfirmed is not None:  # an interleaving method is committing
+            commit = evolve(commit, expected_version=commit.expected_version + 1)
+        delivery.offers.append(Finish(commit, required))
+        delivery.offered_state = encoded
+        delivery.resolved.clear()
+        return delivery.offers[-1]
+
+    async def resolve_finish(self, delivery: Delivery) -> None:
+        activation = self._activation
+        async with self._lock:
+            if activation.deleted or not delivery.offers:
+                return
+            last = delivery.offers[-1]
+            expected = last.commit.expected_version
+            stored, prevented = await self._access.run(activation, self._supersede(expected - 1, expected))
+            committed = not prevented
+            if committed and last.required is not None:  # an earlier call may have raised the version itself
+                found = await self._reminders.delivery.load(activation, last.required.name)
+                committed = found is None or found.token != last.required.token
+            if activation.attribute is None and not activation.grant.fence and not prevented:
+                self._unread |= not committed or stored.version != expected + 1  # another host has written
+            self._version, self._unconfirmed = stored.version, None
+            self._apply_finish(delivery, stored.value, committed=committed)
+
+    def _apply_finish(self, delivery: Delivery, stored: bytes | None, *, committed: bool) -> None:
+        activation, first, last = self._activation, delivery.offers[0], delivery.offers[-1].commit
+        delivery.finished |= committed
+        delivery.rolled_back = not delivery.finished
+        matches = True
+        if (attribute := activation.attribute) is not None:
+            changed = attribute.rebase(stored)
+            matches = stored == last.value if last.delete or last.value is not None else not changed
+            if matches:
+                attribute.mark_saved(stored, delivery.offered_state)
+        if committed:
+            delivery.scope.undo.clear()
+            for offer in delivery.offers:
+                self._reminders.handle_commit(activation, offer.commit, confirmed=False)
+        if not committed or not matches:
+            self._pending = {name: each for name, each in self._pending.items() if each[1] is not delivery.scope}
+            delivery.change, delivery.scope.deletes = None, False
+        elif first.required is not None and len(delivery.offers) == 1:  # otherwise the turn's end writes them again
+            self._pending = {name: each for name, each in self._pending.items() if each[0] not in last.reminders}
+            if delivery.change and evolve(delivery.change, if_token=first.required.token) in last.reminders:
+                delivery.change = None
+        if not matches and activation.has_other_turns():
+            self.abandon()
+        elif not matches:
+            self._reset_attribute()

@@ -1,0 +1,57 @@
+"""Atomic turns: what the turns of one actor leave in the state store.
+
+A turn works on a private copy of the actor's record. A commit replaces the stored record with that copy; a failure
+discards the copy. A commit without a response has happened entirely or not at all, and the next turn finds out which.
+
+Left out: turns that overlap, which share one copy, and the attempt counters of reminders.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+
+@dataclass(frozen=True)
+class Record:
+    """An actor's state, and the name and payload of each of its reminders. A deleted actor has the default record."""
+
+    state: int = 0
+    reminders: frozenset[tuple[str, int]] = frozenset()
+
+
+@dataclass
+class Actor:
+    """`possible`: the records that the store may hold. `copy`: what the running turn sees."""
+
+    possible: set[Record] = field(default_factory=lambda: {Record()})
+    copy: Record = Record()
+
+    def begin(self, seen: Record) -> None:
+        """Begin a turn. What it sees is final: no earlier commit can take effect afterwards."""
+        self.possible, self.copy = {seen}, seen
+
+    def write(self, state: int) -> None:
+        """Change the state."""
+        self.copy = replace(self.copy, state=state)
+
+    def remind(self, name: str, payload: int) -> None:
+        """Set or replace a reminder."""
+        self.cancel(name)
+        self.copy = replace(self.copy, reminders=self.copy.reminders | {(name, payload)})
+
+    def cancel(self, name: str) -> None:
+        """Cancel a reminder, or complete the one that the turn has handled."""
+        self.copy = replace(self.copy, reminders=frozenset(each for each in self.copy.reminders if each[0] != name))
+
+    def delete(self) -> None:
+        """Delete the state and all reminders."""
+        self.copy = Record()
+
+    def commit(self, *, acknowledged: bool) -> None:
+        """Commit, during the turn or at its end."""
+        self.possible = {self.copy} if acknowledged else self.possible | {self.copy}
+
+
+def TurnsAreAtomic(actor: Actor, found: Record) -> bool:
+    """The store holds, and a new turn sees, the result of whole commits, including every acknowledged one."""
+    return found in actor.possible
