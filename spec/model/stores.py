@@ -21,27 +21,30 @@ class Store:
 @dataclass(eq=False)
 class Cluster:
     """`life`: a number. A cluster begins a new life whenever it takes a store that another one had; all its hosts then
-    wait until the leases of that cluster's hosts are over. `taken`: the stores that it has taken."""
+    wait until the leases of that cluster's hosts are over. `taken`: the stores that it has taken.
+    `may_take`: whether an operator has allowed it to take its next store from another cluster."""
 
     life: int = 0
     taken: set[Store] = field(default_factory=set)
+    may_take: bool = False
 
     def join(self, store: Store) -> bool:
         """Whether a host with this store may join, while no host with another store is there. The first one takes the
-        store. A cluster may use another store and come back, but after another cluster has taken a store, no host
-        takes it back. After a failover the owner takes its store anew."""
-        if store not in self.taken or (store.owner is self and store.failed_over):
-            store.failed_over = False
+        store. A cluster may use another store and come back, but only an operator lets it take the store of
+        another cluster. After a failover the owner takes its store again."""
+        if store.owner not in {None, self} and not self.may_take:
+            return False
+        if store not in self.taken or store.failed_over:
+            store.failed_over = self.may_take = False
             self.life += store.owner is not None
             store.owner = self
             self.taken.add(store)
-        if store.owner is not self:
-            return False
         store.life = self.life
         return True
 
     def give_back(self) -> None:
-        """An operator lets the cluster take its stores once more."""
+        """An operator lets the cluster take one store, whoever owns it."""
+        self.may_take = True
         self.taken.clear()
 
 

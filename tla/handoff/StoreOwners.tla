@@ -12,6 +12,10 @@
 (* sets the floor before it serves, and only if the floor is still the one   *)
 (* that it found.                                                            *)
 (*                                                                           *)
+(* A store that another cluster owns is taken only after an operator has     *)
+(* allowed it, once for each command.  A host polls the floor, and on seeing *)
+(* another owner stops serving and joins again (SendHello).                  *)
+(*                                                                           *)
 (* Left out: leases.  A cluster that takes a store waits for those of the    *)
 (* former owner's hosts, but a former owner that lives goes on renewing      *)
 (* them (NamespaceLives_BadFormerClusterRenews).                             *)
@@ -30,6 +34,7 @@ VARIABLES
   taken,        \* cluster: the floor that its hosts have to set, NoOwnership if it has not taken the store
   former,       \* cluster: the token that was there when it took the store
   takings,      \* cluster: how often it took the store, so that each token is new
+  allowed,      \* cluster: whether an operator has allowed its next taking
   \* @owner: host
   fence,        \* generation of the fences under which it serves, 0 if it does not serve
   \* @owner: network
@@ -37,7 +42,7 @@ VARIABLES
   welcome,      \* cluster to host: the floor to set, and the token that it replaces
   ownership         \* of the store, which answers everybody
 
-vars == <<generation, taken, former, takings, fence, hello, welcome, ownership>>
+vars == <<generation, taken, former, takings, allowed, fence, hello, welcome, ownership>>
 
 Nobody == <<0, 0>>
 NoOwnership == [owner |-> Nobody, generation |-> 0]
@@ -49,6 +54,7 @@ Init ==
     /\ taken = [c \in Clusters |-> NoOwnership]
     /\ former = [c \in Clusters |-> Nobody]
     /\ takings = [c \in Clusters |-> 0]
+    /\ allowed = [c \in Clusters |-> FALSE]
     /\ fence = [m \in Members |-> 0]
     /\ hello = [m \in Members |-> {}]
     /\ welcome = [m \in Members |-> {}]
@@ -61,7 +67,7 @@ SendHello(m) ==
     /\ fence' = [fence EXCEPT ![m] = 0]
     /\ hello' = [hello EXCEPT ![m] = {ownership}]
     /\ welcome' = [welcome EXCEPT ![m] = {}]
-    /\ UNCHANGED <<generation, taken, former, takings, ownership>>
+    /\ UNCHANGED <<generation, taken, former, takings, allowed, ownership>>
 
 Welcomes(m, set, replaces) ==
     /\ hello' = [hello EXCEPT ![m] = {}]
@@ -76,6 +82,8 @@ Take(m) ==
             mine == [owner |-> <<c, takings[c] + 1>>, generation |-> after]
         IN
         /\ taken[c] = NoOwnership /\ takings[c] < Takings
+        /\ found.owner[1] \in {0, c} \/ allowed[c]
+        /\ allowed' = [allowed EXCEPT ![c] = FALSE]
         /\ generation' = [generation EXCEPT ![c] = after]
         /\ taken' = [taken EXCEPT ![c] = mine]
         /\ former' = [former EXCEPT ![c] = found.owner]
@@ -91,7 +99,7 @@ Join(m) ==
         /\ taken[c] # NoOwnership
         /\ found.owner \in {taken[c].owner, former[c]}
         /\ Welcomes(m, taken[c], found.owner)
-        /\ UNCHANGED <<generation, taken, former, takings, fence, ownership>>
+        /\ UNCHANGED <<generation, taken, former, takings, allowed, fence, ownership>>
 
 \* The store compares and sets.  A host whose floor is not there afterwards does not serve, and has to look again.
 \* @actor: host m
@@ -100,12 +108,13 @@ SetOwnership(m) ==
         /\ ownership' = IF ownership.owner = told.replaces THEN told.set ELSE ownership
         /\ fence' = [fence EXCEPT ![m] = IF ownership' = told.set THEN told.set.generation ELSE 0]
         /\ welcome' = [welcome EXCEPT ![m] = {}]
-        /\ UNCHANGED <<generation, taken, former, takings, hello>>
+        /\ UNCHANGED <<generation, taken, former, takings, allowed, hello>>
 
-\* An operator lets a cluster take the store once more: callboard namespace take-store.
+\* An operator lets a cluster take the store: callboard namespace take-store, or restore --take-store.
 \* @actor: server
 GiveBack(c) ==
-    /\ taken[c] # NoOwnership
+    /\ ~allowed[c] /\ takings[c] < Takings
+    /\ allowed' = [allowed EXCEPT ![c] = TRUE]
     /\ taken' = [taken EXCEPT ![c] = NoOwnership]
     /\ former' = [former EXCEPT ![c] = Nobody]
     /\ UNCHANGED <<generation, takings, fence, hello, welcome, ownership>>
@@ -125,6 +134,10 @@ StoreHasOneCluster == \A m \in Members : fence[m] # 0 /\ fence[m] = ownership.ge
 GenerationsRise ==
     [][/\ ownership'.owner # ownership.owner => ownership'.generation > ownership.generation
        /\ \A c \in Clusters : generation'[c] >= generation[c]]_vars
+
+\* No cluster takes the store of another one by itself.
+TakeoverIsExplicit ==
+    [][\A c \in Clusters : takings'[c] > takings[c] /\ former'[c][1] \notin {0, c} => allowed[c]]_vars
 
 TypeOK ==
     /\ \A c \in Clusters : generation[c] \in Nat /\ takings[c] \in 0..Takings

@@ -1,0 +1,28 @@
+"""Which cluster a host or router belongs to, when addresses pass from one cluster to another.
+
+CallsStayInCluster  a call runs only on the host that it was meant for, in its caller's cluster
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+def find_cluster(configured: Sequence[str], answers: Sequence[tuple[str, str]]) -> str:
+    """Return a caller's cluster after these answers, each an address and the cluster that serves there.
+
+    The first answer decides. Another cluster replaces it when it has given the latest answer at a majority of the
+    configured addresses since the caller last heard from its own.
+    """
+    own, since = "", 0
+    for count, (_, cluster) in enumerate(answers, start=1):
+        latest = dict(answers[since:count])
+        votes = sum(latest.get(address) == cluster for address in configured)
+        if own in {"", cluster} or 2 * votes > len(configured):
+            own, since = cluster, count
+    return own
+
+
+def CallsStayInCluster(intended: tuple[str, str, str], reached: tuple[str, str, str]) -> bool:
+    """Whether a call may run on the host that it reached. Each host is a cluster, a namespace and a name."""
+    return intended == reached

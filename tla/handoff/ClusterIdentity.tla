@@ -1,0 +1,80 @@
+--------------------------- MODULE ClusterIdentity ---------------------------
+(* An address does not identify a process: after a crash, a host or replica  *)
+(* of another cluster may get it.  This module follows one caller (a host or *)
+(* a router) while addresses change hands arbitrarily.                       *)
+(*                                                                           *)
+(* A call names its cluster and host, and any other host rejects it.  The    *)
+(* caller changes its cluster only when a majority of its configured         *)
+(* addresses name the same new one, and it drops its routes when it does.    *)
+(*                                                                           *)
+(* In the code: core/hosts/replicas.py, host/service.py.                     *)
+EXTENDS Naturals, FiniteSets
+
+CONSTANTS
+  Clusters,     \* numbers from 1; the caller begins in cluster 1
+  Names,        \* of hosts; all clusters use the same ones
+  Configured,   \* replica addresses in the caller's settings
+  Redirected    \* replica addresses that it has learned from a redirect
+
+VARIABLES
+  \* @owner: host
+  cluster,      \* the caller's
+  named,        \* address: the other cluster that answered there, 0 if none
+  routes,       \* hosts in its table and hints
+  \* @owner: network
+  executed      \* the last call that ran: its caller's cluster, its target, and where it ran
+
+vars == <<cluster, named, routes, executed>>
+
+Addresses == Configured \cup Redirected
+Hosts == [cluster : Clusters, name : Names]
+NoAnswers == [a \in Addresses |-> 0]
+IsMajority(addresses) == 2 * Cardinality(addresses \cap Configured) > Cardinality(Configured)
+
+Init == cluster = 1 /\ named = NoAnswers /\ routes = {} /\ executed = {}
+
+\* A replica of the caller's cluster sends a table.
+\* @actor: host
+Install(n) ==
+    /\ routes' = {[cluster |-> cluster, name |-> n]}
+    /\ named' = NoAnswers
+    /\ UNCHANGED <<cluster, executed>>
+
+\* A replica of another cluster rejects the caller, and names its own.
+\* @actor: host
+Mismatch(a, c) ==
+    /\ c # cluster
+    /\ named' = [named EXCEPT ![a] = c]
+    /\ UNCHANGED <<cluster, routes, executed>>
+
+\* @actor: host
+Adopt(c) ==
+    /\ IsMajority({a \in Addresses : named[a] = c})
+    /\ cluster' = c /\ named' = NoAnswers /\ routes' = {}
+    /\ UNCHANGED executed
+
+\* Any host may listen at the target's address.
+\* @actor: host
+Call(reached) ==
+    \E target \in routes :
+        /\ reached.cluster = cluster
+        /\ reached.name = target.name
+        /\ executed' = {[caller |-> cluster, target |-> target, at |-> reached]}
+        /\ UNCHANGED <<cluster, named, routes>>
+
+Next ==
+    \/ \E n \in Names : Install(n)
+    \/ \E c \in Clusters : Adopt(c) \/ \E a \in Addresses : Mismatch(a, c)
+    \/ \E h \in Hosts : Call(h)
+
+Spec == Init /\ [][Next]_vars
+
+-----------------------------------------------------------------------------
+\* A call runs only on the host that it was meant for, in its caller's cluster.
+CallsStayInCluster == \A call \in executed : call.at = call.target /\ call.at.cluster = call.caller
+
+\* Neither a redirect nor a minority of reused addresses moves a caller to another cluster.
+AdoptsFromConfigured == [][cluster' # cluster => IsMajority({a \in Configured : named[a] = cluster'})]_vars
+
+TypeOK == cluster \in Clusters /\ named \in [Addresses -> Clusters \cup {0}] /\ routes \subseteq Hosts
+=============================================================================
