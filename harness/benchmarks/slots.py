@@ -28,9 +28,9 @@ from callboard.core.hosts.tables import diff, patch
 from callboard.core.state.commands import (
     Command,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     Removal,
     Request,
     StartEpoch,
@@ -129,16 +129,16 @@ def make_host(number: int, kinds: Sequence[str]) -> HostRecord:
     return HostRecord(f"host-{number}", f"10.1.{number // 250}.{number % 250 + 1}:7301", tuple(kinds), "process")
 
 
-def make_host_batch(state: ReplicatedState, *hosts: HostRecord, leaves: Sequence[int] = ()) -> CommitNativeBatch:
+def make_host_batch(state: ReplicatedState, *hosts: HostRecord, leaves: Sequence[int] = ()) -> CommitHostBatch:
     """Joins, and leaves of hosts by their numbers."""
     members = state.native[NAMESPACE].members
     removals = tuple(Removal(f"host-{number}", members[f"host-{number}"].incarnation) for number in leaves)
-    return CommitNativeBatch(state.epoch, NAMESPACE, hosts, removals)
+    return CommitHostBatch(state.epoch, NAMESPACE, hosts, removals)
 
 
 def make_host_state(hosts: int, types: int, *, shared: bool) -> ReplicatedState:
     """A namespace in which every host has every type."""
-    create = CreateNativeNamespace(NAMESPACE, Policy.EXCLUSIVE, slot_bits(hosts), HandoffSettings())
+    create = CreateHostNamespace(NAMESPACE, Policy.EXCLUSIVE, slot_bits(hosts), HandoffSettings())
     state, kinds = apply_checked(make_empty_state(), create), type_names(types)
     if shared:
         return apply_checked(state, make_host_batch(state, *(make_host(number, kinds) for number in range(hosts))))

@@ -17,7 +17,7 @@ import time
 from bisect import bisect_right
 from collections import Counter as Tally
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -93,6 +93,8 @@ class Rehearsal(Tour):
     earlier: str | None
     """The commit to which replicas go back."""
     ca: CertificateAuthority = Factory(CertificateAuthority)
+    open_router: AsyncExitStack = Factory(AsyncExitStack)
+    """Closes the current router."""
     groups: int = 0
     level: int = KNOWN_FEATURE_LEVEL
     """The feature level that new processes know."""
@@ -120,7 +122,11 @@ class Rehearsal(Tour):
             pass
         async with self.step("grow from 1 to 3 replicas"):
             await self._resize(self.make_group(3, "--await-restore"))
-        async with self.step("restart replicas and hosts"):
+        async with self.step("restart replicas and hosts"), self.open_router.pop_all():
+            # A router follows a restore only at its configured addresses, so it needs the new ones too.
+            router = _make_router(self.cluster.addresses)
+            await (await self.open_router.enter_async_context(router)).ready()
+            self.router = router
             await self._restart_replicas()
             await self._restart_hosts()
         if earlier is not None:
@@ -382,7 +388,7 @@ class Rehearsal(Tour):
         """Restore the backup into a new group on the ports of the present one."""
 
         async def restored() -> bool:
-            return (await run_command("restore", self.file, self.addresses)).returncode == 0
+            return (await run_command("restore", "--take-store", self.file, self.addresses)).returncode == 0
 
         kill_all(self.cluster.servers)
         self.cluster.servers = self.make_group(3, "--await-restore", beside=False)
@@ -438,12 +444,16 @@ class Rehearsal(Tour):
         return table
 
 
+def _make_router(addresses: Sequence[str]) -> Router:
+    return Router(cluster=",".join(addresses), namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
+
+
 async def rehearse(directory: Path, console: Console, *, earlier: str | None) -> Outcome:
     """The whole run. Raises TimeoutError or ProcessError if it cannot be finished."""
     lease, cluster = PortLease(2 * len(HOSTS)), Cluster(2 * REPLICAS_MAX, directory=directory / "replicas")
     ports = {name: lease.ports[2 * number : 2 * number + 2] for number, name in enumerate(HOSTS)}
     environment = TraceFile(directory / "trace-environment.jsonl", "environment")
-    router = Router(cluster=cluster.addresses[0], namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
+    router = _make_router(cluster.addresses[:1])
     rehearsal = Rehearsal(cluster, router, {}, directory, environment, console, host_ports=ports, earlier=earlier)
     try:
         cluster.servers = rehearsal.make_group(1, beside=False)
@@ -452,7 +462,8 @@ async def rehearse(directory: Path, console: Console, *, earlier: str | None) ->
             rehearsal.make_host(name)
         namespace = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy="exclusive", slot_bits=SLOT_BITS)
         await (await cluster.leader()).call_admin("CreateNamespace", namespace.SerializeToString())
-        async with router:
+        async with rehearsal.open_router:
+            await rehearsal.open_router.enter_async_context(router)
             await rehearsal.run()
             await rehearsal.check()
             return rehearsal, await verify(rehearsal, zombie=False)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.hosts.tables import TableDelta, patch
 from callboard.core.state.table_view import empty_view
 from callboard.host.client.client import Client
@@ -14,6 +15,7 @@ from callboard.host.common.errors import NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import Invocation
 from callboard.host.membership import Membership
 from callboard.host.router import TableWatch
+from callboard.host.service import ActorService
 from callboard.transport import grpc_transport
 from callboard.transport.grpc_transport import GrpcChannel
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
@@ -90,3 +92,20 @@ def callers_compare_addresses(patched: pytest.MonkeyPatch) -> None:
         self._options = [each for each in self._options if each[0] != "grpc.ssl_target_name_override"]
 
     patched.setattr(GrpcChannel, "__init__", init)
+
+
+@bug("CallsStayInCluster", origin="callboard: production's writes went to staging", needs=Scope.CLUSTER)
+def hosts_serve_any_cluster(patched: pytest.MonkeyPatch) -> None:
+    """A host runs the calls of another cluster that had a host of its name at its address."""
+    patched.setattr(ActorService, "_find_cluster_mismatch", lambda *_: None)
+
+
+@bug("CallsStayInCluster", needs=Scope.CLUSTER)
+def any_replica_replaces_the_cluster(patched: pytest.MonkeyPatch) -> None:
+    """Hosts and routers adopt the first other cluster that answers."""
+
+    def record_cluster(self: ReplicaAddresses, _address: str, cluster_id: str) -> bool:
+        before, self.cluster_id = self.cluster_id, cluster_id
+        return before not in {"", cluster_id}
+
+    patched.setattr(ReplicaAddresses, "record_cluster", record_cluster)

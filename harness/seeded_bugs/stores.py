@@ -109,7 +109,19 @@ def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
 @bug("StoreHasOneCluster")
 def clusters_take_stores_in_turns(patched: pytest.MonkeyPatch) -> None:
     """A cluster that lost its store goes on as if it still had it."""
-    patched.setattr(store_owners, "find_lost_store_problem", lambda *_: None)
+    patched.setattr(store_owners, "find_store_owner_problem", lambda *_: None)
+
+
+@bug("StoreHasOneCluster", origin="callboard: three servers were three clusters with one store")
+def stores_are_taken_unasked(patched: pytest.MonkeyPatch) -> None:
+    """A cluster takes the store of another one without an operator's command."""
+    patched.setattr(store_owners, "parse_owner_cluster", lambda _: "")
+
+
+@bug("StoreHasOneCluster", needs=Scope.CLUSTER)
+def hosts_ignore_the_store_owner(patched: pytest.MonkeyPatch) -> None:
+    """A host goes on answering reads from memory after another cluster has taken its store."""
+    patched.setattr("callboard.host.runtime.driver.HostRunner._schedule_poll", lambda *_: None)
 
 
 @bug("SingleActivation")

@@ -28,7 +28,7 @@ from harness.simulation.impostor import Victim, impersonate
 from harness.simulation.operators import Operator, back_up, change, move, restore
 from harness.simulation.plan import Fault
 from harness.simulation.retry_checker import ELECTION
-from harness.simulation.rival import take_store
+from harness.simulation.rival import take_address, take_store
 from harness.simulation.sidecars import TYPE_SETS
 
 if TYPE_CHECKING:
@@ -312,6 +312,15 @@ class Faults:
                 self.world.start_host(host.name)
 
         return restart
+
+    async def reuse_address(self, running: ActiveFault) -> None:
+        """A host dies, and a host of another cluster has its address until it is restarted."""
+        host = self._pick_host(running.fault)
+        if host is not None:
+            self.world.kill_host(host)
+            running.effects += await take_address(self.world, host, running.fault.for_ms)
+            if self.world.hosts.get(host.name) is host:
+                self.world.start_host(host.name)
 
     def twin(self, running: ActiveFault) -> None:
         """A second process starts under the name of a host that still runs."""
@@ -622,7 +631,9 @@ class Faults:
     def lose_link(self, running: ActiveFault) -> None:
         """One replica never hears a host again, or is never heard by the host."""
         host, replica = self._pick_host(running.fault), self._pick_replica(running.fault).name
-        if host is not None:
+        # To follow a restore, a host has to reach a majority of its replicas.
+        restores = any(fault.kind == "restore_backup" for fault in self.world.plan.faults)
+        if host is not None and not (restores and host.name in self.world.short_of_a_link):
             running.effects += 1
             self.world.short_of_a_link.add(host.name)
             self._cut(running, [(host.node, replica) if running.fault.other % 2 else (replica, host.node)])

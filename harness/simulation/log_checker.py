@@ -13,7 +13,7 @@ from callboard.core.state.commands import (
     NO_SESSION,
     Command,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmEpoch,
     CreateNamespace,
     OpenSession,
@@ -168,7 +168,7 @@ class LogChecker:
 
     def _check_epoch_fencing(self, command: Command, before: ReplicatedState, after: ReplicatedState) -> None:
         """Check that deposed leaders change nothing, removals mean one incarnation, and none is issued twice."""
-        if not isinstance(command, (CommitNativeBatch, CommitBatch)):
+        if not isinstance(command, (CommitHostBatch, CommitBatch)):
             return
         same = before.native.get(command.namespace) is after.native.get(command.namespace)
         same = same and before.namespaces.get(command.namespace) is after.namespaces.get(command.namespace)

@@ -74,7 +74,7 @@ async def back_up(world: World, request: admin_pb2.BackupRequest | None = None, 
 
 async def restore(world: World, content: bytes, successor: str = "", cluster: str = "") -> bool:
     """Restore a backup through whichever replica leads. Returns whether that succeeded."""
-    request = admin_pb2.RestoreChunk(content=content, successor=successor)
+    request = admin_pb2.RestoreChunk(content=content, successor=successor, take_store=not successor)
     for replica in itertools.islice(itertools.cycle((cluster or world.cluster).split(",")), ATTEMPTS):
         with suppress(StatusError, TimeoutError):
             await _stream(world, replica, "Restore", request)

@@ -167,6 +167,8 @@ DISK_KINDS: Kinds = {
 """Only for the embedded engine: the fast one has no disks."""
 MOVING_SHARE = 0.15
 """Of seeds without sidecars, that have a move into another group of replicas beside their other faults."""
+REUSING_SHARE = 0.4
+"""Of seeds with unplanned faults, in which another cluster also gets the addresses of dead hosts."""
 THEMES: dict[str, tuple[str, ...]] = {
     "anything": (),
     "leaders": (
@@ -189,6 +191,10 @@ def draw(seed: int, *, embedded: bool = False) -> Plan:
     plan = _draw(seed)
     if embedded:
         return _with_embedded_engine(plan)
+    random = Random(f"address {seed}")
+    if not are_all_planned(plan.faults) and random.random() < REUSING_SHARE:
+        reuses = generate_faults(random, {"reuse_address": (1, 500, 6000)}, (1, 3), plan.duration_ms)
+        plan = evolve(plan, faults=(*plan.faults, *reuses))
     random = Random(f"move {seed}")  # of its own, so that the other seeds keep their plans
     if plan.sidecars or random.random() > MOVING_SHARE:
         return plan

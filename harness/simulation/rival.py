@@ -1,18 +1,24 @@
-"""Another placement cluster that comes in front of the same state store, as after a mistake: `StoreHasOneCluster`."""
+"""Another cluster that takes the state store (`StoreHasOneCluster`) or an address (`CallsStayInCluster`)."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING
 
+from callboard.core.state.commands import TakeStore
 from callboard.host import Actor, Host, method
+from callboard.host.common.invocation import Invocation
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System
+from callboard.testing.cluster import STEADY
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process
 from harness.simulation.replicas import PORT, make_replica
+from harness.simulation.store import SharedStore
 
 if TYPE_CHECKING:
+    from harness.simulation.hosts import HostProcess
     from harness.simulation.world import World
 
 REPLICA, HOST = "x1", "x2"
@@ -39,7 +45,6 @@ async def take_store(world: World, for_ms: int) -> None:
             if started is None:
                 return
             started.result()
-        world.store_lost = True
         await asyncio.sleep(for_ms / 1000)
     finally:
         world.store_lost = False
@@ -52,13 +57,19 @@ def _make_system(world: World, node: str) -> System:
     return System(world.network.transport(node), world.loop, world.random(f"{node} {world.now_ns()}"), process_id=int)
 
 
-async def _serve(world: World) -> None:
-    log = SharedLog(world.random("rival"), [REPLICA], lambda _sender, _receiver: True)
+async def _serve(world: World, node: str = REPLICA) -> None:
+    """Run a replica whose operator lets it take any store."""
+    log = SharedLog(world.random("rival"), [node], lambda _sender, _receiver: True, STEADY)
     service_settings = HostServiceSettings(slot_bits=world.plan.slot_bits, handoff=world.plan.handoff)
-    system = _make_system(world, REPLICA)
-    await make_replica(
-        REPLICA, [REPLICA], system, lambda machine: log.build_engine(REPLICA, machine), host_service=service_settings
-    ).start()
+    system = _make_system(world, node)
+    replica = make_replica(
+        node, [node], system, lambda machine: log.build_engine(node, machine), host_service=service_settings
+    )
+    await replica.start()
+    log.elect(node)
+    epoch = await replica.wait_for_leader_epoch()
+    await epoch.leader_runner(world.plan.namespace)
+    await epoch.proposer.propose(TakeStore(world.plan.namespace))
 
 
 async def _use(world: World) -> None:
@@ -72,5 +83,44 @@ async def _use(world: World) -> None:
         system=_make_system(world, HOST),
     )
     await host.start()
+    world.store_lost = True
     for number in range(world.plan.actors):
         await host.client.actor(Ledger, str(number), timeout_ms=TOUCH_MS).touch()
+
+
+async def take_address(world: World, dead: HostProcess, for_ms: int) -> bool:
+    """Run a host of another cluster with a dead host's address, namespace and name. Returns whether it joined."""
+    replica, host = Process(f"x{len(world.others)}.{dead.node}"), Process(dead.node)
+    world.others += replica, host
+    try:
+        await world.run_until_done(replica, _serve(world, replica.name))
+        joining = host.start(_replace_host(world, dead, replica.name))
+        await asyncio.sleep(for_ms / 1000)
+        return joining.done() and joining.result()
+    finally:
+        for process in (replica, host):
+            process.kill()
+            world.network.fail(process.name)
+
+
+async def _replace_host(world: World, dead: HostProcess, replica: str) -> bool:
+    host = Host(
+        listen=f"{dead.node}:7301",
+        cluster=f"{replica}:{PORT}",
+        actors=[Ledger],
+        name=dead.name,
+        namespace=world.plan.namespace,
+        store=SharedStore(replica),
+        system=_make_system(world, dead.node),
+    )
+    dispatch = host.runtime.dispatcher.call
+
+    def report_call(call: Invocation) -> Awaitable[bytes]:
+        """This cluster has no callers of its own."""
+        text = f"another cluster's host at {host.address} accepts a call to {call.actor_type}/{call.actor_id}"
+        world.report_violation("CallsStayInCluster", text)
+        return dispatch(call)
+
+    host.runtime.dispatcher.call = report_call  # type: ignore[method-assign, assignment]
+    await host.start()
+    return True

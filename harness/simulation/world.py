@@ -494,7 +494,7 @@ class World:
 
     def start_host(self, name: str, *, elsewhere: bool = False) -> HostProcess:
         """Start a process of a host. `elsewhere`: not on the node of its last life, which may still run."""
-        taken = {life.node for life in self.lives if life.alive}
+        taken = {life.node for life in self.lives if life.alive} | {each.name for each in self.others if each.alive}
         last = next((life.node for life in reversed(self.lives) if life.name == name), name)
         node = f"{name}.{len(self.lives)}" if elsewhere or last in taken else last
         process = HostProcess(name, clock_rate=self._clock_rate(node))

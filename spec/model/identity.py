@@ -1,6 +1,6 @@
 """Which cluster a host or router belongs to, when addresses pass from one cluster to another.
 
-CallsStayInCluster  a call runs only on the host that it was meant for, in its caller's cluster
+A host accepts calls only from callers that belong to its own cluster.
 """
 
 from __future__ import annotations
@@ -21,8 +21,3 @@ def find_cluster(configured: Sequence[str], answers: Sequence[tuple[str, str]]) 
         if own in {"", cluster} or 2 * votes > len(configured):
             own, since = cluster, count
     return own
-
-
-def CallsStayInCluster(intended: tuple[str, str, str], reached: tuple[str, str, str]) -> bool:
-    """Whether a call may run on the host that it reached. Each host is a cluster, a namespace and a name."""
-    return intended == reached

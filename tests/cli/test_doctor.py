@@ -33,7 +33,7 @@ from callboard.core.state.commands import TakeStore
 from callboard.core.state.host_history import FLAPS
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import StoreOwnership
-from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
+from callboard.host import Actor, ActorKey, Host, MemoryStore, Reminder
 from callboard.host.common.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.server.hosts.stream import LeaderContact
@@ -581,14 +581,14 @@ async def test_a_database_that_is_down_while_nobody_calls(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Database(MemoryStore):
-        may_fail_over, is_down = True, False
+        is_down = False
 
         async def get_ownership(self, namespace: str) -> StoreOwnership:
             if self.is_down:
                 raise ConnectionError("no connection")
             return await super().get_ownership(namespace)
 
-    monkeypatch.setattr("callboard.host.runtime.driver.FAILOVER_CHECK_S", 0.01)
+    monkeypatch.setattr("callboard.host.runtime.driver.POLLS_PER_LEASE", 600)
     store = Database()
     async with serving() as replica, host_of(replica, "h", Cart, store=store):
         store.is_down = True
@@ -605,14 +605,11 @@ async def test_a_store_that_another_cluster_has_taken() -> None:
         await cart.add()
         ours = await store.get_ownership("default")
         await store.set_ownership("default", StoreOwnership("another", ours.fence + 2**32), replaces=ours.owner)
-        for _ in range(2 * host_rules.FAILED_MIN):
-            with pytest.raises(ActorFailedError, match="StoreTakenError"):
-                await cart.add()
+        await until(lambda: bool(host.runner.store_rejection), "the host has noticed")
         problem = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
         await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
-        await until(lambda: not host.runtime.stats.store_error[1], "doctor advises no second take-store")
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "ask again in a minute")
+        await until(lambda: not host._health.report().store_taken, "doctor advises no second take-store")
         await cart.add()
 
 

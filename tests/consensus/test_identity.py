@@ -61,7 +61,7 @@ def test_a_late_third_cannot_form_a_second_group_with_one_that_knows_nothing() -
     ("field", "value", "reason"),
     [
         ("protocol", "http", "not ours"),
-        ("version", 2, "not ours"),
+        ("version", 1, "not ours"),
         ("replica_id", "d", "not a peer"),
         ("replica_id", "a", "not a peer"),
         ("replicas", ["a", "b", "d"], "knows the group"),

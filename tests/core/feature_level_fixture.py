@@ -19,12 +19,12 @@ from callboard.core.state.commands import (
     BeginRestore,
     Command,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
     CompleteRestore,
     ConfirmClear,
     ConfirmEpoch,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     DeleteNamespace,
     EndGroup,
     FenceSpan,
@@ -100,19 +100,19 @@ def python_hosts() -> list[Command | Request]:
     again = host("h3", "Cart", "Lamp", weight=150), host("h1", process="p2")
     marks = HostMark("h2", draining=True), HostMark("h3", weight=10)
     return [
-        *(StartEpoch("r1", "n1"), CreateNativeNamespace("carts", Policy.EXCLUSIVE, 5)),
-        *(CreateNativeNamespace("lamps", Policy.EVENTUAL, 4), CreateNamespace("lamps")),
-        *(CommitNativeBatch(1, "carts", first), CommitNativeBatch(1, "carts", again, reason="restart")),
-        *(CommitNativeBatch(1, "lamps", (host("h4", "Lamp"), host("h5", "Lamp"))), ConfirmEpoch(1), ConfirmEpoch(2)),
+        *(StartEpoch("r1", "n1"), CreateHostNamespace("carts", Policy.EXCLUSIVE, 5)),
+        *(CreateHostNamespace("lamps", Policy.EVENTUAL, 4), CreateNamespace("lamps")),
+        *(CommitHostBatch(1, "carts", first), CommitHostBatch(1, "carts", again, reason="restart")),
+        *(CommitHostBatch(1, "lamps", (host("h4", "Lamp"), host("h5", "Lamp"))), ConfirmEpoch(1), ConfirmEpoch(2)),
         ConfirmClear("carts", (SlotSpan("Cart", 0, 32, 2), SlotSpan("Lamp", 30, 2, 2))),
         *(RemoveTombstones("carts", (1,)), RaiseFences("carts", (FenceSpan("Cart", 0, 32, 1, 1),))),
-        *(RaiseFences("lamps", ()), CommitNativeBatch(1, "carts", marks=marks)),
-        CommitNativeBatch(1, "carts", removals=(Removal("h3", 3),), reason="failure timeout"),
-        CommitNativeBatch(1, "carts", (host("h3", "Cart", process="p2"), host("h2", "Cart", "Lamp", leaving=True))),
-        *(StartEpoch("r2", "n2"), CommitNativeBatch(1, "carts"), CommitNativeBatch(2, "carts", (host("h6"),))),
-        CommitNativeBatch(2, "lamps", removals=(Removal("h4", 5), Removal("h5", 6))),
-        *(DeleteNamespace("lamps"), RaiseGeneration(4), CreateNativeNamespace("lamps", Policy.EXCLUSIVE, 4)),
-        *(CommitNativeBatch(2, "lamps", (host("h7", "Lamp"),)), CommitNativeBatch(2, "nowhere")),
+        *(RaiseFences("lamps", ()), CommitHostBatch(1, "carts", marks=marks)),
+        CommitHostBatch(1, "carts", removals=(Removal("h3", 3),), reason="failure timeout"),
+        CommitHostBatch(1, "carts", (host("h3", "Cart", process="p2"), host("h2", "Cart", "Lamp", leaving=True))),
+        *(StartEpoch("r2", "n2"), CommitHostBatch(1, "carts"), CommitHostBatch(2, "carts", (host("h6"),))),
+        CommitHostBatch(2, "lamps", removals=(Removal("h4", 5), Removal("h5", 6))),
+        *(DeleteNamespace("lamps"), RaiseGeneration(4), CreateHostNamespace("lamps", Policy.EXCLUSIVE, 4)),
+        *(CommitHostBatch(2, "lamps", (host("h7", "Lamp"),)), CommitHostBatch(2, "nowhere")),
     ]
 
 
@@ -122,20 +122,21 @@ def operators() -> list[Command | Request]:
     def asks(request_id: str, command: Command, digest: bytes = b"sixteen bytes ..") -> Request:
         return Request(command, operator=OperatorRequest(request_id, digest))
 
-    def keeps(name: str, store_id: str, *ownership: str | int) -> CommitNativeBatch:
-        return CommitNativeBatch(1, "carts", (host(name, store_id=store_id, store_floor=StoreOwnership(*ownership)),))  # type: ignore[arg-type]
+    def keeps(name: str, store_id: str, *ownership: str | int) -> CommitHostBatch:
+        return CommitHostBatch(1, "carts", (host(name, store_id=store_id, store_floor=StoreOwnership(*ownership)),))  # type: ignore[arg-type]
 
-    removal = CommitNativeBatch(1, "carts", removals=(Removal("h1", 1),))
+    removal = CommitHostBatch(1, "carts", removals=(Removal("h1", 1),))
     create = CreateNamespace("sidecars")
     return [
         *(StartEpoch("r1", "n1"), AnnounceService(1, "r1", "10.0.0.1:50005"), AnnounceService(1, "r1", "")),
         *(
-            CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, restored_store_id="db"),
+            CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, restored_store_id="db"),
             keeps("h1", "db"),
             keeps("h2", "file"),
         ),
         *(asks("one", removal), asks("one", removal), asks("one", create, b"another request."), asks("two", create)),
         *(asks("", create), asks("three", create, b"short"), asks("four", DeleteNamespace("nowhere"))),
+        *(keeps("h3", "file", "other", 7 << 32, 9000), TakeStore("carts")),
         *(keeps("h4", "file", "other", 7 << 32, 9000), keeps("h5", "file", "third", 9 << 32, 1), TakeStore("carts")),
         *(keeps("h6", "file", "third", 9 << 32, 1), keeps("h7", "file", "third", -1), TakeStore("nowhere")),
         keeps("h8", "file", f"third{FAILOVER}1", 9 << 32, 1),
@@ -145,15 +146,15 @@ def operators() -> list[Command | Request]:
 
 def a_move() -> list[Command | Request]:
     """A new group takes the state of another one, and ends in its turn."""
-    joins = CommitNativeBatch(1, "carts", (host("h1"),))
-    create, ends = CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4), EndGroup("two", ("h:1", "h:2"))
+    joins = CommitHostBatch(1, "carts", (host("h1"),))
+    create, ends = CreateHostNamespace("carts", Policy.EXCLUSIVE, 4), EndGroup("two", ("h:1", "h:2"))
     content = snapshot.encode_state(replay(encoded([StartEpoch("r1", "n1"), create, joins, ends]))[0])
     first, second = (TakeState("former", number, 2, part) for number, part in enumerate((content[:200], content[200:])))
     return [
         *(StartEpoch("r1", "n2"), first, AwaitState("two"), AwaitState("three"), second),
         *(TakeState("former", 0, 1, b"damaged"), first, first, second, second, joins),
         *(StartEpoch("r1", "n3"), EndGroup("", ("h:3",)), EndGroup("four", ("h:3",)), EndGroup("four", ("h:3",))),
-        *(EndGroup("five", ("h:5",)), CommitNativeBatch(4, "carts"), StartEpoch("r2", "n4")),
+        *(EndGroup("five", ("h:5",)), CommitHostBatch(4, "carts"), StartEpoch("r2", "n4")),
         CreateNamespace("sidecars"),
     ]
 

@@ -36,7 +36,7 @@ from callboard.core.hosts.messages import (
     TableRequest,
     Tick,
 )
-from callboard.core.state.commands import Command, CommitNativeBatch, CreateNativeNamespace, Removal, StartEpoch
+from callboard.core.state.commands import Command, CommitHostBatch, CreateHostNamespace, Removal, StartEpoch
 from callboard.core.state.records import CommandResult
 from callboard.core.state.slot_records import HandoffSettings, HostNamespace, HostRecord
 from callboard.core.state.versions import Policy
@@ -62,7 +62,7 @@ class LeaderDriver(Log):
     def __init__(
         self, policy: Policy = Policy.EXCLUSIVE, limits: LeaderLimits | None = None, slot_bits: int = SLOT_BITS
     ) -> None:
-        super().__init__(CreateNativeNamespace(NAME, policy, slot_bits, SETTINGS))
+        super().__init__(CreateHostNamespace(NAME, policy, slot_bits, SETTINGS))
         self.limits = limits or LeaderLimits()
         self.now_ms = START_MS
         self.effects: list[LeaderEffect] = []
@@ -220,7 +220,7 @@ class LeaderDriver(Log):
         """An operator, or another leader, removed members."""
         names = {member.incarnation: name for name, member in self.namespace.members.items()}
         removals = tuple(Removal(names[each], each) for each in incarnations)
-        return self.log(CommitNativeBatch(self.state.epoch, NAME, (), removals, reason="operator"))
+        return self.log(CommitHostBatch(self.state.epoch, NAME, (), removals, reason="operator"))
 
     def replies(self) -> list[RenewalReply]:
         return [each.reply for each in self.of(SendReply)]

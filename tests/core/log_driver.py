@@ -9,9 +9,9 @@ from attrs import evolve
 from callboard.core.state.commands import (
     UNPROTECTED,
     Command,
-    CommitNativeBatch,
+    CommitHostBatch,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     OperatorRequest,
     Removal,
     Request,
@@ -62,14 +62,14 @@ def python_host(**changes: Any) -> HostRecord:
 
 def two_namespaces() -> Log:
     """A log with namespaces `dapr` (barrier) and `shop` (exclusive)."""
-    return Log(CreateNamespace("dapr"), CreateNativeNamespace("shop", Policy.EXCLUSIVE, 4))
+    return Log(CreateNamespace("dapr"), CreateHostNamespace("shop", Policy.EXCLUSIVE, 4))
 
 
 class LogDriver(Log):
     """A log with the native namespace `shop`."""
 
     def __init__(self, policy: Policy = Policy.EXCLUSIVE) -> None:
-        super().__init__(CreateNativeNamespace("shop", policy, 4))
+        super().__init__(CreateHostNamespace("shop", policy, 4))
 
     @property
     def namespace(self) -> HostNamespace:
@@ -78,7 +78,7 @@ class LogDriver(Log):
     def batch(self, *upserts: HostRecord, removed: str = "", marks: tuple[HostMark, ...] = ()) -> CommandResult:
         """Commit a batch of the leader. `removed`: the name of a member."""
         removals = (Removal(removed, self.incarnation(removed)),) if removed else ()
-        return self.add(CommitNativeBatch(self.state.epoch, "shop", upserts, removals, marks))
+        return self.add(CommitHostBatch(self.state.epoch, "shop", upserts, removals, marks))
 
     def incarnation(self, name: str) -> int:
         return self.namespace.members[name].incarnation

@@ -63,7 +63,7 @@ from callboard.core.hosts.leader_events import (
     TableRequested,
 )
 from callboard.core.hosts.messages import NO_INCARNATION, Gone, Tick
-from callboard.core.state.commands import Command, CreateNativeNamespace, Request, StartEpoch
+from callboard.core.state.commands import Command, CreateHostNamespace, Request, StartEpoch
 from callboard.core.state.membership import apply
 from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings, HostNamespace, HostRecord
@@ -119,7 +119,7 @@ class ProtocolNetwork:
 
     def __attrs_post_init__(self) -> None:
         self._apply(StartEpoch("r", "0"))
-        result = self._apply(CreateNativeNamespace(NAMESPACE, self.policy, SLOT_BITS, self.settings))
+        result = self._apply(CreateHostNamespace(NAMESPACE, self.policy, SLOT_BITS, self.settings))
         assert result.succeeded, result
         self._open_epoch()
 

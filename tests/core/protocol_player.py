@@ -49,7 +49,7 @@ from callboard.core.hosts.leader_events import (
 )
 from callboard.core.hosts.messages import HeldSpan, Hello, Renewal, RenewalReply, SlotRun
 from callboard.core.hosts.slot_index import merge_slot_runs
-from callboard.core.state.commands import Command, CommitNativeBatch, StartEpoch
+from callboard.core.state.commands import Command, CommitHostBatch, StartEpoch
 from callboard.core.state.records import CommandResult
 from callboard.core.state.slot_records import HandoffSettings, HostMark, HostNamespace
 from callboard.core.state.versions import Version
@@ -106,7 +106,7 @@ class ProtocolPlayer(ProtocolNetwork):
         self.tell_host(self._process(label), LeaveRequested("the application stops"))
 
     def do_drain(self, name: str) -> None:
-        self.change(CommitNativeBatch(self.state.epoch, NAMESPACE, marks=(HostMark(name, draining=True),)))
+        self.change(CommitHostBatch(self.state.epoch, NAMESPACE, marks=(HostMark(name, draining=True),)))
 
     def do_kill(self, label: str) -> None:
         self.crash(self._process(label))

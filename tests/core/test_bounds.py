@@ -14,11 +14,11 @@ from callboard.core.state.commands import (
     BeginRestore,
     Command,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
     CompleteRestore,
     ConfirmClear,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     DeleteNamespace,
     EndGroup,
     FenceSpan,
@@ -128,7 +128,7 @@ def test_the_size_of_a_record(problem: Callable[[Any], str | None], host: Any) -
 def test_names_of_namespaces(name: str) -> None:
     log = two_namespaces()
     log.rejected(CreateNamespace(name), ResultCode.INVALID, "must have 1 to 255 characters")
-    command = CreateNativeNamespace(name, Policy.EXCLUSIVE, 4)
+    command = CreateHostNamespace(name, Policy.EXCLUSIVE, 4)
     log.rejected(command, ResultCode.INVALID, "must have 1 to 255 characters")
     assert log.add(CreateNamespace("n" * NAME_MAX)).code is ResultCode.OK
     assert log.add(evolve(command, namespace="m" * NAME_MAX)).code is ResultCode.OK
@@ -136,7 +136,7 @@ def test_names_of_namespaces(name: str) -> None:
 
 def test_namespaces_of_hosts_and_of_sidecars_do_not_share_names() -> None:
     log = two_namespaces()
-    hosts_in_dapr = CreateNativeNamespace("dapr", Policy.EXCLUSIVE, 4)
+    hosts_in_dapr = CreateHostNamespace("dapr", Policy.EXCLUSIVE, 4)
     log.rejected(hosts_in_dapr, ResultCode.CONFLICT, "namespace dapr exists with policy barrier")
     log.rejected(CreateNamespace("shop"), ResultCode.CONFLICT, "exists with policy exclusive")
     assert log.add(CreateNamespace("dapr")).code is ResultCode.UNCHANGED
@@ -148,7 +148,7 @@ def test_namespaces_of_hosts_and_of_sidecars_do_not_share_names() -> None:
 @pytest.mark.parametrize(("bits", "fits"), [(3, False), (4, True), (16, True), (17, False)])
 def test_slot_bits(bits: int, fits: bool) -> None:
     log = two_namespaces()
-    result = log.add(CreateNativeNamespace("x", Policy.EXCLUSIVE, bits))
+    result = log.add(CreateHostNamespace("x", Policy.EXCLUSIVE, bits))
     assert result.succeeded is fits
     if not fits:
         assert f"slot bits {bits} are not between 4 and 16" in result.detail
@@ -159,14 +159,14 @@ def test_each_name_that_was_ever_used_counts_once_towards_the_limit_of_namespace
 ) -> None:
     monkeypatch.setattr(membership, "NAMESPACES_MAX", 5)
     log = two_namespaces()
-    for command in (CreateNamespace("a"), CreateNativeNamespace("b", Policy.EVENTUAL, 4)):
+    for command in (CreateNamespace("a"), CreateHostNamespace("b", Policy.EVENTUAL, 4)):
         for again in (command, DeleteNamespace(command.namespace), command):
             assert log.add(again).code is ResultCode.OK
     assert {**log.state.deleted_namespaces, **log.state.deleted_native} == {}
     for change in (CreateNamespace("c"), DeleteNamespace("a"), DeleteNamespace("b")):
         assert log.add(change).code is ResultCode.OK
     log.rejected(CreateNamespace("d"), ResultCode.LIMIT, "more than 5 namespaces, deleted ones included")
-    for command in (CreateNamespace("b"), CreateNativeNamespace("a", Policy.EVENTUAL, 4)):
+    for command in (CreateNamespace("b"), CreateHostNamespace("a", Policy.EVENTUAL, 4)):
         assert log.add(command).code is ResultCode.OK
 
 
@@ -174,17 +174,17 @@ def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
     log = two_namespaces()
     log.add(CommitBatch(1, "dapr", (sidecar(),)))
     log.rejected(DeleteNamespace("dapr"), ResultCode.CONFLICT, "still has 1 members")
-    log.add(CommitNativeBatch(1, "shop", (python_host(),)))
+    log.add(CommitHostBatch(1, "shop", (python_host(),)))
     log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "still has 1 members")
     incarnation = log.state.native["shop"].members["h"].incarnation
-    log.add(CommitNativeBatch(1, "shop", (), (Removal("h", incarnation),)))
+    log.add(CommitHostBatch(1, "shop", (), (Removal("h", incarnation),)))
     log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "waits for the leases")
     version = log.state.native["shop"].version
     fence = log.state.native["shop"].fence
     assert fence > 0
     log.add(RemoveTombstones("shop", (incarnation,)))
     assert log.add(DeleteNamespace("shop")).code is ResultCode.OK
-    assert log.add(CreateNativeNamespace("shop", Policy.EXCLUSIVE, 4)).number == version.wire
+    assert log.add(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4)).number == version.wire
     assert log.state.native["shop"].fence == fence
     assert log.add(DeleteNamespace("shop"), CreateNamespace("shop")).number == version.wire, "also for sidecars"
     log.rejected(DeleteNamespace("nothing"), ResultCode.NOT_FOUND, "no namespace nothing")
@@ -241,7 +241,7 @@ def test_a_cluster_is_new_until_somebody_used_it() -> None:
     used, _ = applied(state, CreateNamespace("one"))
     emptied, _ = applied(used, DeleteNamespace("one"))
     restored, _ = applied(state, BeginRestore("backup", 8, 6, 20))
-    host_service, _ = applied(empty(0), CreateNativeNamespace("two", Policy.EXCLUSIVE, 4))
+    host_service, _ = applied(empty(0), CreateHostNamespace("two", Policy.EXCLUSIVE, 4))
     hosts_emptied, _ = applied(host_service, DeleteNamespace("two"))
     assert (len(host_service.native), len(hosts_emptied.native)) == (1, 0)
     assert not any(each.is_new for each in (used, emptied, restored, host_service, hosts_emptied))
@@ -294,19 +294,19 @@ def test_the_numbers_of_a_native_namespace(monkeypatch: pytest.MonkeyPatch) -> N
         monkeypatch.setattr(slot_membership, name, 2)
     log = two_namespaces()
     three = tuple(python_host(name=name) for name in "abc")
-    log.rejected(CommitNativeBatch(1, "shop", three), ResultCode.LIMIT, "more than 2 members")
+    log.rejected(CommitHostBatch(1, "shop", three), ResultCode.LIMIT, "more than 2 members")
     marks = tuple(HostMark(name, cordoned=True) for name in "abc")
-    log.rejected(CommitNativeBatch(1, "shop", marks=marks), ResultCode.LIMIT, "more than 2 marks")
+    log.rejected(CommitHostBatch(1, "shop", marks=marks), ResultCode.LIMIT, "more than 2 marks")
     many = python_host(actor_types=("A", "B", "C"))
-    log.rejected(CommitNativeBatch(1, "shop", (many,)), ResultCode.LIMIT, "more than 2 actor types")
-    assert log.add(CommitNativeBatch(1, "shop", (python_host(actor_types=("A", "B")),), marks=marks[:2])).succeeded
+    log.rejected(CommitHostBatch(1, "shop", (many,)), ResultCode.LIMIT, "more than 2 actor types")
+    assert log.add(CommitHostBatch(1, "shop", (python_host(actor_types=("A", "B")),), marks=marks[:2])).succeeded
     for process in ("q", "r"):
-        assert log.add(CommitNativeBatch(1, "shop", (python_host(actor_types=("A",), process=process),))).succeeded
+        assert log.add(CommitHostBatch(1, "shop", (python_host(actor_types=("A",), process=process),))).succeeded
     log.rejected(
-        CommitNativeBatch(1, "shop", (python_host(process="s", actor_types=("A",)),)), ResultCode.LIMIT, "2 tomb"
+        CommitHostBatch(1, "shop", (python_host(process="s", actor_types=("A",)),)), ResultCode.LIMIT, "2 tomb"
     )
     other = python_host(name="o", actor_types=("C",))
-    log.rejected(CommitNativeBatch(1, "shop", (other,)), ResultCode.LIMIT, "more than 2 actor types")
+    log.rejected(CommitHostBatch(1, "shop", (other,)), ResultCode.LIMIT, "more than 2 actor types")
 
 
 @pytest.mark.parametrize(
@@ -320,16 +320,16 @@ def test_the_numbers_of_a_native_namespace(monkeypatch: pytest.MonkeyPatch) -> N
 )
 def test_marks(good: HostMark, bad: HostMark, words: str) -> None:
     log = two_namespaces()
-    log.rejected(CommitNativeBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
-    assert log.add(CommitNativeBatch(1, "shop", marks=(good,))).succeeded
+    log.rejected(CommitHostBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
+    assert log.add(CommitHostBatch(1, "shop", marks=(good,))).succeeded
     assert log.state.native["shop"].marks == {good.name: good}
-    log.add(CommitNativeBatch(1, "shop", marks=(HostMark(good.name),)))
+    log.add(CommitHostBatch(1, "shop", marks=(HostMark(good.name),)))
     assert not log.state.native["shop"].marks, "a mark that says nothing is not kept"
 
 
 def test_reasons_and_hosts_of_a_batch() -> None:
     log = two_namespaces()
-    batch = CommitNativeBatch(1, "shop", (python_host(),), reason="r" * 200)
+    batch = CommitHostBatch(1, "shop", (python_host(),), reason="r" * 200)
     log.rejected(evolve(batch, reason="r" * 201), ResultCode.INVALID, "reason has 201 characters; the limit is 200")
     log.rejected(evolve(batch, upserts=(python_host(weight=0),)), ResultCode.INVALID, "weight 0")
     log.rejected(CommitBatch(1, "dapr", (sidecar(), sidecar(name=""))), ResultCode.INVALID, "host name")
@@ -342,7 +342,7 @@ def test_reasons_and_hosts_of_a_batch() -> None:
 )
 def test_spans_of_slots(first: int, count: int, fits: bool) -> None:
     log = two_namespaces()
-    log.add(CommitNativeBatch(1, "shop", (python_host(),)))
+    log.add(CommitHostBatch(1, "shop", (python_host(),)))
     for command in (
         ConfirmClear("shop", (SlotSpan("T", first, count, 1),)),
         RaiseFences("shop", (FenceSpan("T", first, count, 7, 1),)),
@@ -355,12 +355,12 @@ def test_spans_of_slots(first: int, count: int, fits: bool) -> None:
 
 def test_spans_of_what_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
     log = two_namespaces()
-    log.add(CommitNativeBatch(1, "shop", (python_host(),)))
+    log.add(CommitHostBatch(1, "shop", (python_host(),)))
     span = SlotSpan("T", 0, 1, 1)
     log.rejected(ConfirmClear("shop", (evolve(span, actor_type="U"),)), ResultCode.INVALID, "no actor type U")
     log.rejected(RaiseFences("shop", (FenceSpan("U", 0, 1, 1, 1),)), ResultCode.INVALID, "no actor type U")
     monkeypatch.setattr(slot_membership, "SPANS_MAX", 2)
     log.rejected(ConfirmClear("shop", (span,) * 3), ResultCode.INVALID, "3 spans; the limit is 2")
     assert log.add(ConfirmClear("shop", (span,) * 2)).succeeded
-    log.add(CreateNativeNamespace("soft", Policy.EVENTUAL, 4))
+    log.add(CreateHostNamespace("soft", Policy.EVENTUAL, 4))
     log.rejected(ConfirmClear("soft", (span,)), ResultCode.INVALID, "a namespace of policy eventual has no handoff")

@@ -17,7 +17,7 @@ from callboard.core.state.commands import (
     LAST_ID,
     Command,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmClear,
     EntryBudget,
     FenceSpan,
@@ -58,9 +58,9 @@ names = st.sampled_from(["a", "Counter", "n" * 255, LONGEST])
         (RemoveTombstones(LONGEST, ()), "incarnations", numbers),
         (CommitBatch(2**64 - 1, LONGEST), "removals", st.builds(Removal, names, numbers)),
         (CommitBatch(2**64 - 1, LONGEST), "upserts", st.builds(SidecarRecord, names, names, st.tuples(names), numbers)),
-        (CommitNativeBatch(2**64 - 1, LONGEST), "marks", st.builds(HostMark, names, weight=numbers)),
+        (CommitHostBatch(2**64 - 1, LONGEST), "marks", st.builds(HostMark, names, weight=numbers)),
         (
-            CommitNativeBatch(2**64 - 1, LONGEST, reason=LONGEST[:REASON_LENGTH_MAX]),
+            CommitHostBatch(2**64 - 1, LONGEST, reason=LONGEST[:REASON_LENGTH_MAX]),
             "upserts",
             st.builds(HostRecord, names, names, st.tuples(names), names, carried=st.binary()),
         ),
@@ -119,7 +119,7 @@ def test_an_entry_takes_the_largest_record_of_a_host() -> None:
     kinds: tuple[str, ...] = ()
     while find_host_problem(longer := evolve(full, actor_types=(*kinds, f"{len(kinds):03}"))) is None:
         full, kinds = longer, longer.actor_types
-    batch = CommitNativeBatch(2**64 - 1, LONGEST, reason=LONGEST[:REASON_LENGTH_MAX])
+    batch = CommitHostBatch(2**64 - 1, LONGEST, reason=LONGEST[:REASON_LENGTH_MAX])
     assert encoded_bytes(full) < EntryBudget.for_command(batch, ENTRY_BYTES).bytes_max
     other = sidecar(name=LONGEST, app_id=LONGEST, actor_types=tuple(f"{number:031}" for number in range(900)))
     assert find_sidecar_problem(other) is None

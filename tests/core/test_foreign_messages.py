@@ -6,7 +6,7 @@ import pytest
 from attrs import evolve
 
 from callboard.core.hosts.leader_events import SendReply
-from callboard.core.state.commands import CommitNativeBatch, RemoveTombstones
+from callboard.core.state.commands import CommitHostBatch, RemoveTombstones
 from callboard.core.state.snapshot import decode_state, encode_state
 from tests.core.leader_driver import NAME, SETTINGS, LeaderDriver, record
 
@@ -31,7 +31,7 @@ def nothing_changed(driver: LeaderDriver, victim: int) -> bool:
     driver.renew(1, victim, 1000)
     driver.check_quorum()
     answered = [each.reply.incarnation for each in driver.of(SendReply)]
-    return answered == [victim] and not driver.proposed(CommitNativeBatch) and not driver.proposed(RemoveTombstones)
+    return answered == [victim] and not driver.proposed(CommitHostBatch) and not driver.proposed(RemoveTombstones)
 
 
 @pytest.mark.parametrize("guess", ["", IMPOSTOR.process, "another secret", VICTIM.process])

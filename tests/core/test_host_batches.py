@@ -14,7 +14,7 @@ from callboard.core.hosts.leader_events import LeaderLimits, ProposalDone
 from callboard.core.hosts.messages import SlotRun
 from callboard.core.state.commands import (
     LATEST_S,
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmClear,
     EntryBudget,
     RemoveTombstones,
@@ -118,17 +118,17 @@ def test_a_batch_waits_while_most_of_many_hosts_install_the_last_one(
     assert len(driver.namespace.members) == len(hosts)
     driver.hello(99, record("late"))
     driver.at(driver.now_ms + TICK_MS)
-    assert not driver.proposed(CommitNativeBatch)
+    assert not driver.proposed(CommitHostBatch)
     if they_install:
         for member in list(driver.namespace.members.values())[: len(hosts) // 2]:
             driver.renew(int(member.name[5:]), member.incarnation, 1)
     else:
-        while not driver.proposed(CommitNativeBatch):
+        while not driver.proposed(CommitHostBatch):
             due_ms = driver.protocol.next_deadline_ms()
             assert due_ms is not None
             driver.at(due_ms)
         assert driver.now_ms == batch_ms + INSTALL_TICKS * TICK_MS
-    assert driver.proposed(CommitNativeBatch)
+    assert driver.proposed(CommitHostBatch)
 
 
 def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,7 +145,7 @@ def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(mo
         driver.at(driver.now_ms + TICK_MS)
         while driver.proposals:
             command = next(iter(driver.proposals.values()))
-            if isinstance(command, CommitNativeBatch) and command.upserts:
+            if isinstance(command, CommitHostBatch) and command.upserts:
                 sizes.append(len(command.upserts))
             removed_tombstones += isinstance(command, RemoveTombstones)
             driver.commit()
@@ -157,7 +157,7 @@ def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(mo
         driver.hello(stream_id, record(name))
     driver.commit()
     driver.at(driver.now_ms + TICK_MS)
-    assert len(driver.proposed(CommitNativeBatch)[0].upserts) == 2, "batches are whole again"
+    assert len(driver.proposed(CommitHostBatch)[0].upserts) == 2, "batches are whole again"
 
 
 def test_refused_hosts_that_come_again_and_again_keep_no_silent_member(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -196,7 +196,7 @@ def test_a_batch_removes_as_many_as_it_takes_and_says_as_much_as_it_may() -> Non
     names = [letter * 100 for letter in "abcd"]
     joined = [driver.join(stream_id, record(name)) for stream_id, name in enumerate(names, start=1)]
     driver.at(driver.now_ms + SETTINGS.failure_timeout_ms)
-    (batch,) = driver.proposed(CommitNativeBatch)
+    (batch,) = driver.proposed(CommitHostBatch)
     assert [each.incarnation for each in batch.removals] == joined[:3]
     assert len(batch.reason) == REASON_LENGTH_MAX
     assert driver.commit().succeeded
@@ -228,13 +228,13 @@ def test_a_confirmation_names_as_many_slots_as_fit_one_log_entry(spans: float, n
 
 
 def test_a_batch_leaves_room_for_the_time_that_the_server_adds() -> None:
-    without = -EntryBudget.for_command(CommitNativeBatch(1, NAME, at_s=LATEST_S), 0).bytes_max
+    without = -EntryBudget.for_command(CommitHostBatch(1, NAME, at_s=LATEST_S), 0).bytes_max
     driver = LeaderDriver(limits=LeaderLimits(command_bytes_max=without + 2 * encoded_bytes(record("a")) - 1))
     for stream_id, name in enumerate("abc", start=1):
         driver.hello(stream_id, record(name))
     driver.commit()
     driver.at(driver.now_ms + TICK_MS)
-    assert driver.proposed(CommitNativeBatch)[0].upserts == (record("b"),)
+    assert driver.proposed(CommitHostBatch)[0].upserts == (record("b"),)
 
 
 def test_scattered_slots_that_are_clear_take_one_span() -> None:

@@ -8,7 +8,7 @@ from callboard.core.hosts.leader_events import LeaderLimits, ProposalFailed, Sen
 from callboard.core.hosts.leases import overdue_after_ms
 from callboard.core.hosts.messages import HeldSpan, RenewalReply, RetainedActors
 from callboard.core.state.commands import (
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmClear,
     EntryBudget,
     Removal,
@@ -211,7 +211,7 @@ def test_a_host_that_holds_on_is_overdue_removed_and_not_answered() -> None:
     assert not driver.proposals
     assert driver.protocol.next_deadline_ms() == reported_ms + OVERDUE_MS
     driver.at(reported_ms + OVERDUE_MS)
-    (batch,) = driver.proposed(CommitNativeBatch)
+    (batch,) = driver.proposed(CommitHostBatch)
     assert (batch.removals, batch.reason) == (
         (Removal("a", first, Cause.OVERDUE),),
         "a is overdue with releasing slots",
@@ -236,7 +236,7 @@ def test_a_host_that_owes_slots_of_two_tables_is_overdue_by_the_older_one() -> N
     driver.join(3, record("c"))
     driver.renew(1, first, 3, base=2)
     driver.at(overdue_ms)
-    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
+    assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 
 
 @pytest.mark.parametrize("by_former_leader", [False, True])
@@ -261,7 +261,7 @@ def test_a_host_that_leaves_or_was_removed_is_not_removed_as_overdue_too(is_remo
         driver.renew(1, first, 3, base=2, leaving=True)
         driver.fail()
     driver.at(overdue_ms)
-    causes = [each.cause for batch in driver.proposed(CommitNativeBatch) for each in batch.removals]
+    causes = [each.cause for batch in driver.proposed(CommitHostBatch) for each in batch.removals]
     assert causes == ([] if is_removed else [Cause.LEFT])
 
 
@@ -275,7 +275,7 @@ def test_a_host_that_installs_one_of_two_tables_has_the_failure_timeout_for_the_
         assert not driver.proposals
         driver.now_ms = installed_ms + TIMEOUT_MS - 1
     driver.at(installed_ms + TIMEOUT_MS)
-    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
+    assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 
 
 def test_a_host_that_renews_but_does_not_install_is_overdue_after_the_failure_timeout() -> None:
@@ -294,7 +294,7 @@ def test_a_host_that_renews_but_does_not_install_is_overdue_after_the_failure_ti
     assert not driver.proposals
     assert driver.protocol.views.list_handoffs(driver.now_ms)[0].givers[0].why == "not heard"
     driver.at(told_ms + TIMEOUT_MS)
-    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
+    assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 
 
 def test_of_many_overdue_hosts_one_is_removed_within_a_failure_timeout_and_the_others_are_answered() -> None:
@@ -321,7 +321,7 @@ def test_a_silent_host_is_removed_although_an_older_member_renews() -> None:
     driver.now_ms = silent_ms - 2 * TICK_MS
     driver.renew(1, first, 2, base=1)
     driver.at(silent_ms)
-    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("b", second, Cause.SILENT),)
+    assert driver.proposed(CommitHostBatch)[0].removals == (Removal("b", second, Cause.SILENT),)
 
 
 def test_a_relayed_hello_does_not_show_that_the_host_lives() -> None:
@@ -336,7 +336,7 @@ def test_a_relayed_hello_does_not_show_that_the_host_lives() -> None:
     driver.at(heard_ms + TIMEOUT_MS - 1)
     assert not driver.proposals
     driver.at(heard_ms + TIMEOUT_MS)
-    assert driver.proposed(CommitNativeBatch)[0].reason == f"a was silent for {TIMEOUT_MS / 1000:g} s"
+    assert driver.proposed(CommitHostBatch)[0].reason == f"a was silent for {TIMEOUT_MS / 1000:g} s"
 
 
 def test_hosts_are_silent_only_a_failure_timeout_after_the_leader_itself_stood_still() -> None:
@@ -349,7 +349,7 @@ def test_hosts_are_silent_only_a_failure_timeout_after_the_leader_itself_stood_s
     driver.at(woke_ms + TIMEOUT_MS - 1)
     assert not driver.proposals
     driver.at(woke_ms + TIMEOUT_MS)
-    assert driver.proposed(CommitNativeBatch)[0].reason == f"a was silent for {TIMEOUT_MS / 1000:g} s"
+    assert driver.proposed(CommitHostBatch)[0].reason == f"a was silent for {TIMEOUT_MS / 1000:g} s"
 
 
 def two_overdue() -> tuple[LeaderDriver, list[int]]:
@@ -378,7 +378,7 @@ def test_the_host_that_is_overdue_for_longest_is_removed_first_and_the_next_a_fa
     driver, (first, second, third) = two_overdue()
     removed_ms = driver.now_ms
     driver.at(removed_ms)
-    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
+    assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
     driver.confirm_quorum()
     assert not driver.replies(), "the lease of a is not renewed any more"
     driver.now_ms += 1
@@ -388,9 +388,9 @@ def test_the_host_that_is_overdue_for_longest_is_removed_first_and_the_next_a_fa
     assert driver.protocol.next_deadline_ms() == removed_ms + TIMEOUT_MS
     driver.commit_all()
     driver.at(removed_ms + TIMEOUT_MS - 1)
-    assert not driver.proposed(CommitNativeBatch)
+    assert not driver.proposed(CommitHostBatch)
     driver.at(removed_ms + TIMEOUT_MS)
-    assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("b", second, Cause.OVERDUE),)
+    assert driver.proposed(CommitHostBatch)[0].removals == (Removal("b", second, Cause.OVERDUE),)
 
 
 def test_hosts_are_overdue_only_a_failure_timeout_after_the_leader_itself_stood_still() -> None:
@@ -398,9 +398,9 @@ def test_hosts_are_overdue_only_a_failure_timeout_after_the_leader_itself_stood_
     woke_ms = driver.now_ms
     driver.protocol.was_late(woke_ms)
     driver.at(woke_ms + TIMEOUT_MS - 1)
-    assert not driver.proposed(CommitNativeBatch)
+    assert not driver.proposed(CommitHostBatch)
     driver.at(woke_ms + TIMEOUT_MS)
-    assert Removal("a", first, Cause.OVERDUE) in driver.proposed(CommitNativeBatch)[0].removals
+    assert Removal("a", first, Cause.OVERDUE) in driver.proposed(CommitHostBatch)[0].removals
 
 
 # ---- policy eventual

@@ -24,7 +24,7 @@ from callboard.core.hosts.leader_events import (
 from callboard.core.hosts.log_requests import RenewalChecks
 from callboard.core.hosts.messages import Deregistration, Gone, HeldSpan, Hello, Renewal, SlotRun
 from callboard.core.hosts.tables import diff
-from callboard.core.state.commands import CommitNativeBatch, Removal
+from callboard.core.state.commands import CommitHostBatch, Removal
 from callboard.core.state.slot_records import Cause, StoreOwnership
 from callboard.core.state.versions import Policy
 from tests.core.leader_driver import NAME, SETTINGS, SLOT_BITS, START_MS, LeaderDriver, one_host, record
@@ -39,7 +39,7 @@ SLOTS = 1 << SLOT_BITS
 def test_hosts_that_come_together_join_in_one_batch() -> None:
     driver = LeaderDriver()
     driver.hello(1, record("a"))
-    assert driver.effects == [Propose(1, CommitNativeBatch(1, NAME, (record("a"),)))]
+    assert driver.effects == [Propose(1, CommitHostBatch(1, NAME, (record("a"),)))]
     driver.hello(2, record("b"))
     driver.hello(3, record("c"))
     assert driver.effects == []
@@ -50,7 +50,7 @@ def test_hosts_that_come_together_join_in_one_batch() -> None:
     driver.at(START_MS + TICK_MS - 1)
     assert not driver.proposals
     driver.at(START_MS + TICK_MS)
-    (batch,) = driver.proposed(CommitNativeBatch)
+    (batch,) = driver.proposed(CommitHostBatch)
     assert batch.upserts == (record("b"), record("c"))
 
 
@@ -126,7 +126,7 @@ def test_a_stream_whose_process_took_a_name_once_has_to_ask_as_long_again() -> N
     driver.now_ms += TICK_MS
     driver.hello(2, record("a", process="p4"))
     assert driver.namespace.members["a"].host.process == "p3"
-    assert not driver.proposed(CommitNativeBatch)
+    assert not driver.proposed(CommitHostBatch)
 
 
 @pytest.mark.parametrize("is_member", [False, True])
@@ -146,7 +146,7 @@ def test_of_two_streams_that_ask_for_one_name_the_later_one_counts_and_only_a_me
     driver.commit()
     assert [each.stream_id for each in driver.of(SendWelcome)] == [3]
     driver.at(driver.now_ms + TICK_MS)
-    assert driver.proposed(CommitNativeBatch)[0].upserts == (last,)
+    assert driver.proposed(CommitHostBatch)[0].upserts == (last,)
 
 
 def test_a_change_that_a_removed_host_asked_for_does_not_bring_it_back() -> None:
@@ -156,13 +156,13 @@ def test_a_change_that_a_removed_host_asked_for_does_not_bring_it_back() -> None
     driver.remove(incarnation)
     driver.commit()
     driver.at(driver.now_ms + TICK_MS)
-    assert not driver.proposed(CommitNativeBatch)
+    assert not driver.proposed(CommitHostBatch)
 
 
 def test_a_removed_host_hears_at_once_that_it_is_gone_and_whether_its_farewell_is_awaited() -> None:
     driver, incarnation = one_host()
     gone = Gone(incarnation, "incarnation 1 of a was removed", awaits_deregistration=True)
-    assert driver.log(CommitNativeBatch(1, NAME, removals=(Removal("a", incarnation),))) == [SendGone(1, gone)]
+    assert driver.log(CommitHostBatch(1, NAME, removals=(Removal("a", incarnation),))) == [SendGone(1, gone)]
     assert driver.renew(1, incarnation, 1) == driver.hello(1, record("a"), incarnation) == [SendGone(1, gone)]
     confirmed = SendGone(1, evolve(gone, awaits_deregistration=False))
     assert confirmed in driver.deregistration(1, incarnation)
@@ -367,7 +367,7 @@ def test_no_renewal_is_answered_after_a_farewell_or_a_removal(policy: Policy, ca
         driver.remove(incarnation)
     else:
         driver.event(DeregistrationReceived(1, Deregistration(incarnation, has_crashed=cause is Cause.CRASHED)))
-        assert driver.proposed(CommitNativeBatch)[0].removals == (Removal("a", incarnation, cause),)
+        assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", incarnation, cause),)
     assert driver.confirm_quorum() == driver.at(driver.now_ms + TICK_MS) == []
 
 

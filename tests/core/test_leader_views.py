@@ -10,7 +10,7 @@ from callboard.core.hosts.leader_events import RenewalReceived, StateChanged
 from callboard.core.hosts.leases import overdue_after_ms
 from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors
 from callboard.core.hosts.views import THE_LEADER, Giver, LeaseState, PendingHandoff
-from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import SlotGrants, SlotTable, StoreOwnership
 from tests.core.leader_driver import NAME, SETTINGS, SLOT_BITS, START_MS, all_held, moved, one_host, record, two_hosts
 
@@ -126,6 +126,6 @@ def test_slots_wait_for_the_leader_while_their_new_fences_are_not_in_the_log() -
     assert {each.waited_ms for each in driver.protocol.views.list_handoffs(driver.now_ms + 5)} == {5}, (
         "another lease ended"
     )
-    other_store = evolve(record("b", "user"), store_id="db", store_floor=StoreOwnership("another cluster"))
-    driver.log(CommitNativeBatch(1, NAME, (other_store,)))
+    other_store = evolve(record("b", "user"), store_id="db", store_floor=StoreOwnership(fence=1 << 32))
+    driver.log(CommitHostBatch(1, NAME, (other_store,)))
     assert driver.protocol.views.list_awaiting_fence(driver.now_ms) == [], "the namespace has begun anew, without carts"

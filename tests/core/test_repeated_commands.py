@@ -11,7 +11,7 @@ from callboard.core.state import membership
 from callboard.core.state.commands import (
     Command,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
     CreateNamespace,
     DeleteNamespace,
     OpenSession,
@@ -76,13 +76,13 @@ def test_a_session_ends_after_too_many_entries_without_use(monkeypatch: pytest.M
 
 def test_a_retry_at_the_next_leader_does_not_remove_the_host_that_came_back() -> None:
     log = two_namespaces()
-    log.add(CommitNativeBatch(1, "shop", (python_host(),)))
-    first = ask(log, "one", CommitNativeBatch(1, "shop", removals=(Removal("h", 1),)))
+    log.add(CommitHostBatch(1, "shop", (python_host(),)))
+    first = ask(log, "one", CommitHostBatch(1, "shop", removals=(Removal("h", 1),)))
     assert first.code is ResultCode.OK
-    log.add(CommitNativeBatch(1, "shop", (python_host(process="p2"),)), StartEpoch("r2", "n"))
+    log.add(CommitHostBatch(1, "shop", (python_host(process="p2"),)), StartEpoch("r2", "n"))
     before = log.state.native
     # The next leader knows the host's new incarnation.
-    assert ask(log, "one", CommitNativeBatch(2, "shop", removals=(Removal("h", 2),))) == first
+    assert ask(log, "one", CommitHostBatch(2, "shop", removals=(Removal("h", 2),))) == first
     assert log.state.native is before
 
 

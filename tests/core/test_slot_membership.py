@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from callboard.core.state import slot_membership, slot_records
 from callboard.core.state.commands import (
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmClear,
-    CreateNativeNamespace,
+    CreateHostNamespace,
     FenceSpan,
     RaiseFences,
     RaiseGeneration,
@@ -87,7 +87,7 @@ def test_when_a_host_without_slots_leaves_no_slot_moves_and_no_fence_rises() -> 
 def test_a_late_removal_removes_no_other_incarnation() -> None:
     log = LogDriver()
     log.batch(record("a"), record("a", process="p2"))
-    late = CommitNativeBatch(1, "shop", removals=(Removal("a", 1), Removal("stranger", 2)))
+    late = CommitHostBatch(1, "shop", removals=(Removal("a", 1), Removal("stranger", 2)))
     assert log.add(late).code is ResultCode.UNCHANGED
 
 
@@ -95,7 +95,7 @@ def test_a_late_removal_removes_no_other_incarnation() -> None:
 def test_only_an_exclusive_namespace_waits_for_hosts_of_a_former_generation(
     policy: Policy, waits_for: list[str]
 ) -> None:
-    log = Log(RaiseGeneration(1), CreateNativeNamespace("shop", policy, 4))
+    log = Log(RaiseGeneration(1), CreateHostNamespace("shop", policy, 4))
     assert [each.name for each in log.state.native["shop"].tombstones.values()] == waits_for
     assert log.state.next_incarnation == 1 + len(waits_for), "no host gets the number of that tombstone"
 

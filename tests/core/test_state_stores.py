@@ -14,8 +14,9 @@ from attrs import evolve
 
 from callboard.core.hosts.leader_events import CloseStream, LeaderLimits, SendGone, SendWelcome
 from callboard.core.state.commands import (
-    CommitNativeBatch,
-    CreateNativeNamespace,
+    CommitHostBatch,
+    CreateHostNamespace,
+    DeleteNamespace,
     RemoveTombstones,
     StartEpoch,
     TakeStore,
@@ -28,8 +29,8 @@ from callboard.core.state.store_owners import (
     RANDOM_GENERATIONS,
     STORES_KEPT,
     find_changed_store_problem,
-    find_lost_store_problem,
     find_ownership,
+    find_store_owner_problem,
     generation_after,
 )
 from callboard.core.state.versions import MAX_NEW_GENERATION, Policy
@@ -49,14 +50,43 @@ def ours(log: LogDriver, store_id: str = "db") -> StoreOwnership:
     return next(owned.floor for owned in log.namespace.stores if owned.store_id == store_id)
 
 
+def start_takeover() -> LogDriver:
+    """Return a log whose operator has run `take-store`."""
+    log = LogDriver()
+    log.add(TakeStore("shop"))
+    return log
+
+
 # ---- StoreHasOneCluster
+
+
+@pytest.mark.parametrize("owner", ["other/r1/n1/3", f"other/r1/n1/3{FAILOVER}1", "r1/n1/3"])
+def test_each_takeover_needs_an_operator(owner: str) -> None:
+    """The last owner was written before clusters had ids."""
+    log, found = LogDriver(), evolve(OTHER, owner=owner)
+    for store_id in ("one", "two"):
+        join = CommitHostBatch(1, "shop", (host("a", found, store_id),))
+        log.rejected(join, ResultCode.CONFLICT, "--take-store or run: callboard namespace take-store shop")
+        assert log.add(TakeStore("shop"), join).code is ResultCode.OK
+
+
+def test_a_recreated_namespace_takes_its_store_by_itself() -> None:
+    log = LogDriver()
+    log.batch(host("a", NONE))
+    found = ours(log)
+    log.batch(removed="a")
+    assert log.add(RemoveTombstones("shop", tuple(log.namespace.tombstones)), DeleteNamespace("shop")).succeeded
+    log.add(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4))
+    assert log.batch(host("a", found)).code is ResultCode.OK
+    assert ours(log).fence > found.fence
+    log.rejected(CommitHostBatch(1, "shop", (host("b", NONE),)), ResultCode.CONFLICT, "as an old dump does")
 
 
 def test_a_new_store_is_taken_without_a_wait() -> None:
     log = LogDriver()
     assert log.batch(host("a", NONE)).code is ResultCode.OK
     assert (ours(log).fence, ours(log).lease_ms) == (0, log.namespace.settings.lease_ms)
-    assert ours(log).owner.startswith("r1/n1/")
+    assert ours(log).owner.startswith(f"{log.state.cluster_id}/r1/n1/")
     assert not log.namespace.tombstones
     assert set(log.namespace.grants["cart"].fences) == {1}
 
@@ -65,7 +95,7 @@ def test_a_new_store_is_taken_without_a_wait() -> None:
     "found", [OTHER, evolve(OTHER, fence=0), StoreOwnership(fence=(7 << 32) + 5), StoreOwnership(fence=3)]
 )
 def test_a_store_of_another_cluster_is_taken_over_once(found: StoreOwnership) -> None:
-    log = LogDriver()
+    log = start_takeover()
     assert log.batch(host("a", found), host("b", found)).code is ResultCode.OK
     assert ours(log).fence == (found.fence >> 32) + 1 << 32 > found.fence
     grants = log.namespace.grants["cart"]
@@ -92,7 +122,7 @@ def test_a_namespace_that_comes_back_to_its_store_waits_for_nobody_else() -> Non
     assert find_changed_store_problem("shop", log.namespace, host("c", one, "one")) is None
     assert [each.name for each in log.namespace.tombstones.values()] == ["a", "b"]
 
-    log.batch(host("d", OTHER, "three"), removed="c")
+    log.batch(host("d", evolve(OTHER, owner=""), "three"), removed="c")
     assert log.batch(host("e", one, "one"), removed="d").code is ResultCode.OK
     assert [each.name for each in log.namespace.tombstones.values()].count(FORMER_LIFE) == 1, "of store three"
     assert ours(log, "one").fence == ours(log, "three").fence == 8 << 32, "the hosts have fences of this generation"
@@ -102,7 +132,7 @@ def test_a_namespace_that_comes_back_to_its_store_waits_for_nobody_else() -> Non
 
 def test_a_store_whose_floor_nobody_raised_is_still_anothers() -> None:
     """The namespace took it, but its host died before it set the floor, and other hosts used another store."""
-    log = LogDriver()
+    log = start_takeover()
     log.batch(host("a", OTHER, "one"))
     log.batch(host("b", NONE, "two"), removed="a")
     log.batch(host("c", OTHER, "one"), removed="b")
@@ -112,7 +142,7 @@ def test_a_store_whose_floor_nobody_raised_is_still_anothers() -> None:
 
 def test_a_third_cluster_waits_for_the_hosts_of_the_first() -> None:
     """The second one may end while the first one's hosts still have leases."""
-    second, third = LogDriver(), LogDriver()
+    second, third = start_takeover(), start_takeover()
     second.batch(host("a", OTHER))
     found = find_ownership(second.namespace, host("a", OTHER))
     assert found == evolve(ours(second), lease_ms=OTHER.lease_ms)
@@ -129,11 +159,7 @@ def test_a_cluster_that_lost_its_store_gets_it_back_from_an_operator_only() -> N
     before = log.state
     result = log.batch(host("b", OTHER))
     assert result.code is ResultCode.CONFLICT
-    assert result.detail == (
-        "store db of host b belongs to another placement cluster since generation 7; this cluster took it in "
-        "generation 0. Start the host there. Or, while the replicas of this cluster run, stop the other one's hosts "
-        "and take the store back: callboard namespace take-store shop"
-    )
+    assert result.detail.startswith("store db of host b belongs to another placement cluster")
     assert log.namespace is before.native["shop"]
     assert log.add(TakeStore("shop")).code is ResultCode.OK
     assert not log.namespace.members, "they come back, and find the floor of the other cluster"
@@ -149,7 +175,7 @@ def test_members_without_that_store_begin_anew_with_the_namespace(reason: str) -
     log = LogDriver()
     log.batch(host("a", None), host("old", None))
     before = log.namespace
-    log.add(CommitNativeBatch(1, "shop", (host("b", StoreOwnership(fence=50)),), reason=reason))
+    log.add(CommitHostBatch(1, "shop", (host("b", StoreOwnership(fence=50)),), reason=reason))
     assert list(log.namespace.members) == ["b"]
     taken = "store db was another cluster's"
     reasons = {each.name: each.reason for each in log.namespace.tombstones.values()}
@@ -171,15 +197,15 @@ def test_the_newest_stores_are_remembered() -> None:
 
 
 def test_only_hosts_that_know_floors_have_one_to_set() -> None:
-    log = LogDriver()
+    log = start_takeover()
     log.batch(host("nameless", OTHER, store_id=""))
     assert (find_ownership(log.namespace, host("a", NONE)), log.namespace.stores) == (None, ())
     log.batch(host("a", OTHER))
     assert find_ownership(log.namespace, host("b", NONE)) == evolve(ours(log), lease_ms=OTHER.lease_ms)
     assert find_ownership(log.namespace, host("b", None)) is None
-    assert find_lost_store_problem("shop", log.namespace, host("b", None)) is None
-    lost = find_lost_store_problem("shop", log.namespace, host("b", StoreOwnership("third", 9 << 32)))
-    assert "since generation 9; this cluster took it in generation 8." in str(lost)
+    assert find_store_owner_problem("shop", log.namespace, host("b", None)) is None
+    lost = find_store_owner_problem("shop", log.namespace, host("b", StoreOwnership("third", 9 << 32)))
+    assert "another placement cluster ('third'; this is" in str(lost)
 
 
 @pytest.mark.parametrize(
@@ -193,14 +219,14 @@ def test_only_hosts_that_know_floors_have_one_to_set() -> None:
     ],
 )
 def test_floors_are_bounded(ownership: StoreOwnership, text: str) -> None:
-    log = LogDriver()
-    log.rejected(CommitNativeBatch(1, "shop", (host("a", ownership),)), ResultCode.INVALID, text)
+    log = start_takeover()
+    log.rejected(CommitHostBatch(1, "shop", (host("a", ownership),)), ResultCode.INVALID, text)
     assert log.batch(host("a", StoreOwnership("o" * 255, FENCE_MAX, LEASE_MS_MAX))).code is ResultCode.OK
 
 
 def test_no_generation_is_the_last() -> None:
     """Each owner gets another generation than all before it, wherever the store's number stood."""
-    seen, found, log = {0, (1 << 31) - 1}, StoreOwnership("o", FENCE_MAX), LogDriver()
+    seen, found, log = {0, (1 << 31) - 1}, StoreOwnership("o", FENCE_MAX), start_takeover()
     for number in range(20):
         assert log.batch(host("a", found, process=f"p{number}")).code is ResultCode.OK
         fences = {fence >> 32 for fence in log.namespace.grants["cart"].fences}
@@ -225,7 +251,7 @@ def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> 
     """The hosts of the other cluster may have renewed until then, long after this leader started its epoch."""
     driver = LeaderDriver()
     driver.now_ms += 1_000_000
-    driver.join(1, host("a", OTHER))
+    driver.join(1, host("a", evolve(OTHER, owner=f"{driver.namespace.cluster_id}/1")))
     (welcome,) = driver.of(SendWelcome)
     assert welcome.welcome.store_floor == evolve(driver.namespace.stores[0].floor, lease_ms=OTHER.lease_ms)
     taken_ms, wait_ms = driver.now_ms, SETTINGS.wait_ms(OTHER.lease_ms)
@@ -314,7 +340,7 @@ def test_another_store_needs_the_word_of_an_operator(former: str, present: str, 
 
 def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
     log = LogDriver()
-    log.add(CreateNativeNamespace("restored", Policy.EXCLUSIVE, restored_store_id="db"))
+    log.add(CreateHostNamespace("restored", Policy.EXCLUSIVE, restored_store_id="db"))
     restored = log.state.native["restored"]
     assert find_changed_store_problem("restored", restored, host("a", NONE, "file"))
     assert evolve(restored, stores=(OwnedStore("file", NONE),)).store_id == "file"
@@ -351,11 +377,11 @@ def keeps(name: str, store_id: str, process: str = "p1") -> HostRecord:
 
 def test_a_batch_with_another_store_than_the_first_committed_one_is_refused_whole() -> None:
     log = LogDriver()
-    two_stores = CommitNativeBatch(1, "shop", (keeps("a", "file-1"), keeps("b", "file-2")))
+    two_stores = CommitHostBatch(1, "shop", (keeps("a", "file-1"), keeps("b", "file-2")))
     log.rejected(two_stores, ResultCode.CONFLICT, REJECTION)
     assert log.batch(keeps("a", "file-1"), keeps("none", "")).code is ResultCode.OK
     log.rejected(two_stores, ResultCode.CONFLICT, REJECTION)
-    log.rejected(CommitNativeBatch(1, "shop", (host("b", OTHER, "file-2"),)), ResultCode.CONFLICT, REJECTION)
+    log.rejected(CommitHostBatch(1, "shop", (host("b", OTHER, "file-2"),)), ResultCode.CONFLICT, REJECTION)
     assert log.batch(keeps("c", "file-1")).code is ResultCode.OK
     assert LogDriver(Policy.EVENTUAL).add(two_stores).code is ResultCode.OK, "this policy has no fences"
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from callboard.core.durations import format_duration_ms, parse_duration_ms
 from callboard.core.state import snapshot
-from callboard.core.state.commands import CommitBatch, CommitNativeBatch, CreateNamespace
+from callboard.core.state.commands import CommitBatch, CommitHostBatch, CreateNamespace
 from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode, Session
 from callboard.core.state.slot_assignment import empty_table
 from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings, HostNamespace
@@ -102,7 +102,7 @@ def test_no_cluster_is_more_than_ten_years_ahead_of_the_clock_or_beyond_the_numb
 
 def test_a_snapshot_begins_with_magic_format_and_checksum() -> None:
     written = encode_state(ReplicatedState(epoch=3))
-    assert written.startswith(b"callboard-state\n\x01")
+    assert written.startswith(b"callboard-state\n\x02")
     body = written[len(MAGIC) + 17 :]
     assert written[len(MAGIC) + 1 : len(MAGIC) + 17] == hashlib.blake2b(body, digest_size=16).digest()
     assert snapshot.digest(ReplicatedState(epoch=3)) == hashlib.blake2b(body, digest_size=16).hexdigest()
@@ -113,7 +113,7 @@ def test_equal_states_have_one_digest_whatever_the_order_in_memory() -> None:
     replies = {number: CommandResult(ResultCode.OK, number) for number in (1, 2)}
     log = two_namespaces()
     log.add(CreateNamespace("another"), CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b"))))
-    log.add(CommitNativeBatch(1, "shop", (python_host(name="a"), python_host(name="b"))))
+    log.add(CommitHostBatch(1, "shop", (python_host(name="a"), python_host(name="b"))))
     state = evolve(log.state, sessions={7: Session(1, 1, replies)})
     dapr = state.namespaces["dapr"]
     turned = evolve(dapr, members=dict(reversed(dapr.members.items())))
@@ -149,8 +149,8 @@ def test_what_is_no_snapshot() -> None:
     for bad in (good[:-1], good + b"\0", good[: len(MAGIC) + 17]):
         with pytest.raises(SnapshotError, match=f"snapshot of {len(bad)} bytes is damaged"):
             decode_state(bad)
-    other_format = good[: len(MAGIC)] + b"\x02" + good[len(MAGIC) + 1 :]
-    with pytest.raises(SnapshotError, match="format version 2; this callboard knows 1"):
+    other_format = good[: len(MAGIC)] + b"\x01" + good[len(MAGIC) + 1 :]
+    with pytest.raises(SnapshotError, match="format version 1; this callboard knows 2"):
         decode_state(other_format)
 
 
@@ -158,7 +158,7 @@ def test_what_is_no_snapshot() -> None:
 def test_a_snapshot_of_nonsense_with_the_right_checksum(body: bytes) -> None:
     checksum = hashlib.blake2b(body, digest_size=16).digest()
     with pytest.raises(SnapshotError, match="snapshot holds no state"):
-        decode_state(MAGIC + b"\x01" + checksum + body)
+        decode_state(MAGIC + b"\x02" + checksum + body)
 
 
 # ---- settings and marks

@@ -390,7 +390,9 @@ async def at_ports(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator
     assert host._metrics_port is not None
     yield READ, ada, asking(host._metrics_port.port, "/")
     yield READ, ada, calling(host.address, "/callboard.actors.v1.Actors/Health", actors_pb2.HealthRequest(), A)
-    opening = actors_pb2.CallerMessage(namespace=SHOP, payload_bytes_max=1000)
+    opening = actors_pb2.CallerMessage(
+        cluster_id=leader.state.cluster_id, namespace=SHOP, host="a", payload_bytes_max=1000
+    )
     yield CALL, WEB, calling(host.address, "/callboard.actors.v1.Actors/Exchange", opening, A)
     certifier.host = host
     yield (

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
+from attrs import evolve
 
-from callboard.host import Host, HostTls, MemoryStore, Router, run
+from callboard.host import Host, HostRefusedError, HostSettings, HostTls, MemoryStore, Router, run
 from callboard.host.common.validation import SettingError
 from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.transport.tls import TlsFileError
-from harness.cluster.certificates import CertificateAuthority, Name
+from harness.cluster.certificates import CertificateAuthority, Name, replica_identity
+from tests.server.support import memory_settings, serving
 from tests.support.cart import Cart
 
 
@@ -64,3 +67,24 @@ async def test_a_name_that_no_certificate_can_have_is_an_error_at_the_start(
 def test_a_router_needs_a_certificate_of_its_namespace(ca: CertificateAuthority, tmp_path: Path) -> None:
     with pytest.raises(TlsFileError, match="speaks for client elsewhere/x, not for client default/NAME"):
         Router(cluster="127.0.0.1:1", tls=ca.write(tmp_path, ClientIdentity("elsewhere", "x")))
+
+
+async def test_all_workers_of_a_workload_are_hosts_with_one_certificate(
+    ca: CertificateAuthority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
+    tls, store = ca.write(tmp_path / "web", HostIdentity("default", "web")), MemoryStore()
+    async with serving(settings) as replica:
+        cluster, quick = f"127.0.0.1:{replica.grpc_port}", HostSettings(linger_ms=0)
+        worker = partial(
+            Host, listen="127.0.0.1:0", cluster=cluster, actors=[Cart], store=store, tls=tls, settings=quick
+        )
+        async with worker() as first, worker() as second:
+            assert [name.partition("/")[0] for name in replica.state.native["default"].members] == ["web", "web"]
+            for number in range(10):
+                assert [await each.client.actor(Cart, str(number)).add() for each in (first, second)] == [1, 2]
+            assert first.client.stats.remote + second.client.stats.remote > 0
+        monkeypatch.setattr("callboard.host.service.check_certificate", lambda *_: None)  # as an attacker would
+        for name in ("billing", "billing/1", "billing/web", "web2/1", "web-1", "/web"):
+            with pytest.raises(HostRefusedError, match="the certificate speaks for host default/web, not for"):
+                await worker(name=name).start()

@@ -115,7 +115,7 @@ def test_a_join_costs_few_bytes_even_if_no_two_types_share_a_table() -> None:
 
 
 def hello(**fields: Any) -> host_pb2.Hello:
-    return host_pb2.Hello(**{"protocol_version": 1, "connection": 1, "host": {"address": "h:1"}, **fields})
+    return host_pb2.Hello(**{"protocol_version": 2, "connection": 1, "host": {"address": "h:1"}, **fields})
 
 
 def grants(**columns: Any) -> host_pb2.Grants:

@@ -64,6 +64,8 @@ OWN_TESTS = {
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",
     "models_are_read_by_aliases": "tests/testing/test_property_checks.py",
     "unknown_fields_are_dropped": "tests/testing/test_property_checks.py",
+    "hosts_ignore_the_store_owner": "tests/host/test_cluster_identity.py",
+    "any_replica_replaces_the_cluster": "tests/host/test_cluster_identity.py",
     "sizes_are_estimated": "tests/core/test_entry_sizes.py",
     "services_admit_everybody": "tests/transport/test_contract.py",
     "callers_compare_addresses": "tests/transport/test_contract.py",

@@ -16,7 +16,7 @@ from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineStatus, Peer, StateMachine
 from callboard.consensus.memory import MemoryEngine, MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.host import Actor, CallSettings, Host, HostSettings
 from callboard.server.dapr.generated import placement_pb2
@@ -145,7 +145,7 @@ async def join(replica: Replica, *names: str, namespace: str = "carts", zone: st
     )
     for first in range(0, len(hosts), 200):  # a command of the log has a limit
         result = await leader_epoch.proposer.propose(
-            CommitNativeBatch(leader_epoch.number, namespace, hosts[first : first + 200])
+            CommitHostBatch(leader_epoch.number, namespace, hosts[first : first + 200])
         )
         assert result.succeeded, result
 

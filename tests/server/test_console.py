@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 from attrs import evolve
 
-from callboard.core.state.commands import CommitNativeBatch, CreateNativeNamespace, Removal
+from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
 from callboard.core.state.slot_records import Cause, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore
@@ -69,9 +69,7 @@ async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> N
         leader_epoch, lost = await replica.wait_for_leader_epoch(), replica.state.native["default"].members[owner]
         removal = Removal(owner, lost.incarnation, Cause.SILENT)
         now_s = replica.system.clock.wall_ms() // 1000
-        await leader_epoch.proposer.propose(
-            CommitNativeBatch(leader_epoch.number, "default", (), (removal,), at_s=now_s)
-        )
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (), (removal,), at_s=now_s))
         replica.rejected.record("10.0.0.9", "its certificate is refused: certificate has expired")
         await page.locator("#lost").get_by_text(f"{owner} is back").wait_for()
         await page.locator("#lost").get_by_text("r1 refused 10.0.0.9").wait_for()
@@ -92,9 +90,9 @@ async def test_actors_of_sidecars_are_found_too() -> None:
 async def test_hundreds_of_hosts_on_a_desk_and_on_a_phone() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EVENTUAL, 10, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EVENTUAL, 10, LONG_TIMEOUTS))
         former = HostRecord("shop-1", "shop-1:7301", ("Former",), process="earlier")
-        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "default", (former,)))
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (former,)))
         await join(replica, *(f"shop-{number}" for number in range(1, 301)), namespace="default")
         for options in (DESKTOP, {**PHONE, "color_scheme": "dark"}):
             async with page_of(console_of(replica), **options) as page:

@@ -174,7 +174,7 @@ async def test_watches(replica: Replica) -> None:
     async with host(replica, "h1"), open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         unknown = host_pb2.WatchRequest(namespace="carts", protocol_version=9)
         watch = await streamed(channel, f"{PLACEMENT}/Watch", unknown.SerializeToString())
-        with pytest.raises(StatusError, match="protocol_version 9 is not known; this replica knows 1"):
+        with pytest.raises(StatusError, match="protocol_version 9 is not known; this replica knows 2"):
             await watch.read()
         request = host_pb2.WatchRequest(namespace="carts", protocol_version=convert.PROTOCOL_VERSION)
         watch = await streamed(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
@@ -191,7 +191,7 @@ async def test_watches(replica: Replica) -> None:
 
 def hello(address: str = "h:1", **changes: Any) -> host_pb2.HostMessage:
     description = host_pb2.HostDescription(address=address, actor_types=["Cart"], weight=100)
-    usual = {"name": "h", "namespace": "n", "protocol_version": 1, "connection": 1, "policy": "exclusive"}
+    usual = {"name": "h", "namespace": "n", "protocol_version": 2, "connection": 1, "policy": "exclusive"}
     return host_pb2.HostMessage(hello=host_pb2.Hello(**{**usual, **changes}, process="p", host=description))
 
 

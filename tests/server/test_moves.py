@@ -16,7 +16,7 @@ from callboard.cli import resize
 from callboard.cli.backup import restore_from
 from callboard.cli.main import main
 from callboard.cli.query import RejectedError
-from callboard.core.state.commands import CreateNamespace, CreateNativeNamespace, DeleteNamespace
+from callboard.core.state.commands import CreateHostNamespace, CreateNamespace, DeleteNamespace
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, MemoryStore, Router, method, supervisor
 from callboard.server.admin.changes import AdminChanges
@@ -64,7 +64,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
     )
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         router = Router(cluster=f"127.0.0.1:{former.grpc_port}")
         async with host_of(former, "h1", Counter, store=MemoryStore()) as host, router:
             assert await router.client.actor(Counter, "a").add() == 1
@@ -100,7 +100,7 @@ async def test_a_move_begins_no_generation_and_so_needs_no_right_clock(
 ) -> None:
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         await new.wait_for_leader_epoch()
         monkeypatch.setattr("time.time_ns", lambda: 2**31 * 10**9)
         code, text = await resized(former, new, tmp_path / "state")
@@ -112,7 +112,7 @@ async def test_a_full_disk_ends_no_group_or_else_resize_says_so(
 ) -> None:
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         with monkeypatch.context() as patched:
             patched.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
             code, text = await resized(former, new, tmp_path / "state")
@@ -127,7 +127,7 @@ async def test_a_state_that_another_group_took_is_restored_in_a_new_generation(t
     awaiting = evolve(memory_settings(), await_restore=True)
     async with serving() as former, serving(awaiting) as new, serving(awaiting) as third:
         leader_epoch = await former.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         failed = await resized(former, new, tmp_path / "nowhere" / "state")
         assert failed[0] == 1
         assert "cannot write" in failed[1]

@@ -30,7 +30,7 @@ async def restore_and_scatter(cluster: ActorTestCluster) -> None:
     await cluster.stop(first)
     await cluster.until(lambda: not replica.state.native[NAMESPACE].members)
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
-    await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0)))
+    await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0, take_store=True)))
     for name in [await cluster.add_host() for _ in range(9)]:
         await cluster.stop(name)
         await cluster.add_host()

@@ -18,9 +18,9 @@ from callboard.consensus.interface import EngineStartError, NotApplied
 from callboard.core.state.commands import (
     BeginRestore,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     TakeStore,
 )
 from callboard.core.state.records import ReplicatedState
@@ -68,10 +68,10 @@ async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pyte
     async with serving() as replica:
         await fill(replica)
         leader_epoch = await replica.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         hosts = tuple(HostRecord(f"h{number:03}", "h:1", ("Cart",), f"p{number}") for number in range(300))
         marks = (HostMark("x", cordoned=True),)
-        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", hosts, marks=marks))
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", hosts, marks=marks))
         listed = json.loads((await callboard(replica, "members", "--output=json")).stdout)
     assert sorted(each["name"] for each in listed["members"]) == sorted(
         [each.name for each in HOSTS] + [each.name for each in hosts]
@@ -82,9 +82,9 @@ async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pyte
 async def test_inspect_says_how_hosts_are_marked() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         marks = (HostMark("x", cordoned=True, weight=200), HostMark("y", draining=True))
-        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", marks=marks))
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", marks=marks))
     backup = encode_state(replica.state)
     assert "x (cordoned, weight 200), y (draining)" in CliRunner().invoke(main, ["inspect", "-"], backup).stdout
     (carts,) = json.loads(CliRunner().invoke(main, ["inspect", "-", "-o", "json"], backup).stdout)["by_namespace"]
@@ -189,10 +189,10 @@ async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_for
     settings = evolve(LONG_TIMEOUTS, lease_ms=400_000)
     async with serving(on_disk(tmp_path / "one")) as source:
         leader_epoch = await source.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 5, settings))
+        await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 5, settings))
         host = HostRecord("h1", "h1:7301", ("Cart",), "p")
         marks = (HostMark("h2", cordoned=True),)
-        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (host,), marks=marks))
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (host,), marks=marks))
         before = source.state.native["carts"]
         content = encode_state(source.state)
     async with serving(on_disk(tmp_path / "two")) as target:
@@ -201,7 +201,7 @@ async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_for
         namespace = target.state.native["carts"]
         assert (namespace.settings, namespace.slot_bits, namespace.marks) == (settings, 5, before.marks)
         leader_epoch = await target.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (host,)))
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (host,)))
         namespace = target.state.native["carts"]
         assert namespace.version > before.version
         assert min(namespace.grants["Cart"].fences) > max(before.grants["Cart"].fences)
@@ -214,8 +214,8 @@ async def test_a_restored_namespace_refuses_hosts_with_another_store_until_an_op
     wrong = evolve(grant, store_id="other")
     async with serving() as source:
         leader_epoch = await source.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
-        await leader_epoch.proposer.propose(CommitNativeBatch(leader_epoch.number, "carts", (grant,)))
+        await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (grant,)))
         content = encode_state(source.state)
     async with serving() as between:  # no host joins before the next backup
         await between.admin.restorer.restore(content, 0)
@@ -235,7 +235,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
     async with serving(on_disk(tmp_path / "one")) as source:
         await fill(source)
         leader_epoch = await source.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         backup, content = source.state, encode_state(source.state)
     settings = evolve(on_disk(tmp_path / "two"), await_restore=True)
     async with serving(settings) as target, AsyncExitStack() as stack:
@@ -253,7 +253,7 @@ async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile
         assert (await leader_epoch.proposer.propose(begin)).succeeded
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
         leader_epoch = await target.wait_for_leader_epoch()
-        await leader_epoch.proposer.propose(CreateNativeNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
+        await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         target.epochs._on_deposed("an election")
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
         await nobody_is_let_in(target, host, "a restore is not complete; if it was interrupted, repeat")

@@ -29,7 +29,7 @@ async def test_a_stop_ends_host_streams_and_watches_with_unavailable() -> None:
         async with asyncio.timeout(DEADLINE_S):
             await host.start()
         async with open_channel(address) as channel, Router(cluster=address, namespace="carts") as router:
-            request = host_pb2.WatchRequest(namespace="carts", protocol_version=1)
+            request = host_pb2.WatchRequest(namespace="carts", protocol_version=2)
             watch = await streamed(channel, "/callboard.host.v1.Placement/Watch", request.SerializeToString())
             assert await watch.read()
             await until(lambda: router.watched is not None, "the router watches")

@@ -17,7 +17,7 @@ from callboard.consensus.interface import EngineStatus, Leadership, Peer
 from callboard.consensus.memory import MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.hosts.views import PendingHandoff
-from callboard.core.state.commands import UNPROTECTED, CommitNativeBatch, OpenSession, Removal, Request, encode_request
+from callboard.core.state.commands import UNPROTECTED, CommitHostBatch, OpenSession, Removal, Request, encode_request
 from callboard.core.state.records import CommandResult, ResultCode
 from callboard.core.state.slot_records import Cause, HostRecord
 from callboard.protos.generated import admin_pb2
@@ -53,7 +53,7 @@ async def leader_of(*names: str) -> Replica:
 async def change(leader: Replica, *names: str, **more: Any) -> None:
     epoch = await leader.wait_for_leader_epoch()
     hosts = tuple(HostRecord(name, f"{name}:1", ("Cart", "Lamp"), process="p") for name in names)
-    assert (await epoch.proposer.propose(CommitNativeBatch(epoch.number, "first", hosts, **more))).succeeded
+    assert (await epoch.proposer.propose(CommitHostBatch(epoch.number, "first", hosts, **more))).succeeded
 
 
 async def test_the_console_names_each_change_once_and_keeps_a_view_for_a_moment() -> None:

@@ -147,6 +147,7 @@ CASES: dict[str, tuple[str, Plan]] = {
         evolve(BUSY, policy=Policy.EVENTUAL, handoff=evolve(TIMES, max_isolation_ms=2000), faults=(cut(2400),)),
     ),
     "reads_pass_under_any_fence": ("StoreHasOneCluster", evolve(BUSY, faults=(Fault(500, "lose_store", 0, 0, 2000),))),
+    "hosts_serve_any_cluster": ("CallsStayInCluster", evolve(BUSY, faults=(Fault(500, "reuse_address", 0, 0, 2500),))),
     # -- what has to come right
     "the_silent_stay": ("Convergence: members .* do not live", evolve(IDLE, faults=LOST)),
     "installed_tables_are_not_noted": ("Convergence: .* has done nothing wrong", IDLE),

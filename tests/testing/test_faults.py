@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import HandoffSettings, HostMark, HostRecord
 from callboard.host import NotServedError, OutcomeUnknownError
 from callboard.host.router import TableWatch
@@ -117,7 +117,7 @@ async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
         leader_epoch = await cluster.replicas["replica-1"].wait_for_leader_epoch()
         for name in [f"large-{number}" for number in range(160)]:
             member = HostRecord(name, f"{name}:1", ("Cart",), process="p", labels=labels)
-            batch = CommitNativeBatch(leader_epoch.number, NAMESPACE, (member,), marks=(HostMark(name, cordoned=True),))
+            batch = CommitHostBatch(leader_epoch.number, NAMESPACE, (member,), marks=(HostMark(name, cordoned=True),))
             assert (await leader_epoch.proposer.propose(batch)).succeeded
         for _ in range(3):
             await cluster.add_host()

@@ -214,14 +214,19 @@ def inspect(file: Path, output: str) -> None:
     default=0,
     help="Begin in this generation or a later one. By default the generation is at least the time in seconds.",
 )
+@click.option(
+    "--take-store",
+    is_flag=True,
+    help="Let each namespace take its state store from the former cluster. Leave it out for a trial restore.",
+)
 @query_options
-def restore(file: Path, at_least_generation: int, output: str, **options: Any) -> None:
+def restore(file: Path, at_least_generation: int, take_store: bool, output: str, **options: Any) -> None:
     """Restore FILE into an empty cluster, in a new generation. Repeat it if it was interrupted.
 
     `-` stands for standard input. If hosts still run, start the new replicas with `callboard serve --await-restore`.
     """
     require_one_cluster(options)
-    state, reply = restore_from(file, options, at_least_generation)
+    state, reply = restore_from(file, options, at_least_generation, take_store=take_store)
     title = "nothing changed" if reply.restored_before else f"restored {file}"
     print_facts(title, {**_describe_backup(state), "generation": reply.generation}, output)
     if reply.restored_before:
@@ -234,10 +239,17 @@ def restore(file: Path, at_least_generation: int, output: str, **options: Any) -
             f"The backup had {format_names(hosts)}.\n"
             "Compare `callboard members` with `callboard inspect FILE -o json`."
         )
+    with_store = [name for name, host_namespace in state.native.items() if host_namespace.store_id]
+    if with_store and (reply.restored_before or not take_store):
+        warn(
+            "this command took over no state store. Hosts are rejected while the\n"
+            "former cluster owns theirs. To take it, run\n"
+            f"`callboard namespace take-store NAME` for {format_names(with_store)}."
+        )
 
 
 def restore_from(
-    file: Path, options: dict[str, Any], at_least_generation: int = 0, successor: str = ""
+    file: Path, options: dict[str, Any], at_least_generation: int = 0, successor: str = "", *, take_store: bool = False
 ) -> tuple[ReplicatedState, admin_pb2.RestoreReply]:
     """Restore a backup. Return its state, and the reply of the leader. `successor`: the only group that may
     take the backup. Raises what `call_cluster` does."""
@@ -249,6 +261,7 @@ def restore_from(
         for start in range(0, len(content), CHUNK_BYTES)
     ]
     chunks[0].at_least_generation, chunks[0].successor = at_least_generation, successor
+    chunks[0].take_store = take_store
     # A restore takes longer than other commands.
     replies = call_cluster(make_stream_call("Restore", chunks, max(options["timeout_ms"], 60_000)), options)
     return state, admin_pb2.RestoreReply.FromString(replies[0])

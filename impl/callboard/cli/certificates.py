@@ -135,6 +135,9 @@ def _split_name(flag: str, title: str) -> tuple[str, str]:
     namespace, _, name = title.partition("/")
     if not namespace or not name:
         raise click.UsageError(f"{flag} {title!r} is not of the form NAMESPACE/NAME")
+    if flag == "--host" and "/" in name:
+        workload = HostIdentity.for_host(namespace, name).name
+        raise click.UsageError(f"{flag} {title!r} names a worker: use {namespace}/{workload}, which covers all of them")
     return namespace, name
 
 

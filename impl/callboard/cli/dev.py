@@ -39,9 +39,9 @@ def dev(
     """Run a server for development. It is one replica without TLS, for programs on this computer.
 
     A host may stop in a debugger for a minute without losing its actors. With another --data-dir, the server is
-    another cluster, and so is `callboard serve`. Actors of a state store that another cluster has used wait until this
-    server has run for two minutes. To go back to the former cluster, run `callboard namespace take-store` there; the
-    actors then wait again.
+    another cluster, and so is `callboard serve`. To use a state store that another cluster owns, run
+    `callboard dev -- callboard namespace take-store default`. Its actors then wait until this server has run for two
+    minutes.
 
     With a COMMAND, the server runs beside it, ends with it, and exits as COMMAND did. COMMAND finds the server by the
     variable CALLBOARD_ADDRESS.

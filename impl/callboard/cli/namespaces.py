@@ -152,10 +152,10 @@ def delete(name: str, request_id: str | None, output: str, **options: Any) -> No
 @_REQUEST_ID
 @query_options
 def take_store(name: str, request_id: str | None, output: str, **options: Any) -> None:
-    """Give a namespace another state store, or its own back.
+    """Let a namespace take a new state store, or another cluster's.
 
     Namespace NAME takes the store of the next host that joins. No state is copied. For another store, first stop the
-    hosts with the former one. If another cluster has taken the store, first stop the hosts of that cluster: the hosts
+    hosts with the former one. If another cluster owns the store, first stop the hosts of that cluster: the hosts
     of NAME join again, and serve when the other hosts' leases have run out.
     """
     request = admin_pb2.TakeStoreRequest(namespace=name, request_id=_ensure_request_id(request_id))

@@ -342,6 +342,7 @@ def status(output: str, **options: Any) -> None:
             "role": role,
             "leader": reply.leader or "none known",
             "engine": f"{reply.engine} ({'durable' if reply.durable else 'NOT durable'})",
+            "identity": reply.identity or "-",
             "term, epoch, generation": f"{reply.term}, {reply.epoch}, {reply.generation}",
             "applied, committed": f"{reply.applied_index}, {reply.commit_index}",
             "peers connected": ", ".join(reply.peers_connected) or "none",

@@ -61,7 +61,7 @@ class Health:
         problems."""
         if self._tls is None:
             return 0, []
-        identity = HostIdentity(self._namespace, self._endpoint.name)
+        identity = HostIdentity.for_host(self._namespace, self._endpoint.name)
         not_after_s, problems = check_own_certificate(self._tls, self._clock.wall_ms() / 1000, identity)
         return not_after_s, [f"the certificate of {identity}, {self._tls.certificate}, {each}" for each in problems]
 
@@ -73,12 +73,15 @@ class Health:
         failed_ms, store_error = stats.store_error
         if now_ms - failed_ms >= RECENT_MS:
             store_error = ""
+        runner = self._membership.runner
+        is_taken = bool(runner.store_rejection or (stats.store_taken and store_error))
         return actors_pb2.HostHealth(
+            cluster_id=self._membership.cluster_id,
             namespace=self._namespace,
             name=self._endpoint.name,
             wall_ms=self._clock.wall_ms(),
             has_lease=self._membership.protocol.lease_remaining_ms(now_ms) != 0,
-            no_contact=self._membership.runner.no_contact,
+            no_contact=runner.no_contact,
             certificate_problems=self.inspect_certificate()[1],
             stalls=[
                 actors_pb2.Stall(
@@ -96,7 +99,7 @@ class Health:
                 )
                 for reason, count in (stats.failed_calls - failed).most_common()
             ],
-            store_error=self._membership.runner.store_error or store_error,
-            store_taken=stats.store_taken and bool(store_error) and not self._membership.runner.store_error,
+            store_error=runner.store_error or runner.store_rejection or store_error,
+            store_taken=is_taken and not runner.store_error,
             unreached=self._pool.list_unreachable(),
         )

@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
-from callboard.core.hosts.connection import ConnectionEffect, Left, Welcomed
+from callboard.core.hosts.connection import ClusterReplaced, ConnectionEffect, Left, Welcomed
 from callboard.core.hosts.host_events import Stopped, TableInstalled
 from callboard.core.hosts.messages import Hello
 from callboard.core.state.table_view import TableView
@@ -32,7 +32,7 @@ from callboard.host.runtime.activation import describe_turns
 from callboard.host.runtime.driver import HostRefusedError, HostRunner
 from callboard.host.runtime.runtime import Runtime
 from callboard.host.service import ActorService
-from callboard.host.settings import Endpoint, HostSettings, HostTls, check_namespace, parse_cluster
+from callboard.host.settings import Endpoint, HostSettings, HostTls, check_namespace, parse_cluster, read_workload
 from callboard.host.stores.base import StateStore, check_store
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.host.sync import HostInThread, SyncRouter
@@ -73,7 +73,8 @@ class Host:
 
     `listen`: where the host answers calls, also the address that others dial unless `advertise` names another.
     `cluster`: the addresses of all replicas, with commas; by default those in the variable CALLBOARD_ADDRESS, else
-    127.0.0.1:50005. `actors`: the classes that the host runs. `name`: by default that of the computer with the port.
+    127.0.0.1:50005. `actors`: the classes that the host runs. `name`: by default HOSTNAME-PORT, and with `tls`
+    WORKLOAD/HOSTNAME-PORT, where WORKLOAD is the name in the certificate.
     `policy`: that of the namespace. `store`: where actors keep state; by default the SQLite file `callboard-state.db`
     in the present directory.
     """
@@ -105,17 +106,17 @@ class Host:
             self.policy = convert.parse_policy(policy)
         except ValueError as error:
             raise SettingError(str(error)) from None
-        self._endpoint = Endpoint(listen, advertise, name)
+        self._endpoint = Endpoint(listen, advertise, name, read_workload(tls) if tls and name is None else "")
         self.store: StateStore = store if store is not None else SqliteStore(Path("callboard-state.db"))
         check_store(self.store)
         self._cluster = parse_cluster(cluster)
         self._tls = tls
-        self._certificates = CertificateReloader(tls, HostIdentity(self.namespace, self.name)) if tls else None
+        self._certificates = CertificateReloader(tls, HostIdentity.for_host(self.namespace, self.name)) if tls else None
         self._kinds = build_actor_types(actors)
         self._began = self._has_store = False
         self._interrupted = False
         """Whether Ctrl-C ended `serve_until_signal`."""
-        self._watch = TableWatch(namespace, self._cluster, self._certificates, self._system, self._follow_table)
+        self._watch = TableWatch(namespace, self._cluster, self._certificates, self._system, self._follow_watch)
         """Follows the tables while this host is no member."""
         self.membership = Membership(
             namespace=namespace,
@@ -392,6 +393,10 @@ class Host:
     def _call_local(self, call: Invocation) -> Awaitable[bytes]:
         return self.runtime.dispatcher.call(call)
 
+    def _follow_watch(self, view: TableView, leave_ms: int) -> None:
+        self.client.set_cluster(self._watch.cluster_id)
+        self._follow_table(view, leave_ms)
+
     def _follow_table(self, view: TableView, leave_ms: int) -> None:
         self.client.follow(view, leave_ms, is_debugged=self.membership.is_debugged)
 
@@ -414,7 +419,7 @@ class Host:
         """Carry out what the host's protocol decided about actors, tables and this host."""
         self.runtime.apply_effect(effect)
         match effect:
-            case TableInstalled():
+            case TableInstalled() | ClusterReplaced():
                 self._on_table_installed()
             case Welcomed(hello):
                 self._notify_supervisor(hello)
@@ -426,6 +431,7 @@ class Host:
 
     def _on_table_installed(self) -> None:
         self.membership.adopt_table()
+        self.client.set_cluster(self.membership.cluster_id)
         if self.view is not None:
             self._follow_table(self.view, self.membership.protocol.settings.leave_ms)
 

@@ -101,6 +101,7 @@ class Membership:
             certificates=self._certificates,
             system=self._system,
             trace=trace,
+            cluster_id=self.cluster_id,
         )
         await self._runner.start()
 
@@ -219,6 +220,11 @@ class Membership:
         """The number that the cluster gave this process when it joined; 0 before."""
         return 0 if self._runner is None else self._runner.connection.host.incarnation
 
+    @property
+    def cluster_id(self) -> str:
+        """The cluster that this host belongs to; empty before it has reached one."""
+        return "" if self._runner is None else self._runner.cluster_id
+
     def _is_member(self) -> bool:
         return self._runner is not None and self._runner.protocol.phase is HostPhase.RUNNING
 
@@ -237,11 +243,11 @@ class Membership:
         if self._runner is None or self._is_member():
             await self._changes.wait(timeout_s)
             return
-        self._watch.start()
+        self._watch.start(self.cluster_id)
         await self._watch.changed(timeout_s)
 
     def adopt_table(self) -> None:
-        """Switch to the table that the protocol has just installed, and wake the calls that wait for one."""
+        """Switch to the protocol's table (none after a change of cluster), and wake the calls that wait for one."""
         self._changes.notify()
         self._watch.cancel()
         self._watch.view = None  # or it would count as the newest table when this host is next out, or leaves

@@ -127,7 +127,7 @@ class HostMetrics(Collector):
             _, lease_ms = self._contact()
             if request.path == "/healthz" or lease_ms is None or lease_ms > 0:
                 return web.Response(text="ok\n")
-            return web.Response(status=503, text="this host has not joined, or its lease has run out\n")
+            return web.Response(status=503, text="this host has not joined, or has lost its lease or its state store\n")
 
         port = HttpPort(certificates, connections_max=CONNECTIONS_MAX, probes=True)
         port.router.add_routes(web.get(path, probe) for path in sorted(PROBES))

@@ -9,14 +9,14 @@ from typing import Self
 from attrs import frozen
 from google.protobuf.message import DecodeError
 
-from callboard.core.hosts.replicas import ReplicaAddresses
+from callboard.core.hosts.replicas import ReplicaAddresses, find_cluster_mismatch
 from callboard.core.hosts.tables import TableDelta, patch
 from callboard.core.state.table_view import TableError, TableView, empty_view
 from callboard.host.client.client import NOT_STARTED, Client
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.errors import NotServedError
-from callboard.host.common.logs import get_logger
+from callboard.host.common.logs import MismatchLog, get_logger
 from callboard.host.settings import HostTls, check_certificate, check_namespace, parse_cluster
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
@@ -86,6 +86,7 @@ class TableWatch:
         """Limits the wait for the next message of the watched replica. None before its first one: until then `watched`
         is of the former replica, whose silence must not end this watch."""
         self._unheard = LogThrottle(after_s=0)
+        self._mismatches = MismatchLog()
         self._older_since_s: float | None = None
         """Since when replicas that know their leader have had only older tables than this router."""
         self.watched: Watched | None = None
@@ -93,9 +94,15 @@ class TableWatch:
         self.last_error = NOT_STARTED
         """Why the last watch ended."""
 
-    def start(self) -> None:
-        """Begin to follow the tables. Idempotent."""
+    @property
+    def cluster_id(self) -> str:
+        """The cluster whose tables this watch follows; empty before the first answer."""
+        return self._replicas.cluster_id
+
+    def start(self, cluster_id: str = "") -> None:
+        """Begin to follow the tables of this cluster, by default of the first one that answers. Idempotent."""
         if self._watching is None:
+            self._replicas.cluster_id = cluster_id
             self.view, self.last_error = None, "no replica has answered"
             self._watching = asyncio.ensure_future(self._watch())
 
@@ -158,6 +165,7 @@ class TableWatch:
         view = self.view
         request = host_pb2.WatchRequest(
             namespace=self.namespace,
+            cluster_id=self.cluster_id,
             protocol_version=convert.PROTOCOL_VERSION,
             have_version=view.version if view is not None else 0,
             have_digest=view.digest if view is not None else b"",
@@ -170,6 +178,11 @@ class TableWatch:
                 payload = await call.read()
             while payload is not None:
                 update = host_pb2.WatchUpdate.FromString(payload)
+                self._check_cluster(address, update)
+                if not update.policy:  # only the cluster's id: a redirect follows
+                    async with TimeLimit(WATCH_BEGIN_S):
+                        await call.read()
+                    return
                 self._leave_ms = update.leave_ms
                 if update.HasField("table"):
                     delta = convert.decode_delta(update.table)
@@ -190,9 +203,21 @@ class TableWatch:
             self._timeout = None
             call.close()
 
+    def _check_cluster(self, address: str, update: host_pb2.WatchUpdate) -> None:
+        """Raise ValueError for an update from another cluster. Drop the table if that cluster replaces this one."""
+        if update.cluster_id == self.cluster_id and not update.leader_known:
+            return  # a survivor of a lost cluster must not keep routers from its restored successor
+        mismatch = find_cluster_mismatch(update.cluster_id, self.cluster_id)
+        if self._replicas.record_cluster(address, update.cluster_id):
+            log.warning("the replicas belong to a new cluster; dropping the table", cluster=update.cluster_id)
+            self.view = None
+        if mismatch is not None:
+            self._mismatches.report(address, mismatch)
+            raise ValueError(mismatch)
+
     def _drop_obsolete_table(self, delta: TableDelta) -> None:
-        """Forget the installed table if it is of a cluster that began anew without its data, or that another one has
-        replaced at its addresses. A replica that only lags behind its leader catches up in OLDER_TABLES_S."""
+        """Forget the installed table if the cluster's data was rolled back, as by disk snapshots, which keep its
+        id. A replica that only lags behind its leader catches up in OLDER_TABLES_S."""
         if self.view is None or delta.to_version > self.view.version:
             return
         now_s = asyncio.get_running_loop().time()
@@ -250,6 +275,7 @@ class Router:
             await self.client.close()
 
     def _on_table_installed(self, view: TableView, leave_ms: int) -> None:
+        self.client.set_cluster(self._watch.cluster_id)
         self.client.follow(view, leave_ms)
 
     @property

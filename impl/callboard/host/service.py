@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from google.protobuf.message import DecodeError
 
@@ -56,7 +57,8 @@ class ActorService:
         self._health = health
         self._server: Server | None = None
         self._last_call_ms = 0
-        self._callers: dict[ServerCallStream, None] = {}
+        self._callers: dict[ServerCallStream, str] = {}
+        """The open streams, each with the cluster id of its caller."""
         self._reply_sizes: ReplySizes = {}
 
     @property
@@ -117,8 +119,9 @@ class ActorService:
             raise StatusError(Code.INVALID_ARGUMENT, "the first message is no CallerMessage") from None
         self._check_caller(opening, call)
         limit = self._settings.calls.payload_bytes_max
-        calls = ServerCallStream(call, self._handle_call, limit, opening.payload_bytes_max, self._reply_sizes)
-        self._callers[calls] = None
+        handle = partial(self._handle_call, opening.cluster_id)
+        calls = ServerCallStream(call, handle, limit, opening.payload_bytes_max, self._reply_sizes)
+        self._callers[calls] = opening.cluster_id
         try:
             return await calls.serve()
         finally:
@@ -129,12 +132,17 @@ class ActorService:
             raise StatusError(Code.UNAVAILABLE, "this host starts")
         return self._health.report().SerializeToString()
 
-    async def _handle_call(self, request: InvokeRequest, result_bytes_max: int, results: Sink | None) -> InvokeReply:
+    async def _handle_call(
+        self, cluster_id: str, request: InvokeRequest, result_bytes_max: int, results: Sink | None
+    ) -> InvokeReply:
         """Run a call that came from another process."""
         self._last_call_ms = now_ms = self._system.clock.now_ms()
         try:
             if self._membership.view is None:
                 raise NotServedError("this host has not joined yet")
+            if mismatch := self._find_cluster_mismatch(cluster_id):  # the stream is older than the membership
+                self._retire_callers(cluster_id)
+                raise NotServedError(mismatch)
             timeout_ms = shorten_for_drift(request.timeout_ms, self._membership.protocol.settings.rate_error_ppm)
             deadline_ms = now_ms - compute_reply_margin_ms(request.timeout_ms) + timeout_ms
             clock_error_ms = request.timeout_ms - timeout_ms
@@ -148,17 +156,29 @@ class ActorService:
         return InvokeReply(result=result)
 
     def _check_caller(self, message: CallerMessage, call: ServerCall) -> None:
-        """Raises StatusError for a caller that may not call, or that sends endless names."""
+        """Raises StatusError for a caller that may not call, means another host, or sends endless names."""
         try:
             convert.check_names(message)
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
-        if message.namespace != self._namespace:
-            text = f"this host is of namespace {self._namespace}, not {message.namespace}"
-            raise StatusError(Code.PERMISSION_DENIED, text)
         if not may_call(call.peer, self._namespace):
             text = f"the certificate speaks for {call.peer}, and this host is of namespace {self._namespace}"
             raise StatusError(Code.PERMISSION_DENIED, text)
+        if (message.namespace, message.host) != (self._namespace, self._endpoint.name):
+            own, intended = f"{self._namespace}/{self._endpoint.name}", f"{message.namespace}/{message.host}"
+            raise StatusError(Code.FAILED_PRECONDITION, f"this address belongs to host {own}, not {intended}")
+        if mismatch := self._find_cluster_mismatch(message.cluster_id):
+            raise StatusError(Code.FAILED_PRECONDITION, mismatch)
+
+    def _find_cluster_mismatch(self, expected: str) -> str | None:
+        """A host that has no cluster yet accepts streams, since tables may overtake its welcome. It runs no calls."""
+        own = self._membership.cluster_id
+        return None if own in {"", expected} else f"this address belongs to a host of cluster {own!r}, not {expected!r}"
+
+    def _retire_callers(self, cluster_id: str) -> None:
+        for caller, expected in self._callers.items():
+            if expected == cluster_id:
+                caller.retire()
 
     def _find_successor(self, actor_type: str, actor_id: str) -> HostEntry | None:
         """The actor's owner by this host's table; None if that is this host itself, which is releasing the slot."""

@@ -50,16 +50,23 @@ def check_namespace(name: str) -> str:
     return name
 
 
-def _make_default_name(address: str) -> str:
+def _make_default_name(address: str, workload: str) -> str:
     """The default name of a host that answers at this address."""
-    return f"{socket.gethostname()}-{address.rsplit(':', 1)[-1]}"
+    worker = f"{socket.gethostname()}-{address.rsplit(':', 1)[-1]}"
+    return f"{workload}/{worker}" if workload else worker
+
+
+def read_workload(tls: TlsFiles) -> str:
+    """Return the name in a host certificate; empty for another kind of certificate. Raises TlsFileError."""
+    identity = CertificateReloader(tls).identity()
+    return identity.name if isinstance(identity, HostIdentity) else ""
 
 
 def check_certificate(certificates: CertificateReloader, namespace: str, host: str | None = None) -> None:
     """Raise TlsFileError unless the certificate may call actors of the namespace, and speaks for the host if there is
     one. Raises SettingError for names that no certificate can have."""
     identity = certificates.identity()
-    needed = HostIdentity(namespace, host) if host is not None else ClientIdentity(namespace, "NAME")
+    needed = HostIdentity.for_host(namespace, host) if host is not None else ClientIdentity(namespace, "NAME")
     try:
         names = needed.names
     except ValueError as error:
@@ -91,11 +98,12 @@ def _resolve_address(listen: str, advertise: str | None) -> str:
 class Endpoint:
     """A host's name and addresses. With port 0, the address and the default name are final only after `set_port`."""
 
-    def __init__(self, listen: str, advertise: str | None, name: str | None) -> None:
+    def __init__(self, listen: str, advertise: str | None, name: str | None, workload: str) -> None:
+        self._workload = workload
         self.listen = listen
         self.address = _resolve_address(listen, advertise)
         self._named = name is not None
-        self.name = _make_default_name(listen) if name is None else _check_name("name", name)
+        self.name = _make_default_name(listen, workload) if name is None else _check_name("name", name)
 
     def set_port(self, bound_port: int) -> None:
         """Record the port that the host has bound."""
@@ -103,15 +111,15 @@ class Endpoint:
         if port == 0 and self.address == self.listen:
             self.address = join_host_port(host, bound_port)
             if not self._named:
-                self.name = _make_default_name(self.address)
+                self.name = _make_default_name(self.address, self._workload)
 
 
 @frozen
 class HostTls(TlsFiles):
     """PEM files of a host or router: `ca`, `certificate` and `key`. Renewed files are used without a restart.
 
-    `callboard certificates` makes them. A host's certificate speaks for its namespace and name, a router's for a client
-    of its namespace.
+    `callboard certificates` makes them. A host's certificate names a namespace and a workload: it is valid for the
+    hosts WORKLOAD and WORKLOAD/ANYTHING. A router's certificate names a client of its namespace.
     """
 
 

@@ -61,7 +61,7 @@ from callboard.core.state.versions import Policy
 from callboard.protos.generated import host_pb2
 from callboard.util.addresses import parse_host_port
 
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """The largest message to a host, a router or a relay. Only snapshots come near it."""
 TYPES_MAX = 1_000_000
@@ -174,6 +174,7 @@ def encode_hello(hello: Hello) -> host_pb2.Hello:
         connection=hello.connection,
         have_version=hello.have_version,
         have_digest=hello.have_digest,
+        cluster_id=hello.cluster_id,
         store_floor=None if ownership is None else to_message(host_pb2.StoreOwnership, ownership),
     )
 
@@ -195,6 +196,7 @@ def decode_hello(message: host_pb2.Hello, *, by_relay: bool = False) -> Hello:
         have_version=message.have_version,
         have_digest=message.have_digest,
         by_relay=by_relay,
+        cluster_id=message.cluster_id,
     )
 
 

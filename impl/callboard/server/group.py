@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from callboard.consensus.interface import Engine
+from callboard.core.hosts.replicas import find_cluster_mismatch
 from callboard.core.state.records import ReplicatedState
 from callboard.server.leader.epoch import restore_awaited
 from callboard.server.leader_address import resolve_leader_address
@@ -41,6 +42,10 @@ class GroupView:
     def leader_id(self) -> str | None:
         """Id of the leader, as far as this replica knows; None if it knows none."""
         return self._engine.leadership().leader
+
+    def find_cluster_mismatch(self, expected: str) -> str | None:
+        """Return why a caller that expects this cluster has reached the wrong replica, or None."""
+        return find_cluster_mismatch(self.state.cluster_id, expected)
 
     def restore_awaited(self) -> str | None:
         """Why nobody may join or change anything before a restore, as one line, or None."""

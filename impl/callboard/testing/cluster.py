@@ -18,6 +18,7 @@ from callboard.core.hosts.host_events import HeldGrant
 from callboard.core.state.commands import RaiseGeneration, RemoveTombstones
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings, HostNamespace, StoreOwnership
+from callboard.core.state.store_owners import parse_owner_cluster
 from callboard.core.state.versions import COUNTER_BITS, Policy
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import build_actor_types, get_type_name
@@ -87,7 +88,7 @@ class ActorTestCluster:
 
     `hosts`: how many there are at first, named host-1, host-2 ... `replicas`: of the placement service, named
     replica-1, replica-2 ... `store`: where actors keep state; by default in memory. A cluster that gets the store of an
-    earlier one begins at once, unless another test cluster is still open. With the same store object, its date goes on
+    earlier one takes it over, unless that one is open (HostRefusedError). With the same store object, its date goes on
     from where the earlier one ended. `handoff`: leases and drain times of the namespace. `leave_timeout_ms`, `calls`,
     `limits`: as in `HostSettings`. `slot_bits`: 6 gives each actor type 64 slots, where production has 1,024. `client`
     calls from outside; each host has its own.
@@ -102,7 +103,7 @@ class ActorTestCluster:
     slows down the disk of a replica.
     """
 
-    _running: ClassVar[int] = 0
+    _running: ClassVar[list[ActorTestCluster]] = []
     _ended_at_ms: ClassVar[WeakKeyDictionary[StateStore, int]] = WeakKeyDictionary()
     """The wall time at which the last cluster of each store ended. A loop's virtual time may begin anew after it."""
 
@@ -185,20 +186,21 @@ class ActorTestCluster:
         await self._open.aclose()
 
     async def _begin(self) -> None:
-        ActorTestCluster._running += 1
+        ActorTestCluster._running.append(self)
         self.clock.loop, self.clock.is_in_use = asyncio.get_running_loop(), True
         with suppress(KeyError, TypeError):  # TypeError: a store of the application need not be hashable
             self.clock.ahead_ms += max(0, self._ended_at_ms[self.store] - self.clock.wall_ms())
         await self.store.open()
         # A cluster must not take itself for the one that had the store before, or for one that runs beside it.
         former = await self.store.get_ownership(NAMESPACE)
-        self._seed = f"{self._seed} {former.owner} {ActorTestCluster._running}"
+        self._seed = f"{self._seed} {former.owner} {len(ActorTestCluster._running)}"
         self.network = Network(self._make_random("network"), latency_ms=self._latency_ms)
         self.log = SharedLog(self._make_random("log"), self._replica_names, self._is_reachable, self._log_times)
         for name in self._replica_names:
             await self.start_replica(name)
         self.log.elect(self._replica_names[0])
-        is_used = former != StoreOwnership() and ActorTestCluster._running == 1
+        running = {replica.state.cluster_id for each in self._running for replica in each.replicas.values()} - {""}
+        is_used = former != StoreOwnership() and parse_owner_cluster(former) not in running
         await (self._create_namespace_after(former) if is_used else self._create_namespace())
         self._router = Router(
             cluster=self._cluster,
@@ -234,7 +236,7 @@ class ActorTestCluster:
 
     async def _end(self) -> None:
         """Cancel what runs in hosts, and end all processes."""
-        ActorTestCluster._running -= 1
+        ActorTestCluster._running.remove(self)
         ends: list[asyncio.Task[None]] = []
         self.clock.is_in_use = False
         if self._skipping is not None:

@@ -51,7 +51,9 @@ def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
     loop = get_virtual_loop("a test cluster")
     hosts = {cluster.processes[name]: host for name, host in cluster.hosts.items()}
     replicas = [cluster.processes[name] for name in cluster.replicas]
-    timed = [cluster.log, cluster._router._watch._timeout, *(host.runner._timer for host in hosts.values())]
+    timed: list[object] = [cluster.log, cluster._router._watch._timeout]
+    timed += [host.runner._timer for host in hosts.values()]
+    timed += [host.runner for host in hosts.values()]  # each polls the owner of its store
     # asyncpg drops idle connections and statements after five minutes. If that counted as a timer of the test, the
     # cluster would run for QUIET_MS_MIN after each use of a PostgresStore.
     owners = (getattr(timer.callback, "__self__", None) for _, _, timer in loop._timers)

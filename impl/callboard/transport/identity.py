@@ -4,7 +4,7 @@ them.
 DNS names in the certificate say it, since gRPC's clients compare no other names of a server:
 
     replica.callboard and ID.replica.callboard      the replica ID; one certificate may name several
-    NAME.NAMESPACE.host.callboard                   a host
+    NAME.NAMESPACE.host.callboard                   the host NAME, and all hosts NAME/WORKER
     NAME.NAMESPACE.client.callboard                 a program that calls actors and reads, such as a router
     NAME.operator.callboard                         an operator
 
@@ -78,9 +78,14 @@ class _NamedIdentity:
 
 
 class HostIdentity(_NamedIdentity):
-    """A host: joins under this name, serves, calls actors of its namespace, and reads."""
+    """A workload: its hosts join as NAME or NAME/WORKER, serve, call actors of their namespace, and read."""
 
     role = "host"
+
+    @classmethod
+    def for_host(cls, namespace: str, host_name: str) -> HostIdentity:
+        """Return the identity that the certificate of this host must have."""
+        return cls(namespace, host_name.partition("/")[0])
 
 
 class ClientIdentity(_NamedIdentity):

@@ -49,9 +49,8 @@ def primary() -> Iterator[PostgresServer]:
 
 
 async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_actors_again(
-    primary: PostgresServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    primary: PostgresServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("callboard.testing.cluster._SharedStore.may_fail_over", True, raising=False)
     with Standby(primary) as standby:
         servers = ",".join(f"127.0.0.1:{server.port}" for server in (primary, standby))
         dsn = f"postgresql://application@{servers}/shop"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
@@ -40,6 +39,7 @@ class LaterGeneration(ActorTestCluster):
     async def _create_namespace_after(self, former: StoreOwnership) -> None:
         """Waits for the leases of the former cluster, as a cluster in production does."""
         await self._create_namespace()
+        await self.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
 
     async def _start_hosts(self, names: Sequence[str]) -> None:
         leader_epoch = self.replicas["replica-1"].leader_epoch
@@ -147,30 +147,14 @@ async def test_the_date_goes_on_in_the_next_cluster_of_a_store() -> None:
         assert await other.client.actor(Alarm, "a").look() == (dates[0] - timedelta(days=1), 0)
 
 
-async def test_two_clusters_that_live_do_not_take_the_store_from_each_other(caplog: pytest.LogCaptureFixture) -> None:
+async def test_two_clusters_that_live_do_not_take_the_store_from_each_other() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as first:
-        cart = first.client.actor(Cart, "a")
-        assert await cart.add() == 1
-        async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as second:
-            assert await second.client.actor(Cart, "a").add() == 2
-            with caplog.at_level(logging.ERROR):
-                for name in ("a", "b", "c", "d", "e", "not touched by the second cluster"):
-                    with pytest.raises(ActorFailedError, match=r"StoreTakenError: .*take-store test"):
-                        await first.client.actor(Cart, name).add()
-            lost = [each for each in caplog.records if "has lost the state store" in each.getMessage()]
-            assert 1 <= len(lost) <= 2, "each host says it once"
-            with pytest.raises(HostRefusedError, match="callboard namespace take-store test"):
-                await first.add_host()
-            assert await second.client.actor(Cart, "a").add() == 3
-            assert await second.client.actor(Cart, "b").add() == 1
-
-            await first.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
-            await first.until(lambda: not first.settled(), "the hosts have to join again")
-            await first.until(first.settled)
-            assert await first.client.actor(Cart, "a").add() == 4
-            with pytest.raises(ActorFailedError, match="StoreTakenError"):
-                await second.client.actor(Cart, "a").add()
+        assert await first.client.actor(Cart, "a").add() == 1
+        with pytest.raises(HostRefusedError, match="callboard namespace take-store test"):
+            async with ActorTestCluster(actors=[Cart], store=store):
+                pass
+        assert await first.client.actor(Cart, "a").add() == 2
 
 
 async def test_a_cluster_that_lost_the_race_for_a_store_is_refused() -> None:

@@ -18,7 +18,7 @@ from callboard.core.hosts.messages import Hello
 from callboard.core.hosts.tables import patch
 from callboard.core.state.commands import (
     UNPROTECTED,
-    CommitNativeBatch,
+    CommitHostBatch,
     CreateNamespace,
     Removal,
     Request,
@@ -436,9 +436,7 @@ class Watches(Group):
         members = list(self.state.native[name].members.values())
         host = HostRecord(f"{name}-{self.state.applied_index}", "h:1", ("Cart",), process="token")
         removals = tuple(Removal(each.name, each.incarnation) for each in members[1:])
-        self.start(
-            self.leader.proposer.propose(CommitNativeBatch(self.leader.number, name, (host,), removals=removals))
-        )
+        self.start(self.leader.proposer.propose(CommitHostBatch(self.leader.number, name, (host,), removals=removals)))
 
     def _open(self, watcher: int) -> None:
         self.watches[watcher] = self.start(self._watch(watcher))

@@ -42,9 +42,9 @@ from callboard.core.hosts.leader_events import (
 from callboard.core.hosts.messages import HeldSpan
 from callboard.core.state.commands import (
     Command,
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmClear,
-    CreateNativeNamespace,
+    CreateHostNamespace,
     FenceSpan,
     RaiseFences,
     RemoveTombstones,
@@ -100,7 +100,7 @@ class ShadowedNetwork(ProtocolNetwork):
 
     def _apply(self, command: Command) -> CommandResult:
         result = super()._apply(command)
-        if isinstance(command, CreateNativeNamespace):
+        if isinstance(command, CreateHostNamespace):
             self.server = Server(1 << SLOT_BITS)
             self._compare_state()
         elif hasattr(self, "server"):
@@ -110,7 +110,7 @@ class ShadowedNetwork(ProtocolNetwork):
 
     def _apply_to_model(self, command: Command, result: CommandResult) -> None:
         match command:
-            case CommitNativeBatch(epoch, _, upserts, removals):
+            case CommitHostBatch(epoch, _, upserts, removals):
                 if epoch == self.state.epoch:
                     hosts = [
                         (h.name, Member(0, h.process, h.actor_types, h.weight, (h.address, h.labels))) for h in upserts

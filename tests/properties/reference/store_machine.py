@@ -17,8 +17,8 @@ from hypothesis.stateful import invariant, precondition, rule
 from callboard.core.state import membership
 from callboard.core.state.commands import (
     Command,
-    CommitNativeBatch,
-    CreateNativeNamespace,
+    CommitHostBatch,
+    CreateHostNamespace,
     RaiseGeneration,
     Removal,
     RemoveTombstones,
@@ -97,14 +97,14 @@ class StoreMachine(SideBySide):
         self.unknown = self.failovers = 0
 
     @precondition(lambda self: len(self.logs) < CLUSTERS_MAX)
-    @rule(generation=st.sampled_from((0, 0, 1, 3, 1_700_000_000)))
-    def cluster_begins(self, generation: int) -> None:
+    @rule(generation=st.sampled_from((0, 0, 1, 3, 1_700_000_000)), takes_store=st.booleans())
+    def cluster_begins(self, generation: int, takes_store: bool) -> None:
         """Made anew, on another engine, restored, or after its clock was put back."""
-        log = Log()
+        log = Log(Cluster(may_take=takes_store))
         log.apply(StartEpoch("r", str(len(self.logs) + 1)))
         if generation:
             log.apply(RaiseGeneration(generation))
-        log.apply(CreateNativeNamespace("shop", Policy.EXCLUSIVE, 4))
+        log.apply(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4, may_take_store=takes_store))
         self.logs.append(log)
 
     def one(self, data: Any) -> Log:
@@ -124,7 +124,7 @@ class StoreMachine(SideBySide):
         leave = tuple(Removal(each.name, each.incarnation) for each in members if each.host.store_id != store_id)
         life, tombstones = log.cluster.life, log.namespace.tombstones.keys()
         may = log.cluster.join(at.model)
-        agree("StoreHasOneCluster", log.apply(CommitNativeBatch(1, "shop", (host,), leave)), may)
+        agree("StoreHasOneCluster", log.apply(CommitHostBatch(1, "shop", (host,), leave)), may)
         wanted = find_ownership(log.namespace, host)
         if not may or wanted is None:
             return

@@ -19,9 +19,9 @@ from callboard.core.hosts import tables
 from callboard.core.hosts.tables import TableDelta, TableFeed
 from callboard.core.state import membership, snapshot
 from callboard.core.state.commands import (
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmClear,
-    CreateNativeNamespace,
+    CreateHostNamespace,
     FenceSpan,
     RaiseFences,
     Removal,
@@ -139,7 +139,7 @@ class TableMachine(SideBySide):
         self, upserts: list[HostRecord], removals: list[tuple[str, int]], changed: list[HostMark] | None = None
     ) -> None:
         before = {kind: (self.namespace.tables[kind], self.model.hosts_of(kind)) for kind in self.model.kinds}
-        command = CommitNativeBatch(
+        command = CommitHostBatch(
             1, NAMESPACE, tuple(upserts), tuple(Removal(*each) for each in removals), tuple(changed or ())
         )
         coming = [(host.name, as_member(host)) for host in upserts]
@@ -181,7 +181,7 @@ class TableMachine(SideBySide):
         present=st.lists(records, min_size=1, max_size=4, unique_by=lambda host: host.name),
     )
     def begin(self, policy: Policy, present: list[HostRecord]) -> None:
-        self._apply(CreateNativeNamespace(NAMESPACE, policy, SLOT_BITS, HandoffSettings()))
+        self._apply(CreateHostNamespace(NAMESPACE, policy, SLOT_BITS, HandoffSettings()))
         self.model = Server(SLOTS, one_store=policy is Policy.EXCLUSIVE)
         self.feed = TableFeed(STEPS_KEPT, build_view(self.namespace))
         self._batch(present, [])

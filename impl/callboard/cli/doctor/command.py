@@ -141,7 +141,17 @@ async def collect_report(options: dict[str, Any]) -> DiagnosticReport:
         return evolve(found, handoff=handoff, lacks_members=True)
     _correct_ages(listed, reports)
     members = [member for member in listed.members if member.host.address]
-    return evolve(found, handoff=handoff, members=members, hosts=await _fetch_host_reports(listed, handoff, options))
+    identities = {reply.identity for reply in found.replies.values()}
+    hosts = [_check_cluster(host, identities) for host in await _fetch_host_reports(listed, handoff, options)]
+    return evolve(found, handoff=handoff, members=members, hosts=hosts)
+
+
+def _check_cluster(host: HostReport, identities: set[str]) -> HostReport:
+    """Discard the answer of another cluster's host that has this host's address and name."""
+    if host.health is None or host.health.cluster_id in {"", *identities}:
+        return host
+    text = f"it is a host of cluster {host.health.cluster_id!r}"
+    return evolve(host, health=None, unanswered=Unanswered.OTHER, text=text)
 
 
 def _correct_ages(listed: admin_pb2.ListMembersReply, reports: Sequence[ReplicaReport]) -> None:
@@ -353,7 +363,7 @@ async def _fetch_health(host: HostReport, options: dict[str, Any]) -> HostReport
         return await channel.unary(HEALTH, b"", timeout_ms=options["timeout_ms"])
 
     try:
-        reply, before_ms = await _call(host.address, call, options, HostIdentity(host.namespace, host.name))
+        reply, before_ms = await _call(host.address, call, options, HostIdentity.for_host(host.namespace, host.name))
         health = actors_pb2.HostHealth.FromString(reply)
     except StatusError as error:
         return evolve(host, unanswered=await _classify_failure(host.address, error), text=error.text)

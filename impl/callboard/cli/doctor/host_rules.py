@@ -17,7 +17,7 @@ from callboard.core.state.host_history import FLAPS
 from callboard.core.state.slot_records import Cause
 from callboard.protos.generated import actors_pb2
 from callboard.server.hosts.history import list_recent_losses
-from callboard.transport.identity import ANONYMOUS, Claim, OperatorIdentity, ReplicaIdentity
+from callboard.transport.identity import ANONYMOUS, Claim, HostIdentity, OperatorIdentity, ReplicaIdentity
 
 FINDINGS_MAX = 10
 """Hosts that get findings of their own; one more finding names the others."""
@@ -255,7 +255,8 @@ def describe_rejections(found: DiagnosticReport) -> Iterator[tuple[str, bool]]:
             ago_s = max(0, reply.health.wall_ms // 1000 - each.last_at_s)
             claim = Claim(each.role, each.certificate_rejected, each.host)
             seen[each.caller, each.reason, claim].append((ago_s, each.count, name))
-    examined = {f"{each.namespace}/{each.name}" for each in found.hosts if each.was_examined}
+    workloads = (HostIdentity.for_host(each.namespace, each.name) for each in found.hosts if each.was_examined)
+    examined = {f"{each.namespace}/{each.name}" for each in workloads}
     for (caller, reason, claim), cases in sorted(seen.items(), key=lambda each: min(each[1])):
         ago_s, times = min(cases)[0], sum(count for _, count, _ in cases)
         explained = claim.certificate_rejected and (claim.role == ReplicaIdentity.role or claim.host in examined)

@@ -86,7 +86,7 @@ class Manifest:
     sha256: bytes
 
 
-FORMAT = 1
+FORMAT = 2
 """Version of the layout. A replica refuses a prefix with another one."""
 
 

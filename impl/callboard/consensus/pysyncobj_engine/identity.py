@@ -35,8 +35,9 @@ from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 
 IDENTITY_FILE = IDENTITY_FILES["pysyncobj"]
-FORMAT_VERSION = 1
-PROTOCOL_VERSION = 1
+FORMAT_VERSION = 2
+PROTOCOL_VERSION = 2
+"""Both rise with the log format, so that older directories and peers are rejected before any entry is applied."""
 PROTOCOL_NAME = "callboard-raft"
 TICKET_END = "."
 """Ends the part of a directory id that a ticket has fixed."""
@@ -128,7 +129,8 @@ def decode(data: bytes) -> RaftIdentity:
         raise EngineStartError(f"the file {IDENTITY_FILE} of the data directory cannot be read: {error}") from error
     if identity.version != FORMAT_VERSION:
         raise EngineStartError(
-            f"the data directory has format {identity.version}; this version of callboard reads {FORMAT_VERSION}"
+            f"the data directory has format {identity.version}; this version of callboard reads {FORMAT_VERSION}. "
+            "Run the version that wrote it, or move it away to start a new cluster"
         )
     return identity
 

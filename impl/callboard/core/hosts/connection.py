@@ -5,7 +5,7 @@ gives events to `host`, the protocol of the present incarnation, and makes the n
 over. The farewell ends an incarnation. Without it, other hosts get the slots only when the incarnation's lease is over.
 
 `handle(event, now_ms)` returns effects, to be carried out in this order; `next_deadline_ms()` returns when the next
-`Tick` is due. The rules C1 to C4 are in spec/README.md, with their reasons.
+`Tick` is due. The rules C1 to C5 are in spec/README.md, with their reasons.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from callboard.core.hosts.host_events import (
     Connected,
     Disconnected,
     Drained,
+    Evicted,
     GoneReceived,
     HostEffect,
     HostEvent,
@@ -63,13 +64,22 @@ class StoreAwaited:
 
 
 @frozen
+class ClusterNamed:
+    """The replica has named its cluster, and is about to reject or redirect the host."""
+
+    connection: int
+    cluster_id: str
+
+
+@frozen
 class Failed:
     """A fault in callboard ends this host."""
 
     reason: str
 
 
-ConnectionEvent = HostEvent | Reached | StoreAwaited | Failed
+StreamEvent = Connected | Disconnected | Reached | StoreAwaited | ClusterNamed | MessageFromLeader
+ConnectionEvent = HostEvent | StreamEvent | Failed
 
 
 @frozen
@@ -101,13 +111,18 @@ class LeaseRenewed:
 
 
 @frozen
+class ClusterReplaced:
+    """The host belongs to another cluster from now on: drop the tables and hints of the former one."""
+
+
+@frozen
 class Left:
     """The host has left, and sends nothing more. `is_heard`: a leader has confirmed that the host is no member."""
 
     is_heard: bool
 
 
-ConnectionEffect = HostEffect | Dial | EndStream | Welcomed | LeaseRenewed | Left
+ConnectionEffect = HostEffect | Dial | EndStream | Welcomed | LeaseRenewed | ClusterReplaced | Left
 
 
 @define(eq=False)
@@ -194,27 +209,15 @@ class Connection:
         if stream is not None and stream.unanswered_ms is not None and was_stalled(self._due_ms, now_ms):
             stream.unanswered_ms = now_ms
         match event:
-            case Tick() | Drained() | TurnsLeft():
+            case Tick() | Drained() | TurnsLeft() | Evicted():
                 self._forward_to_host(event, now_ms)
             case LeaveRequested():
                 self.is_stopping = True
                 self._forward_to_host(event, now_ms)
             case Failed(reason):
                 self._stop(Stopped(reason), now_ms)
-            case _ if stream is None or event.connection != stream.connection:
-                pass
-            case Connected(connection) if self.over is not None and self.build_deregistration is not None:
-                self._send(SendHello(connection, evolve(self.build_deregistration, connection=connection)), now_ms)
-            case Connected():
-                self._forward_to_host(event, now_ms)
-            case Disconnected():
-                self._on_disconnected(event, stream, now_ms)
-            case Reached():
-                stream.is_reached = True
-            case StoreAwaited():
-                stream.is_welcomed, stream.unanswered_ms = True, None
-            case _:
-                self._on_message(event, stream, now_ms)
+            case _ if stream is not None and event.connection == stream.connection:
+                self._on_stream_event(event, stream, now_ms)
         self._leave_silent_replica(now_ms)
         if self._stream is None and not self.has_left and now_ms >= self._dial_ms:
             self.address = self.replicas.next()
@@ -253,6 +256,13 @@ class Connection:
             stopped = Stopped(text, replaced=True)
         self._stop(stopped, now_ms)
 
+    def _on_cluster_replaced(self, now_ms: int) -> None:
+        """End the incarnation. It owes the new cluster no deregistration: its number means another host there."""
+        self._pause_ms, self._unwelcome = FIRST_PAUSE_MS, []
+        self._forward_to_host(Evicted(f"its replicas now belong to cluster {self.replicas.cluster_id!r}"), now_ms)
+        self.build_deregistration = None
+        self._effects.append(ClusterReplaced() if self.over is None else Left(is_heard=False))
+
     def _stop(self, stopped: Stopped, now_ms: int) -> None:
         """End the host for good. If it has not sent its farewell, it does so on a new stream, without a pause."""
         self.over = stopped
@@ -265,7 +275,30 @@ class Connection:
 
     # ---- the stream
 
+    def _on_stream_event(self, event: StreamEvent, stream: Stream, now_ms: int) -> None:
+        match event:
+            case Connected(connection) if self.over is not None and self.build_deregistration is not None:
+                self._send(SendHello(connection, evolve(self.build_deregistration, connection=connection)), now_ms)
+            case Connected():
+                self._forward_to_host(event, now_ms)
+            case Disconnected():
+                self._on_disconnected(event, stream, now_ms)
+            case ClusterNamed(_, cluster_id):
+                if self.replicas.record_cluster(self.address, cluster_id):
+                    self._on_cluster_replaced(now_ms)
+            case Reached():
+                stream.is_reached = True
+            case StoreAwaited():
+                stream.is_welcomed, stream.unanswered_ms = True, None
+            case _:
+                self._on_message(event, stream, now_ms)
+
+    def _add_cluster_id(self, hello: Hello) -> Hello:
+        return evolve(hello, cluster_id=self.replicas.cluster_id)
+
     def _send(self, message: MessageToLeader, now_ms: int) -> None:
+        if isinstance(message, SendHello):
+            message = evolve(message, hello=self._add_cluster_id(message.hello))
         if self._stream is not None:
             if self._stream.unanswered_ms is None:
                 self._stream.unanswered_ms = now_ms
@@ -275,7 +308,8 @@ class Connection:
     def _on_message(self, message: MessageFromLeader, stream: Stream, now_ms: int) -> None:
         stream.unanswered_ms = None
         match message:
-            case WelcomeReceived():
+            case WelcomeReceived(_, welcome):
+                self.replicas.record_cluster(self.address, welcome.cluster_id)
                 stream.is_welcomed, self._unwelcome = True, []
                 self._deregister(stream, now_ms)
                 if self.over is None:
@@ -285,7 +319,7 @@ class Connection:
         self._forward_to_host(message, now_ms)
         match message:
             case WelcomeReceived() if self.over is None:
-                self._effects.append(Welcomed(self.host.build_hello()))
+                self._effects.append(Welcomed(self._add_cluster_id(self.host.build_hello())))
             case ReplyReceived():
                 self._silent_replicas = 0
                 self._effects.append(LeaseRenewed())

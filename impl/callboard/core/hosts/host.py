@@ -30,6 +30,7 @@ from callboard.core.hosts.host_events import (
     Drained,
     Ended,
     EndReason,
+    Evicted,
     GoneReceived,
     Granted,
     GrantsReceived,
@@ -304,6 +305,9 @@ class HostProtocol:
                 self._on_turns_left(grant, actor_ids, now_ms)
             case LeaveRequested(reason):
                 self._leave_requested(reason, now_ms)
+            case Evicted(reason):
+                self._end_grants()
+                self._leave(Stopped(reason, returns=True), now_ms)
             case Connected():
                 self._on_connected(event, now_ms)
             case _ if event.connection != self._connection:
@@ -558,15 +562,18 @@ class HostProtocol:
         if now_ms >= self._hello_due_ms:
             self._send_hello(now_ms)
         if now_ms >= self._deadlines.serve_until_ms:
-            ended = self._held_grants.expire_all()
-            if ended:
-                self._emit_ended(ended, EndReason.LEASE)
+            self._end_grants()
         elif now_ms >= self._deadlines.cancel_at_ms and not self._cancelled and self._held_grants.any_live():
             self._cancelled = True
             slots = self._held_grants.live_slots()
             self._effects.append(CancelTurns(merge_slot_runs(slots), self._deadlines.serve_until_ms))
         self._end_drains(now_ms)
         self._finish()
+
+    def _end_grants(self) -> None:
+        ended = self._held_grants.expire_all()
+        if ended:
+            self._emit_ended(ended, EndReason.LEASE)
 
     def _end_drains(self, now_ms: int) -> None:
         """Report, cancel and at last cut off the turns of slots that moved.

@@ -127,8 +127,16 @@ class LeaveRequested:
     reason: str
 
 
+@frozen
+class Evicted:
+    """The host's grants are void, because its cluster was replaced or its store has another owner. It drops all
+    activations without draining them, and joins again."""
+
+    reason: str
+
+
 MessageFromLeader = WelcomeReceived | TableReceived | ReplyReceived | GrantsReceived | GoneReceived
-HostEvent = Connected | Disconnected | MessageFromLeader | Drained | TurnsLeft | LeaveRequested | Tick
+HostEvent = Connected | Disconnected | MessageFromLeader | Drained | TurnsLeft | LeaveRequested | Evicted | Tick
 
 
 # -- effects ---------------------------------------------------------------------------------------------

@@ -70,15 +70,15 @@ from callboard.core.hosts.slot_index import SlotIndex
 from callboard.core.hosts.tables import TableDelta, TableFeed
 from callboard.core.hosts.tracing import to_leader_step
 from callboard.core.hosts.views import OperatorViews
-from callboard.core.state.commands import LATEST_S, Command, CommitNativeBatch, EntryBudget, Removal
+from callboard.core.state.commands import LATEST_S, Command, CommitHostBatch, EntryBudget, Removal
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_membership import REASON_LENGTH_MAX, find_host_problem
 from callboard.core.state.slot_records import Cause, HostMember, HostNamespace, HostRecord
 from callboard.core.state.store_owners import (
     find_changed_store_problem,
-    find_lost_store_problem,
     find_ownership,
     find_ownership_problem,
+    find_store_owner_problem,
     find_store_problem,
 )
 from callboard.core.state.table_view import build_view
@@ -490,6 +490,7 @@ class LeaderProtocol:
             namespace.slot_bits,
             namespace.settings,
             find_ownership(namespace, namespace.members[known.name].host),
+            namespace.cluster_id,
         )
         self._effects.append(SendWelcome(stream_id, welcome))
         if not repeated:
@@ -739,7 +740,7 @@ class LeaderProtocol:
         if self._now_ms < self._installed_by_ms and self._liveness.is_majority_lagging():
             return None
         reason = "; ".join(text for _, text in reasons.values())[:REASON_LENGTH_MAX]
-        batch = CommitNativeBatch(self.epoch, self.name, reason=reason)
+        batch = CommitHostBatch(self.epoch, self.name, reason=reason)
         room = EntryBudget.for_command(
             evolve(batch, at_s=LATEST_S), self.limits.command_bytes_max
         )  # the driver adds the time
@@ -831,7 +832,7 @@ def find_admission_problem(hello: Hello, namespace_name: str, namespace: HostNam
     other_store = find_store_problem(namespace.policy, namespace.members, hello.host)
     if other_store is not None or hello.incarnation != NO_INCARNATION:
         return other_store
-    return find_lost_store_problem(namespace_name, namespace, hello.host)
+    return find_store_owner_problem(namespace_name, namespace, hello.host)
 
 
 def only_adds(known: HostRecord, said: HostRecord) -> bool:

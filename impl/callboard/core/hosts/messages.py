@@ -71,6 +71,7 @@ class Hello:
 
     `incarnation`: NO_INCARNATION, or the one that the process has. `have_version`, `have_digest`: of the installed
     table (0 and empty for none). `by_relay`: a relay repeats it to a new leader; such a hello never creates a member.
+    `cluster_id`: the cluster that the host means; empty before it has reached one.
     """
 
     namespace: str
@@ -81,6 +82,7 @@ class Hello:
     have_version: int = 0
     have_digest: bytes = b""
     by_relay: bool = False
+    cluster_id: str = ""
 
 
 @frozen
@@ -142,6 +144,7 @@ class Welcome:
     slot_bits: int
     settings: HandoffSettings
     store_floor: StoreOwnership | None = None
+    cluster_id: str = ""
 
 
 @frozen

@@ -1,10 +1,17 @@
-"""The addresses at which hosts and routers dial replicas."""
+"""The addresses at which hosts and routers dial replicas, and the cluster that they expect there."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from callboard.util.addresses import parse_redirect
+
+
+def find_cluster_mismatch(reached: str, expected: str) -> str | None:
+    """Return a one-line error if a connection has reached the wrong cluster. An empty `expected` matches any."""
+    if expected in {"", reached}:
+        return None
+    return f"this address belongs to cluster {reached!r}, not {expected!r}"
 
 
 class ReplicaAddresses:
@@ -17,7 +24,11 @@ class ReplicaAddresses:
     configured ones stay, in case the former group was wrong.
     """
 
-    def __init__(self, configured: Sequence[str], first: int) -> None:
+    def __init__(self, configured: Sequence[str], first: int, cluster_id: str = "") -> None:
+        self.cluster_id = cluster_id
+        """The cluster of this host or router; empty before the first answer."""
+        self._foreign: dict[str, str] = {}
+        """By configured address, the other cluster that has answered there since this one last did."""
         self._configured = list(configured)
         self._first = first
         self.addresses = tuple(configured)
@@ -35,6 +46,23 @@ class ReplicaAddresses:
         address = self.addresses[self._next % len(self.addresses)]
         self._next += self._step
         return address
+
+    def record_cluster(self, address: str, cluster_id: str) -> bool:
+        """Record which cluster has answered at an address (rule C5).
+
+        Returns:
+            Whether that cluster replaces the former one, whose activations and tables the caller must then drop. This
+            takes a majority of the configured addresses: a single one may have been reused after a replica's crash.
+        """
+        is_foreign = self.cluster_id not in {"", cluster_id}
+        if is_foreign:
+            if address in self._configured:
+                self._foreign[address] = cluster_id
+            if 2 * list(self._foreign.values()).count(cluster_id) <= len(set(self._configured)):
+                return False
+            self.addresses, self.former = tuple(self._configured), frozenset()
+        self.cluster_id, self._foreign = cluster_id, {}
+        return is_foreign
 
     def follow(self, text: str) -> bool:
         """Take the successor's addresses from the text of a replica's status. Returns whether they are new here."""

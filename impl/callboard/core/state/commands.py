@@ -20,7 +20,7 @@ from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, Cause, HandoffSettings, HostMark, HostRecord
 from callboard.core.state.versions import Policy
 
-ENCODING_VERSION = 1
+ENCODING_VERSION = 2
 
 NO_SESSION = 0
 """Session number of a request that needs no protection against repetition."""
@@ -31,7 +31,7 @@ class MalformedCommandError(ValueError):
 
 
 class UnknownCommandError(ValueError):
-    """The command's kind or encoding is from a newer callboard: this replica must stop rather than guess."""
+    """The command's kind or encoding is from another release: this replica must stop rather than guess."""
 
 
 @frozen
@@ -79,15 +79,17 @@ class CreateNamespace:
 
 
 @frozen
-class CreateNativeNamespace:
+class CreateHostNamespace:
     """Create a namespace for native hosts: 2^slot_bits slots for each actor type, and its times, which never
-    change. The first committed policy wins. `restored_store_id`: the namespace's state store in a backup."""
+    change. The first committed policy wins. `restored_store_id`: the namespace's state store in a backup.
+    `may_take_store`: see `HostNamespace`."""
 
     namespace: str
     policy: Policy
     slot_bits: int = SLOT_BITS_DEFAULT
     settings: HandoffSettings = Factory(HandoffSettings)
     restored_store_id: str = ""
+    may_take_store: bool = False
 
 
 @frozen
@@ -159,7 +161,7 @@ class RaiseFeatureLevel:
 
 
 @frozen
-class CommitNativeBatch:
+class CommitHostBatch:
     """Marks, removals, then upserts of native hosts, applied as one change of version, if `epoch` is the current one.
 
     An upsert with the process token of the present member changes nothing if the record is equal, and the member's
@@ -178,7 +180,7 @@ class CommitNativeBatch:
 
 @frozen
 class TakeStore:
-    """Let a namespace take the state store of its hosts once more, from whichever cluster has it now.
+    """Let a namespace take the state store of its hosts, from whichever cluster has it now.
     All its members are removed, and come back as new incarnations."""
 
     namespace: str
@@ -284,8 +286,8 @@ Command = (
     | CompleteRestore
     | RecordBackup
     | RaiseFeatureLevel
-    | CreateNativeNamespace
-    | CommitNativeBatch
+    | CreateHostNamespace
+    | CommitHostBatch
     | ConfirmClear
     | RemoveTombstones
     | RaiseFences
@@ -372,7 +374,7 @@ def decode_request(entry: bytes) -> Request:
 
     Raises:
         MalformedCommandError: not what `encode_request` writes.
-        UnknownCommandError: written by a newer callboard.
+        UnknownCommandError: written by a release with another log format.
     """
     try:
         version, kind, session, sequence, acknowledged_below, operator, body = msgspec.msgpack.decode(entry, type=list)

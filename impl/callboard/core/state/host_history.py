@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from attrs import evolve
 
-from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import Cause, Departure, HostHistory, HostNamespace
 
 KEPT_S = 24 * 3600
@@ -25,7 +25,7 @@ LOSSES = frozenset({Cause.SILENT, Cause.OVERDUE, Cause.CRASHED, Cause.REPLACED})
 """The causes of departures that nobody planned."""
 
 
-def record_history(before: HostNamespace, after: HostNamespace, command: CommitNativeBatch) -> HostNamespace:
+def record_history(before: HostNamespace, after: HostNamespace, command: CommitHostBatch) -> HostNamespace:
     """Add the joins and departures that `command` caused to the history of `after`, and forget what is too old.
 
     An operator's removal of a vanished host acknowledges its loss: the host no longer counts as vanished.

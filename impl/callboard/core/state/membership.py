@@ -5,7 +5,7 @@ Which commands raise a namespace's version (`GenerationExact`):
     ============================ =====================================================================
     OpenSession, StartEpoch      never
     CreateNamespace,             never: it starts at (generation, 0), or at the floor of a deleted one
-    CreateNativeNamespace
+    CreateHostNamespace
     DeleteNamespace              never: the floor is kept
     CommitBatch                  by one if a table changes, else not at all
     RaiseGeneration              every namespace, to (generation, 1)
@@ -13,13 +13,13 @@ Which commands raise a namespace's version (`GenerationExact`):
     CompleteRestore,             never
     RecordBackup
     RaiseFeatureLevel            never
-    CommitNativeBatch            by one if a member or a slot's owner changes, else not at all
+    CommitHostBatch              by one if a member or a slot's owner changes, else not at all
     ConfirmClear,                never
     RemoveTombstones
     RaiseFences                  never: fences are no part of the tables that hosts install
     ConfirmEpoch,                never
     AnnounceService
-    TakeStore                    as the CommitNativeBatch that removes all members
+    TakeStore                    as the CommitHostBatch that removes all members
     AwaitState, EndGroup         never
     TakeState                    never: the last part brings all namespaces with their versions
     ============================ =====================================================================
@@ -30,6 +30,7 @@ command or level of a newer callboard: `UnknownCommandError` and `UnknownFeature
 
 from __future__ import annotations
 
+import hashlib
 from typing import assert_never
 
 from attrs import evolve
@@ -41,12 +42,12 @@ from callboard.core.state.commands import (
     AwaitState,
     BeginRestore,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
     CompleteRestore,
     ConfirmClear,
     ConfirmEpoch,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     DeleteNamespace,
     EndGroup,
     OpenSession,
@@ -173,7 +174,7 @@ def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState,
             return _open_session(state)
         case StartEpoch() as command:
             return _start_epoch(state, command)
-        case CreateNamespace() | CreateNativeNamespace() as command:
+        case CreateNamespace() | CreateHostNamespace() as command:
             return _create_namespace(state, command)
         case DeleteNamespace() as command:
             return _delete_namespace(state, command)
@@ -187,7 +188,7 @@ def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState,
             return move(state, command)
         case RaiseFeatureLevel() as command:
             return _raise_feature_level(state, command)
-        case CommitNativeBatch() | ConfirmClear() | RemoveTombstones() | RaiseFences() | TakeStore() as command:
+        case CommitHostBatch() | ConfirmClear() | RemoveTombstones() | RaiseFences() | TakeStore() as command:
             return _apply_host_command(state, command)
         case ConfirmEpoch() as command:
             return state, _reject_epoch(state, command.epoch) or CommandResult(ResultCode.OK, state.epoch)
@@ -211,7 +212,13 @@ def _start_epoch(state: ReplicatedState, command: StartEpoch) -> tuple[Replicate
     if state.epoch_holder == holder:
         return state, CommandResult(ResultCode.UNCHANGED, state.epoch)
     epoch = state.epoch + 1
-    return evolve(state, epoch=epoch, epoch_holder=holder), CommandResult(ResultCode.OK, epoch)
+    cluster_id = state.cluster_id or _derive_cluster_id(holder)
+    return evolve(state, epoch=epoch, epoch_holder=holder, cluster_id=cluster_id), CommandResult(ResultCode.OK, epoch)
+
+
+def _derive_cluster_id(seed: str) -> str:
+    """Apply must be deterministic, so the randomness of an id comes from the nonce of the first leader."""
+    return hashlib.blake2b(seed.encode(), digest_size=8).hexdigest()
 
 
 def _announce_service(state: ReplicatedState, command: AnnounceService) -> tuple[ReplicatedState, CommandResult]:
@@ -226,7 +233,7 @@ def _announce_service(state: ReplicatedState, command: AnnounceService) -> tuple
 
 
 def _create_namespace(
-    state: ReplicatedState, command: CreateNamespace | CreateNativeNamespace
+    state: ReplicatedState, command: CreateNamespace | CreateHostNamespace
 ) -> tuple[ReplicatedState, CommandResult]:
     if not 0 < len(command.namespace) <= NAME_LENGTH_MAX:
         return state, CommandResult(
@@ -302,6 +309,7 @@ def _begin_restore(state: ReplicatedState, command: BeginRestore) -> tuple[Repli
         return state, CommandResult(ResultCode.INVALID, detail=detail)
     state = evolve(
         state,
+        cluster_id=_derive_cluster_id(f"{state.cluster_id}/{command.source}"),
         restored_from=command.source,
         generation=command.generation,
         epoch=max(state.epoch, command.epoch) + 1,
@@ -337,17 +345,17 @@ def _apply_sidecar_command(state: ReplicatedState, command: CommitBatch) -> tupl
 
 
 def _apply_host_command(
-    state: ReplicatedState, command: CommitNativeBatch | ConfirmClear | RemoveTombstones | RaiseFences | TakeStore
+    state: ReplicatedState, command: CommitHostBatch | ConfirmClear | RemoveTombstones | RaiseFences | TakeStore
 ) -> tuple[ReplicatedState, CommandResult]:
     namespace = state.native.get(command.namespace)
-    if isinstance(command, CommitNativeBatch):
+    if isinstance(command, CommitHostBatch):
         rejected = _reject_epoch(state, command.epoch)
         if rejected is not None:
             return state, rejected
     if namespace is None:
         return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no native namespace {command.namespace}")
     match command:
-        case CommitNativeBatch():
+        case CommitHostBatch():
             return slot_membership.commit_batch(state, command)
         case TakeStore():
             return slot_membership.take_store(state, command)

@@ -18,8 +18,8 @@ from callboard.core.state.commands import (
     AwaitState,
     Command,
     ConfirmEpoch,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     EndGroup,
     OpenSession,
     RaiseFeatureLevel,
@@ -41,7 +41,7 @@ def reject_during_move(state: ReplicatedState, command: Command) -> CommandResul
     """Refuse a command that a group must not apply after its end, or while it awaits a state; None if it may."""
     if state.successor is not None and not isinstance(command, ALLOWED_AFTER_THE_END):
         return CommandResult(ResultCode.CONFLICT, detail=format_redirect(state.successor.addresses))
-    if state.awaiting and isinstance(command, CreateNamespace | CreateNativeNamespace):
+    if state.awaiting and isinstance(command, CreateNamespace | CreateHostNamespace):
         # A replica without --await-restore can have proposed it. `TakeState` would replace what it brought.
         return CommandResult(ResultCode.CONFLICT, detail="this group awaits the state of another one")
     return None

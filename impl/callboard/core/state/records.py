@@ -100,7 +100,8 @@ class ReplicatedState:
     in the order of the log. `leader_service` is that of the newest leader that announced one. Of a move into another
     group: `awaiting` is the name under which a new group awaits a state, `arrived` are the first parts of it, and
     `successor` is set where a group has ended. `last_backup_ms` says when the last backup was made, in milliseconds
-    since 1970, and so in a backup when that was made; 0 if none was.
+    since 1970, and so in a backup when that was made; 0 if none was. `cluster_id` identifies the cluster to hosts,
+    routers and state stores: the first epoch sets it, a resize keeps it, and a restore replaces it.
     """
 
     feature_level: int = 1
@@ -124,6 +125,7 @@ class ReplicatedState:
     awaiting: str = ""
     arrived: tuple[bytes, ...] = field(default=(), repr=False)
     successor: Successor | None = None
+    cluster_id: str = ""
 
     @property
     def is_new(self) -> bool:

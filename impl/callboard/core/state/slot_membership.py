@@ -12,9 +12,9 @@ from typing import TypeVar
 from attrs import evolve
 
 from callboard.core.state.commands import (
-    CommitNativeBatch,
+    CommitHostBatch,
     ConfirmClear,
-    CreateNativeNamespace,
+    CreateHostNamespace,
     FenceSpan,
     RaiseFences,
     Removal,
@@ -65,7 +65,7 @@ LABELS_MAX = 32
 REASON_LENGTH_MAX = 200
 
 
-def create(state: ReplicatedState, command: CreateNativeNamespace) -> tuple[ReplicatedState, CommandResult]:
+def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[ReplicatedState, CommandResult]:
     """A native namespace under a name that no namespace has. Limits of names and numbers were checked before."""
     problem = command.settings.find_problem(command.policy)
     if problem is None and not SLOT_BITS_MIN <= command.slot_bits <= SLOT_BITS_MAX:
@@ -83,6 +83,8 @@ def create(state: ReplicatedState, command: CreateNativeNamespace) -> tuple[Repl
         settings=command.settings,
         fence=max(watermark.fence, first.wire),
         restored_store_id=command.restored_store_id,
+        cluster_id=state.cluster_id,
+        may_take_store=command.may_take_store,
     )
     incarnation = state.next_incarnation
     # Hosts of a former life may have longer leases. Then the first host of this one finds them in its store's floor.
@@ -115,7 +117,7 @@ def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandR
 # -- batches ---------------------------------------------------------------------------------------------
 
 
-def commit_batch(state: ReplicatedState, command: CommitNativeBatch) -> tuple[ReplicatedState, CommandResult]:
+def commit_batch(state: ReplicatedState, command: CommitHostBatch) -> tuple[ReplicatedState, CommandResult]:
     """Marks, removals, upserts; then every table that is concerned (rules S2 and S3)."""
     namespace = state.native[command.namespace]
     problem = _find_batch_problem(command)
@@ -174,15 +176,15 @@ def commit_batch(state: ReplicatedState, command: CommitNativeBatch) -> tuple[Re
 
 
 def take_store(state: ReplicatedState, command: TakeStore) -> tuple[ReplicatedState, CommandResult]:
-    """An operator gives the namespace its store back: it forgets that it took any, and its members come again."""
+    """Let the namespace take the store of the next host that joins, whoever owns it. Its members have to rejoin."""
     name = command.namespace
-    namespace = evolve(state.native[name], stores=(), restored_store_id="")
+    namespace = evolve(state.native[name], stores=(), restored_store_id="", may_take_store=True)
     if namespace.policy is not Policy.EXCLUSIVE:
         return state, CommandResult(
             ResultCode.INVALID, detail=f"namespace {name} has policy {namespace.policy}: it owns no store"
         )
     removals = tuple(Removal(member.name, member.incarnation) for member in namespace.members.values())
-    batch = CommitNativeBatch(state.epoch, name, removals=removals, reason="an operator takes the store back")
+    batch = CommitHostBatch(state.epoch, name, removals=removals, reason="an operator takes the store back")
     after, result = commit_batch(evolve(state, native={**state.native, name: namespace}), batch)
     return (after, evolve(result, code=ResultCode.OK)) if result.succeeded else (state, result)
 
@@ -422,7 +424,7 @@ def _find_spans_problem(namespace: HostNamespace, spans: tuple[SlotSpan, ...] | 
     return None
 
 
-def _find_batch_problem(command: CommitNativeBatch) -> str | None:
+def _find_batch_problem(command: CommitHostBatch) -> str | None:
     if len(command.reason) > REASON_LENGTH_MAX:
         return f"reason has {len(command.reason)} characters; the limit is {REASON_LENGTH_MAX}"
     for mark in command.marks:

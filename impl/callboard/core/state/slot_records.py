@@ -292,6 +292,8 @@ class HostNamespace:
     by host name, `tombstones` by incarnation, `tables` and `grants` by actor type; all sorted by key. A type's table
     stays when its last host leaves, because its fences must go on rising. `stores`: those that the namespace has taken,
     at the end the one that its hosts use. `restored_store_id`: its store in the backup that it was restored from.
+    `cluster_id`: that of the replicated state, which cannot change while it has a namespace. `may_take_store`: an
+    operator has allowed the namespace to take its next store from another cluster.
     """
 
     policy: Policy
@@ -307,6 +309,8 @@ class HostNamespace:
     stores: tuple[OwnedStore, ...] = ()
     history: dict[str, HostHistory] = Factory(dict)
     restored_store_id: str = ""
+    cluster_id: str = ""
+    may_take_store: bool = False
 
     @property
     def store_id(self) -> str:

@@ -61,6 +61,8 @@ class StoredNamespace:
     stores: tuple[OwnedStore, ...] = ()
     history: dict[str, HostHistory] = Factory(dict)
     restored_store_id: str = ""
+    cluster_id: str = ""
+    may_take_store: bool = False
 
 
 VERBATIM_FIELDS = tuple(each for each in fields_dict(StoredNamespace) if each not in {"actor_types", "tables"})
@@ -127,7 +129,7 @@ def _decode_runs(runs: Runs, slots: int) -> tuple[int, ...]:
 MAGIC = b"callboard-state\n"
 
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 
 
 CHECKSUM_BYTES = 16

@@ -4,9 +4,9 @@ A new or restored cluster does not know which fences a store has seen, nor which
 So a host that joins says which floor it found in its store, and a namespace takes each store once: it begins above all
 fences of the other cluster, and grants nothing before the leases of that cluster's hosts are over. Its hosts raise the
 floor of the store before they serve. A namespace may use another store and come back: nobody waits then, unless another
-cluster has taken the store. A cluster that lost its store does not take it back by itself: two clusters that both live
-would take it from each other in turns. But a cluster does take its own store anew after a failover of the database, in
-which the store may have forgotten fences.
+cluster has taken the store. Only an operator lets a cluster take the store of another one, which may still be running.
+A cluster takes its own store again by itself: after a failover of the database, in which the store may have forgotten
+fences, and when a namespace is recreated.
 
 No number in a store keeps it from being taken: fences have no last generation (`generation_after`), and leases have a
 longest one.
@@ -19,7 +19,7 @@ from collections.abc import Mapping
 
 from attrs import evolve
 
-from callboard.core.state.commands import CommitNativeBatch
+from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode
 from callboard.core.state.slot_records import (
     FORMER_LIFE,
@@ -120,25 +120,35 @@ def find_ownership(namespace: HostNamespace, host: HostRecord) -> StoreOwnership
     return evolve(owned.floor, lease_ms=max([namespace.settings.lease_ms, *leases_ms]))
 
 
-def find_lost_store_problem(name: str, namespace: HostNamespace, host: HostRecord) -> str | None:
-    """One line if another cluster has taken the host's store after this namespace, or at the same time; else None."""
-    owned, ownership = _find_owned_store(namespace, host), host.store_floor
-    if (
-        owned is None
-        or ownership is None
-        or _parse_token(ownership.owner) in {owned.floor.owner, _parse_token(owned.former_owner)}
-    ):
+def parse_owner_cluster(ownership: StoreOwnership) -> str:
+    """Return the id of the cluster that owns a store; empty if none does."""
+    return _parse_token(ownership.owner).partition("/")[0]
+
+
+def find_store_owner_problem(name: str, namespace: HostNamespace, host: HostRecord) -> str | None:
+    """Return why the namespace needs an operator's command to use the host's store, as one line, or None."""
+    owned, found = _find_owned_store(namespace, host), host.store_floor
+    if found is None or not host.store_id:
         return None
-    theirs, ours = ownership.fence >> COUNTER_BITS, owned.floor.fence >> COUNTER_BITS
+    cluster_id = parse_owner_cluster(found)
+    is_foreign = cluster_id not in {"", namespace.cluster_id}
+    if owned is None:
+        if namespace.may_take_store or not is_foreign:
+            return None
+    elif _parse_token(found.owner) in {owned.floor.owner, _parse_token(owned.former_owner)}:
+        return None
+    store, command = f"store {host.store_id} of host {host.name}", f"callboard namespace take-store {name}"
+    if not is_foreign:
+        return f"{store} lacks this cluster's latest claim, as an old dump does. To use it as it is, run: {command}"
     return (
-        f"store {host.store_id} of host {host.name} belongs to another placement cluster since generation {theirs}; "
-        f"this cluster took it in generation {ours}. Start the host there. Or, while the replicas of this cluster run, "
-        f"stop the other one's hosts and take the store back: callboard namespace take-store {name}"
+        f"{store} belongs to another placement cluster ({cluster_id!r}; this is {namespace.cluster_id!r}). Check the "
+        "host's database and replica addresses. To move the store to this cluster, stop the other cluster's hosts, "
+        f"and restore with --take-store or run: {command}"
     )
 
 
 def claim_stores(
-    state: ReplicatedState, command: CommitNativeBatch, members: Mapping[str, HostMember]
+    state: ReplicatedState, command: CommitHostBatch, members: Mapping[str, HostMember]
 ) -> HostNamespace | CommandResult:
     """The namespace of a batch after it has taken the stores of the hosts that come, or why it may not.
 
@@ -152,7 +162,7 @@ def claim_stores(
         if host.store_floor is None or not host.store_id:
             continue
         problem = find_store_problem(namespace.policy, members, host)
-        problem = problem or find_lost_store_problem(command.namespace, namespace, host)
+        problem = problem or find_store_owner_problem(command.namespace, namespace, host)
         if problem is not None:
             return CommandResult(ResultCode.CONFLICT, detail=problem)
         last, found = namespace.stores[-1] if namespace.stores else None, host.store_floor.owner
@@ -162,7 +172,7 @@ def claim_stores(
             and (FAILOVER not in found or found == last.former_owner)
         ):
             continue
-        owner = f"{state.epoch_holder}/{state.applied_index}"
+        owner = f"{namespace.cluster_id}/{state.epoch_holder}/{state.applied_index}"
         namespace = _claim_store(namespace, host.store_id, host.store_floor, owner, state.next_incarnation)
     return namespace
 
@@ -193,7 +203,7 @@ def _claim_store(
     if owned is None or owned.floor.fence != least_fence:
         owned = OwnedStore(store_id, StoreOwnership(owner, least_fence, settings.lease_ms), found.owner)
     others = tuple(each for each in namespace.stores if each.store_id != store_id)
-    return evolve(namespace, stores=(*others, owned)[-STORES_KEPT:])
+    return evolve(namespace, stores=(*others, owned)[-STORES_KEPT:], may_take_store=False)
 
 
 def _parse_token(owner: str) -> str:

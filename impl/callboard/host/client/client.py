@@ -35,6 +35,8 @@ log = get_logger(__name__)
 
 # A client that remembers so many redirections forgets them all: hosts redirect its calls again.
 HINTS_MAX = 10_000
+HINT_TTL_MS = 2000
+"""How long a redirect overrides the local table. A newer table normally arrives much sooner."""
 CLOSED = "this process calls no actors any more: its host or router is closed"
 NOT_STARTED = "this process has not started its host or router: use `async with`"
 OTHER_LOOP = (
@@ -76,6 +78,7 @@ class _Hint:
 
     owner: HostEntry
     version: int
+    expires_ms: int
 
 
 @define(eq=False)
@@ -101,8 +104,6 @@ class Client:
     _closed: bool = field(init=False, default=False)
     _references: dict[type[Actor], type[ActorProxy]] = field(factory=dict)
     _hints: dict[tuple[str, int], _Hint] = field(factory=dict)
-    _followed: int = 0
-    """The version of the last table."""
     pool: ConnectionPool = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -142,7 +143,14 @@ class Client:
         return cast("A", made(self._invoke, str.__str__(actor_id), options))
 
     def owner(self, actor_type: str, actor_id: str) -> HostEntry | None:
-        """The actor's owner by the local table; None if it has none. Raises TypeError unless both arguments are str."""
+        """Return the actor's owner according to the local table, or None if it has none.
+
+        This is a routing hint, not a lock. The table may be stale and the lease is not checked, so two hosts can each
+        see themselves as the owner. Do work that needs exclusive ownership in a method of the actor.
+
+        Raises:
+            TypeError: an argument is not a str.
+        """
         if not isinstance(actor_type, str):
             raise TypeError(f"actor_type: {actor_type!r:.80} is no str: give the name of the actor type")
         if not isinstance(actor_id, str):
@@ -279,7 +287,9 @@ class Client:
             return None
         slot = _slot_of_called(call.actor_type, call.actor_id, view.slot_bits)
         if self._hints and (hint := self._hints.get((call.actor_type, slot))) and hint.version > view.version:
-            return hint.owner
+            if self.system.clock.now_ms() < hint.expires_ms:
+                return hint.owner
+            del self._hints[call.actor_type, slot]
         return view.hosts.get(view.tables[call.actor_type].owners[slot]) if call.actor_type in view.tables else None
 
     def _record_redirect(self, error: NotOwnerError, asked: HostEntry | None, call: Invocation) -> bool:
@@ -296,7 +306,7 @@ class Client:
             return False
         if len(self._hints) >= HINTS_MAX:
             self._hints.clear()
-        self._hints[key] = _Hint(error.owner, error.version)
+        self._hints[key] = _Hint(error.owner, error.version, self.system.clock.now_ms() + HINT_TTL_MS)
         self.stats.healed += 1
         return True
 
@@ -308,6 +318,12 @@ class Client:
         self.stats.remote += 1
         return self.pool.send(owner, call)
 
+    def set_cluster(self, cluster_id: str) -> None:
+        """Name the cluster that the tables come from. If it has changed, drop all hints and streams."""
+        if cluster_id != self.pool.cluster_id:
+            self._hints.clear()
+            self.pool.set_cluster(cluster_id)
+
     def follow(self, view: TableView, leave_ms: int, *, is_debugged: bool = False) -> None:
         """Give up calls to hosts that are not in the new table, once their last turns must have ended.
 
@@ -315,10 +331,10 @@ class Client:
         frozen: without this, its callers would wait until their deadline.
         """
         self.is_debugged = is_debugged
-        if view.version < self._followed:  # it is another cluster's, and so are the hints
-            self._hints.clear()
-        self._followed = view.version
-        self._hints = {key: hint for key, hint in self._hints.items() if hint.version > view.version}
+        now_ms = self.system.clock.now_ms()
+        self._hints = {
+            key: hint for key, hint in self._hints.items() if hint.version > view.version and now_ms < hint.expires_ms
+        }
         self.pool.keep_only((*view.hosts.values(), *(hint.owner for hint in self._hints.values())), leave_ms)
 
     async def close(self, grace_ms: int = 0) -> None:

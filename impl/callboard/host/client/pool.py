@@ -13,10 +13,12 @@ from callboard.host.client.settings import CallSettings
 from callboard.host.client.stream import CallStream, compute_message_limit
 from callboard.host.common.errors import BadCallError, CallError, NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import Invocation, decode_failure
+from callboard.host.common.logs import MismatchLog
 from callboard.host.common.results import Results
 from callboard.host.common.stats import CallStats
+from callboard.protos.generated.actors_pb2 import CallerMessage
 from callboard.system import System
-from callboard.transport import Code, StatusError
+from callboard.transport import Code, ConnectFailure, StatusError
 from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.util.log_throttle import LogThrottle
@@ -24,8 +26,10 @@ from callboard.util.log_throttle import LogThrottle
 UNREACHED_S = 3.0
 GONE_MS = 500
 """After a host has left, a call waits this much longer for its answer; then the call fails as "may have run"."""
-REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED})
+REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED})
 """The codes with which a host refuses a call before it looks for the actor."""
+MISMATCHES = frozenset({Code.FAILED_PRECONDITION, Code.UNIMPLEMENTED})
+"""The codes with which another process at the host's address rejects a stream. The call is retried."""
 
 _identify = attrgetter("incarnation", "name")
 """Includes the name, because a recreated cluster gives the same incarnations to other hosts."""
@@ -54,6 +58,14 @@ class ConnectionPool:
         """All streams, also those that only wait for the replies of their last calls."""
         self._gone: dict[HostEntry, asyncio.TimerHandle] = {}
         self._unreached: dict[HostEntry, tuple[LogThrottle, str]] = {}
+        self._mismatches = MismatchLog()
+        self.cluster_id = ""
+
+    def set_cluster(self, cluster_id: str) -> None:
+        """Send further calls only to hosts of this cluster."""
+        self.cluster_id = cluster_id
+        for stream in self._open:
+            stream.retire()
 
     async def send(self, owner: HostEntry, call: Invocation) -> bytes:
         """Make one attempt to run a call on `owner`, and return the encoded result. Raises CallError."""
@@ -66,6 +78,8 @@ class ConnectionPool:
             self._stats.unanswered += error.sent
             if not error.sent and error.code not in REJECTIONS:
                 self._record_unreachable(owner, error.text)
+            if error.code in MISMATCHES or error.failure is ConnectFailure.WRONG_IDENTITY:
+                self._mismatches.report(owner.address, error.text)
             raise _convert_status(error, owner) from None
         if self._unreached:
             self._unreached.pop(owner, None)
@@ -98,9 +112,12 @@ class ConnectionPool:
             self._settings.dial.get(owner.address, owner.address),
             message_bytes=compute_message_limit(limit),
             certificates=self._certificates,
-            expects=HostIdentity(self._namespace, owner.name),
+            expects=HostIdentity.for_host(self._namespace, owner.name),
         )
-        stream = CallStream(channel, self._namespace, limit, certificates, self._on_stream_ended)
+        opening = CallerMessage(
+            cluster_id=self.cluster_id, namespace=self._namespace, host=owner.name, payload_bytes_max=limit
+        )
+        stream = CallStream(channel, opening, certificates, self._on_stream_ended)
         self._streams[owner] = stream
         self._open[stream] = owner
         return stream

@@ -84,24 +84,24 @@ class _PendingCall:
 class CallStream:
     """The caller's end. It opens at the first call, and serves no new ones once `over`.
 
+    `opening`: the first message, which names the intended host.
     `certificates`: with which it was dialled. `ended`: called once, when nothing is left of it.
     """
 
     def __init__(
         self,
         channel: Channel,
-        namespace: str,
-        payload_bytes_max: int,
+        opening: CallerMessage,
         certificates: Certificates | None,
         ended: Callable[[CallStream], None],
     ) -> None:
         self.certificates = certificates
         self.over = False
-        self.payload_bytes_max = payload_bytes_max
+        self.payload_bytes_max = opening.payload_bytes_max
         """Of arguments that the host accepts, once the stream is open."""
         self._channel = channel
         self._on_ended = ended
-        self._opening = CallerMessage(namespace=namespace, payload_bytes_max=payload_bytes_max)
+        self._opening = opening
         self._waiting: dict[int, _PendingCall] = {}
         self._number = 0
         self._written = 0
@@ -237,7 +237,7 @@ class CallStream:
             except TimeoutError:
                 raise StatusError(Code.UNAVAILABLE, "the server accepts no connection") from None
             except StatusError as error:
-                fail(self._opened, StatusError(error.code, error.text, sent=False))
+                fail(self._opened, StatusError(error.code, error.text, sent=False, failure=error.failure))
                 raise
             self.payload_bytes_max = HostMessage.FromString(reply).payload_bytes_max
             writer = asyncio.ensure_future(self._write(stream))

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from callboard.core.hosts.connection import (
     LONGEST_PAUSE_MS,
+    ClusterNamed,
     Connection,
     ConnectionEffect,
     ConnectionEvent,
@@ -34,6 +35,7 @@ from callboard.core.hosts.host_events import (
     CancelTurns,
     Connected,
     Disconnected,
+    Evicted,
     GoneReceived,
     LeaveRequested,
     MessageToLeader,
@@ -43,13 +45,13 @@ from callboard.core.hosts.host_events import (
     WelcomeReceived,
 )
 from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick
-from callboard.core.hosts.replicas import ReplicaAddresses
-from callboard.core.state.slot_records import HostRecord
-from callboard.core.state.store_owners import FAILOVER
+from callboard.core.hosts.replicas import ReplicaAddresses, find_cluster_mismatch
+from callboard.core.state.slot_records import HostRecord, StoreOwnership
+from callboard.core.state.store_owners import FAILOVER, parse_owner_cluster
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.common.changes import ChangeNotifier
-from callboard.host.common.logs import get_logger
+from callboard.host.common.logs import MismatchLog, get_logger
 from callboard.host.runtime.stalls import StallDetector
 from callboard.host.stores.base import StateStore
 from callboard.host.stores.ownership import check_ownership, find_ownership, set_ownership
@@ -73,8 +75,8 @@ CUT_OFF_MS = 2000
 """How long a host that leaves waits for the turns that it has cancelled."""
 DEREGISTER_TIMEOUT_MS = 5000
 """How long a host that leaves waits for the answer to its farewell: longer than an election takes."""
-FAILOVER_CHECK_S = 2
-"""How often a host asks its state store whether the database has failed over."""
+POLLS_PER_LEASE = 3
+"""How often a host asks who owns its store. A new owner waits for one lease, so the host has to notice it sooner."""
 FINAL = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION, Code.UNIMPLEMENTED})
 """The codes of refusals that a retry would not change."""
 
@@ -100,17 +102,18 @@ class HostRunner:
         system: System | None = None,
         trace: TraceSink | None = None,
         build_deregistration: Hello | None = None,
+        cluster_id: str = "",
     ) -> None:
         """`apply_effect` gets all effects except those on streams, in their order; it may call `handle` with new
         events. `load` returns the host's load, which replicas show to operators. `build_deregistration`: see
-        `Connection`."""
+        `Connection`. `cluster_id`: the cluster that the host has belonged to, if any."""
         self._carry_out_in_host = apply_effect
         self._load = load
         self._store = store
         self._certificates = certificates
         self._system = system or System()
         # Hosts begin at different replicas, so that one that is frozen takes a share of them at most.
-        replicas = ReplicaAddresses(cluster, zlib.crc32(record.name.encode("utf-8", "surrogatepass")))
+        replicas = ReplicaAddresses(cluster, zlib.crc32(record.name.encode("utf-8", "surrogatepass")), cluster_id)
         token, random = self._system.generate_token, self._system.random.random
         self.connection = Connection(namespace, policy, record, replicas, token, random, trace, build_deregistration)
         self.deregistration_confirmed = False
@@ -137,7 +140,20 @@ class HostRunner:
         self._unheard = LogThrottle(after_s=0)
         self._older_leader = LogThrottle(after_s=0)
         self._store_throttle = LogThrottle(after_s=0)
-        self._watching_store: asyncio.Task[None] | None = None
+        self._mismatches = MismatchLog()
+        self._poll_timer: asyncio.TimerHandle | None = None
+        self._polling: asyncio.Task[None] | None = None
+        self._ownership: StoreOwnership | None = None
+        """The store's owner when this host last joined."""
+        self._has_lost_store = False
+        """Whether this host has been a member, and its store no longer names the owner that its cluster expects."""
+        self.store_rejection = ""
+        """Why the cluster rejects this host since it lost its store; empty if it does not."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster that this host belongs to; empty before it has reached one."""
+        return self.connection.replicas.cluster_id
 
     @property
     def protocol(self) -> HostProtocol:
@@ -158,8 +174,8 @@ class HostRunner:
         if not self._has_joined and self.connection.over is not None:
             await self.stop()
             raise HostRefusedError(self.connection.over.reason)
-        if self._store is not None and getattr(self._store, "may_fail_over", False) is True:
-            self._watching_store = asyncio.ensure_future(self._watch_store(self._store))
+        if self._store is not None and self.protocol.policy is Policy.EXCLUSIVE:
+            self._schedule_poll(self._store)
 
     async def leave(self, timeout_ms: int) -> bool:
         """Let turns finish, release all slots, send the farewell, and wait until a leader confirms it.
@@ -200,7 +216,9 @@ class HostRunner:
         """End the stream. Without a farewell, other hosts get the slots only when the lease is over. Idempotent."""
         self._is_stopped = True
         self._timer.cancel()
-        tasks = [task for task in (self._talking, self._watching_store) if task is not None]
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+        tasks = [task for task in (self._talking, self._polling) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -254,6 +272,7 @@ class HostRunner:
                 return
             case Welcomed():
                 self._has_joined, self.no_contact = True, ""
+                self._has_lost_store, self.store_rejection = False, ""
                 if self._unheard.record_success():
                     log.warning("a replica takes this host now", host=name, replica=self.connection.address)
             case Stopped(reason, returns=True):
@@ -294,6 +313,10 @@ class HostRunner:
             ownership = await self._retry_store(
                 partial(find_ownership, self._store, self.protocol, self._system.clock.wall_ms())
             )
+            if ownership is not None and self._ownership is not None:
+                self._has_lost_store = (
+                    ownership.owner != self._ownership.owner or parse_owner_cluster(ownership) != self.cluster_id
+                )
         channel = self._system.transport.dial(
             dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
@@ -309,6 +332,8 @@ class HostRunner:
                         check_ownership(event.welcome, self._system.clock.wall_ms())
                 except ValueError as error:
                     return Disconnected(dial.connection, f"the replica sent what no replica sends: {error}")
+                if mismatch := self._check_cluster(dial, message):
+                    return Disconnected(dial.connection, mismatch)
                 if isinstance(event, WelcomeReceived):
                     self.for_development = message.welcome.for_development
                     self._warn_of_older_leader(event.welcome.epoch)
@@ -317,13 +342,29 @@ class HostRunner:
                     self.handle(event)
             return Disconnected(dial.connection, "the replica ended the stream")
         except StatusError as error:
-            return Disconnected(dial.connection, error.text, error.code in FINAL, error.sent)
+            # A host that has lost its store stays up, not ready, so that `take-store` alone brings it back.
+            awaits_store = self._has_lost_store and error.code is Code.FAILED_PRECONDITION
+            if awaits_store:
+                self.store_rejection = error.text
+            return Disconnected(dial.connection, error.text, error.code in FINAL and not awaits_store, error.sent)
         finally:
             self._outgoing = None
             writing.cancel()
             call.close()
             await asyncio.gather(writing, return_exceptions=True)
             await channel.close()
+
+    def _check_cluster(self, dial: Dial, message: host_pb2.ServerMessage) -> str | None:
+        """Return why the stream has to end, if the message names another cluster than this host's."""
+        if message.WhichOneof("message") not in {"cluster_id", "welcome"}:
+            return None
+        mismatch = find_cluster_mismatch(message.cluster_id or message.welcome.cluster_id, self.cluster_id)
+        if mismatch is not None:
+            self._mismatches.report(dial.address, mismatch)
+            self._outgoing = None  # the stream ends by itself: a cancellation would interrupt its cleanup
+        if message.cluster_id:
+            self.handle(ClusterNamed(dial.connection, message.cluster_id))
+        return mismatch
 
     def _warn_of_older_leader(self, epoch: int) -> None:
         """The protocol ignores a leader of an older epoch. Without this warning, the lease would end in silence."""
@@ -377,21 +418,35 @@ class HostRunner:
             if not await self._retry_store(partial(set_ownership, self._store, self.protocol, event.welcome)):
                 text = "another placement cluster took the state store"
                 return GoneReceived(event.connection, Gone(NO_INCARNATION, text))
+            self._ownership = event.welcome.store_floor
         return event
 
-    async def _watch_store(self, store: StateStore) -> None:
-        """Join anew when the store's database has failed over. Then the cluster takes the store in a new generation,
-        and all hosts load their actors again. Only asking shows it: the actors may use their own tables only."""
-        while self.protocol.policy is Policy.EXCLUSIVE:
-            await asyncio.sleep(FAILOVER_CHECK_S)
-            incarnation = self.protocol.incarnation
-            if incarnation == NO_INCARNATION:
-                continue
-            read = partial(store.get_ownership, self.protocol.namespace)
-            ownership = await self._try_store(read, "the state store of this host does not answer")
-            if not isinstance(ownership, Exception) and FAILOVER in ownership.owner:
-                gone = Gone(incarnation, "the database of the state store has failed over, and may lack commits")
-                self.handle(GoneReceived(self.connection.streams_ended + 1, gone))
+    def _schedule_poll(self, store: StateStore) -> None:
+        delay_ms = self.protocol.settings.lease_ms / POLLS_PER_LEASE
+        if not self._is_stopped:
+            self._poll_timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._start_poll, store)
+
+    def _start_poll(self, store: StateStore) -> None:
+        self._polling = asyncio.ensure_future(self._check_store_owner(store))
+        self._polling.add_done_callback(lambda _: self._schedule_poll(store))
+
+    async def _check_store_owner(self, store: StateStore) -> None:
+        """Stop serving and rejoin if the store has another owner, or its database has failed over.
+
+        Fencing does not cover this: a turn that only reads an active actor never reaches the store.
+        """
+        expected = self._ownership
+        if expected is None or self.protocol.incarnation == NO_INCARNATION:
+            return
+        process = self.protocol.record.process
+        read = partial(store.get_ownership, self.protocol.namespace)
+        found = await self._try_store(read, "the state store of this host does not answer")
+        if isinstance(found, Exception) or found.owner == expected.owner or process != self.protocol.record.process:
+            return
+        if FAILOVER in found.owner:
+            self.handle(Evicted("the database of the state store has failed over, and may lack commits"))
+        else:
+            self.handle(Evicted(f"the state store was taken by cluster {parse_owner_cluster(found)!r}"))
 
     async def _retry_store(self, access: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat an access to the state store until the store answers."""
@@ -432,6 +487,7 @@ async def deregister(
         apply_effect=lambda _effect: None,
         certificates=certificates,
         build_deregistration=hello,
+        cluster_id=hello.cluster_id,
     )
     runner.handle(LeaveRequested("the process is dead"))
     await runner.deregister(timeout_ms)

@@ -269,9 +269,6 @@ class PostgresStore(StateStore):
     and keeps nothing in its session.
     """
 
-    may_fail_over = True
-    """Hosts watch the floor of such a store."""
-
     def __init__(self, dsn: str, *, connections_max: int = 10, timeout_ms: int = 5000) -> None:
         parts = _parse_dsn(dsn)
         for name, value in (("connections_max", connections_max), ("timeout_ms", timeout_ms)):

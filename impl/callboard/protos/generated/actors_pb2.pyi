@@ -70,6 +70,7 @@ class HostHealth(_message.Message):
     STORE_ERROR_FIELD_NUMBER: _builtins.int
     UNREACHED_FIELD_NUMBER: _builtins.int
     STORE_TAKEN_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     name: _builtins.str
     wall_ms: _builtins.int
@@ -84,6 +85,8 @@ class HostHealth(_message.Message):
     """why an access to the state store failed within the last minute"""
     store_taken: _builtins.bool
     """the reason for `store_error` is that another cluster owns the store"""
+    cluster_id: _builtins.str
+    """empty until the host has reached a cluster"""
     @_builtins.property
     def certificate_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """each a sentence that names the file"""
@@ -113,10 +116,11 @@ class HostHealth(_message.Message):
         store_error: _builtins.str = ...,
         unreached: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         store_taken: _builtins.bool = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_error", b"store_error", "store_taken", b"store_taken", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "cluster_id", b"cluster_id", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_error", b"store_error", "store_taken", b"store_taken", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -193,13 +197,18 @@ Global___FailedCalls: _TypeAlias = FailedCalls  # noqa: Y015
 class CallerMessage(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     PAYLOAD_BYTES_MAX_FIELD_NUMBER: _builtins.int
     CALLS_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """in the first message, like the next three fields"""
     namespace: _builtins.str
-    """in the first message, as the next field"""
+    host: _builtins.str
+    """the name of the intended host"""
     payload_bytes_max: _builtins.int
     """of a result that the caller accepts"""
     @_builtins.property
@@ -217,7 +226,9 @@ class CallerMessage(_message.Message):
     def __init__(
         self,
         *,
+        cluster_id: _builtins.str = ...,
         namespace: _builtins.str = ...,
+        host: _builtins.str = ...,
         payload_bytes_max: _builtins.int = ...,
         calls: _abc.Iterable[_builtins.bytes] | None = ...,
         given_up: _abc.Iterable[_builtins.int] | None = ...,
@@ -225,7 +236,7 @@ class CallerMessage(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "given_up", b"given_up", "namespace", b"namespace", "payload_bytes_max", b"payload_bytes_max", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cluster_id", b"cluster_id", "given_up", b"given_up", "host", b"host", "namespace", b"namespace", "payload_bytes_max", b"payload_bytes_max", "taken", b"taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -115,6 +115,7 @@ class StatusReply(_message.Message):
     ADMISSION_FIELD_NUMBER: _builtins.int
     SUCCESSOR_ADDRESSES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     NON_VOTING_FIELD_NUMBER: _builtins.int
     ENGINE_UNREACHABLE_FIELD_NUMBER: _builtins.int
     ENGINE_ALARMS_FIELD_NUMBER: _builtins.int
@@ -150,6 +151,8 @@ class StatusReply(_message.Message):
     """Programs decide by the following fields; `engine_details` and `restore_awaited` are for people."""
     cluster_id: _builtins.str
     """empty until the replica has joined a cluster"""
+    identity: _builtins.str
+    """What hosts, routers and stores know the cluster by. Unlike `cluster_id`, which is the engine's, a resize keeps it."""
     non_voting: _builtins.bool
     """a replacement that has not received the log yet"""
     engine_unreachable: _builtins.bool
@@ -201,13 +204,14 @@ class StatusReply(_message.Message):
         admission: Global___Admission.ValueType = ...,
         successor_addresses: _abc.Iterable[_builtins.str] | None = ...,
         cluster_id: _builtins.str = ...,
+        identity: _builtins.str = ...,
         non_voting: _builtins.bool = ...,
         engine_unreachable: _builtins.bool = ...,
         engine_alarms: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admission", b"admission", "applied_index", b"applied_index", "callboard_version", b"callboard_version", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_alarms", b"engine_alarms", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "engine_unreachable", b"engine_unreachable", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "health", b"health", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "non_voting", b"non_voting", "peers_connected", b"peers_connected", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_addresses", b"successor_addresses", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admission", b"admission", "applied_index", b"applied_index", "callboard_version", b"callboard_version", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_alarms", b"engine_alarms", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "engine_unreachable", b"engine_unreachable", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "health", b"health", "identity", b"identity", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "non_voting", b"non_voting", "peers_connected", b"peers_connected", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_addresses", b"successor_addresses", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -862,21 +866,25 @@ class RestoreChunk(_message.Message):
     CONTENT_FIELD_NUMBER: _builtins.int
     AT_LEAST_GENERATION_FIELD_NUMBER: _builtins.int
     SUCCESSOR_FIELD_NUMBER: _builtins.int
+    TAKE_STORE_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
     at_least_generation: _builtins.int
     """in the first chunk: hosts or stores are known to have seen the one below"""
     successor: _builtins.str
     """In the first chunk: the group that the backup names as its successor. No other group takes it then."""
+    take_store: _builtins.bool
+    """in the first chunk: each namespace may take its state store from another cluster"""
     def __init__(
         self,
         *,
         content: _builtins.bytes = ...,
         at_least_generation: _builtins.int = ...,
         successor: _builtins.str = ...,
+        take_store: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least_generation", b"at_least_generation", "content", b"content", "successor", b"successor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least_generation", b"at_least_generation", "content", b"content", "successor", b"successor", "take_store", b"take_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\rconsole.proto\x12\x14\x63\x61llboard.console.v1\"=\n\x08Question\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0f\n\x07request\x18\x02 \x01(\x0c\x12\x10\n\x08operator\x18\x03 \x01(\t\"\x18\n\x05Reply\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x32M\n\x07\x43onsole\x12\x42\n\x03\x41sk\x12\x1e.callboard.console.v1.Question\x1a\x1b.callboard.console.v1.Replyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\rconsole.proto\x12\x14\x63\x61llboard.console.v1\"Q\n\x08Question\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0f\n\x07request\x18\x02 \x01(\x0c\x12\x10\n\x08operator\x18\x03 \x01(\t\x12\x12\n\ncluster_id\x18\x04 \x01(\t\"\x18\n\x05Reply\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x32M\n\x07\x43onsole\x12\x42\n\x03\x41sk\x12\x1e.callboard.console.v1.Question\x1a\x1b.callboard.console.v1.Replyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,9 +32,9 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'console_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_QUESTION']._serialized_start=39
-  _globals['_QUESTION']._serialized_end=100
-  _globals['_REPLY']._serialized_start=102
-  _globals['_REPLY']._serialized_end=126
-  _globals['_CONSOLE']._serialized_start=128
-  _globals['_CONSOLE']._serialized_end=205
+  _globals['_QUESTION']._serialized_end=120
+  _globals['_REPLY']._serialized_start=122
+  _globals['_REPLY']._serialized_end=146
+  _globals['_CONSOLE']._serialized_start=148
+  _globals['_CONSOLE']._serialized_end=225
 # @@protoc_insertion_point(module_scope)

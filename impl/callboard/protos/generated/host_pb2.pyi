@@ -61,6 +61,9 @@ class ServerMessage(_message.Message):
     REPLY_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """the replica's, before it rejects or redirects a hello that does not name it"""
     @_builtins.property
     def welcome(self) -> Global___Welcome: ...
     @_builtins.property
@@ -79,12 +82,13 @@ class ServerMessage(_message.Message):
         reply: Global___RenewalReply | None = ...,
         grants: Global___Grants | None = ...,
         gone: Global___Gone | None = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "reply", "grants", "gone"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "reply", "grants", "gone", "cluster_id"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -176,8 +180,9 @@ class Hello(_message.Message):
     HAVE_VERSION_FIELD_NUMBER: _builtins.int
     HAVE_DIGEST_FIELD_NUMBER: _builtins.int
     STORE_FLOOR_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
-    """1; a server refuses versions that it does not know, naming those that it does"""
+    """2; a server refuses versions that it does not know, naming those that it does"""
     namespace: _builtins.str
     policy: _builtins.str
     """eventual or exclusive"""
@@ -190,6 +195,8 @@ class Hello(_message.Message):
     """counted by the process from 1 on"""
     have_version: _builtins.int
     have_digest: _builtins.bytes
+    cluster_id: _builtins.str
+    """replicas of other clusters end the stream with ABORTED; empty: not known yet"""
     @_builtins.property
     def host(self) -> Global___HostDescription: ...
     @_builtins.property
@@ -210,10 +217,11 @@ class Hello(_message.Message):
         have_version: _builtins.int = ...,
         have_digest: _builtins.bytes = ...,
         store_floor: Global___StoreOwnership | None = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "store_floor", b"store_floor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "have_digest", b"have_digest", "have_version", b"have_version", "host", b"host", "incarnation", b"incarnation", "name", b"name", "namespace", b"namespace", "policy", b"policy", "process", b"process", "protocol_version", b"protocol_version", "store_floor", b"store_floor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "connection", b"connection", "have_digest", b"have_digest", "have_version", b"have_version", "host", b"host", "incarnation", b"incarnation", "name", b"name", "namespace", b"namespace", "policy", b"policy", "process", b"process", "protocol_version", b"protocol_version", "store_floor", b"store_floor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -297,6 +305,7 @@ class Welcome(_message.Message):
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     STORE_FLOOR_FIELD_NUMBER: _builtins.int
     FOR_DEVELOPMENT_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     epoch: _builtins.int
     policy: _builtins.str
@@ -305,6 +314,7 @@ class Welcome(_message.Message):
     """that the stream leads to"""
     for_development: _builtins.bool
     """the replica is `callboard dev`: a debugger may stop the host"""
+    cluster_id: _builtins.str
     @_builtins.property
     def settings(self) -> Global___Settings: ...
     @_builtins.property
@@ -322,10 +332,11 @@ class Welcome(_message.Message):
         replica_id: _builtins.str = ...,
         store_floor: Global___StoreOwnership | None = ...,
         for_development: _builtins.bool = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings", "store_floor", b"store_floor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "for_development", b"for_development", "incarnation", b"incarnation", "policy", b"policy", "replica_id", b"replica_id", "settings", b"settings", "slot_bits", b"slot_bits", "store_floor", b"store_floor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "for_development", b"for_development", "incarnation", b"incarnation", "policy", b"policy", "replica_id", b"replica_id", "settings", b"settings", "slot_bits", b"slot_bits", "store_floor", b"store_floor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -842,10 +853,13 @@ class WatchRequest(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     HAVE_VERSION_FIELD_NUMBER: _builtins.int
     HAVE_DIGEST_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     protocol_version: _builtins.int
     have_version: _builtins.int
     have_digest: _builtins.bytes
+    cluster_id: _builtins.str
+    """as in Hello"""
     def __init__(
         self,
         *,
@@ -853,10 +867,11 @@ class WatchRequest(_message.Message):
         protocol_version: _builtins.int = ...,
         have_version: _builtins.int = ...,
         have_digest: _builtins.bytes = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["have_digest", b"have_digest", "have_version", b"have_version", "namespace", b"namespace", "protocol_version", b"protocol_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "have_digest", b"have_digest", "have_version", b"have_version", "namespace", b"namespace", "protocol_version", b"protocol_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -872,6 +887,7 @@ class WatchUpdate(_message.Message):
     LEADER_KNOWN_FIELD_NUMBER: _builtins.int
     LEAVE_MS_FIELD_NUMBER: _builtins.int
     SILENCE_MS_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     applied_index: _builtins.int
     """of the replica that answers"""
@@ -881,6 +897,8 @@ class WatchUpdate(_message.Message):
     """drain and margin of the namespace: how long turns go on in a removed host"""
     silence_ms: _builtins.int
     """the replica writes again within so long, unless it is frozen or cut off"""
+    cluster_id: _builtins.str
+    """the only field before a rejection or redirect, as in ServerMessage"""
     @_builtins.property
     def table(self) -> Global___TableDelta:
         """absent in a sign of life"""
@@ -894,10 +912,11 @@ class WatchUpdate(_message.Message):
         leader_known: _builtins.bool = ...,
         leave_ms: _builtins.int = ...,
         silence_ms: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["table", b"table"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "leader_known", b"leader_known", "leave_ms", b"leave_ms", "policy", b"policy", "silence_ms", b"silence_ms", "table", b"table"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "cluster_id", b"cluster_id", "leader_known", b"leader_known", "leave_ms", b"leave_ms", "policy", b"policy", "silence_ms", b"silence_ms", "table", b"table"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

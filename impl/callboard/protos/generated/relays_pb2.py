@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from callboard.protos.generated import host_pb2 as host__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0crelays.proto\x12\x13\x63\x61llboard.relays.v1\x1a\nhost.proto\"/\n\nKnownLevel\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\r\n\x05level\x18\x02 \x01(\r\"\x07\n\x05Noted\"1\n\x05Parts\x12(\n\x05parts\x18\x01 \x03(\x0b\x32\x19.callboard.relays.v1.Part\"|\n\x04Part\x12\x0e\n\x06stream\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\x0c\n\x04text\x18\x04 \x01(\t\x12\x10\n\x08repeated\x18\x05 \x01(\x04\x12%\n\x04load\x18\x06 \x01(\x0b\x32\x17.callboard.host.v1.Load\"\\\n\x0eRelayedMessage\x12/\n\x07message\x18\x01 \x01(\x0b\x32\x1e.callboard.host.v1.HostMessage\x12\x19\n\x11repeated_by_relay\x18\x02 \x01(\x08\x32M\n\x06Relays\x12\x43\n\x05Relay\x12\x1a.callboard.relays.v1.Parts\x1a\x1a.callboard.relays.v1.Parts(\x01\x30\x01\x32P\n\x07Upgrade\x12\x45\n\x06Report\x12\x1f.callboard.relays.v1.KnownLevel\x1a\x1a.callboard.relays.v1.Notedb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0crelays.proto\x12\x13\x63\x61llboard.relays.v1\x1a\nhost.proto\"C\n\nKnownLevel\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\r\n\x05level\x18\x02 \x01(\r\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"\x07\n\x05Noted\"1\n\x05Parts\x12(\n\x05parts\x18\x01 \x03(\x0b\x32\x19.callboard.relays.v1.Part\"|\n\x04Part\x12\x0e\n\x06stream\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\x0c\n\x04text\x18\x04 \x01(\t\x12\x10\n\x08repeated\x18\x05 \x01(\x04\x12%\n\x04load\x18\x06 \x01(\x0b\x32\x17.callboard.host.v1.Load\"p\n\x0eRelayedMessage\x12/\n\x07message\x18\x01 \x01(\x0b\x32\x1e.callboard.host.v1.HostMessage\x12\x19\n\x11repeated_by_relay\x18\x02 \x01(\x08\x12\x12\n\ncluster_id\x18\x03 \x01(\t2M\n\x06Relays\x12\x43\n\x05Relay\x12\x1a.callboard.relays.v1.Parts\x1a\x1a.callboard.relays.v1.Parts(\x01\x30\x01\x32P\n\x07Upgrade\x12\x45\n\x06Report\x12\x1f.callboard.relays.v1.KnownLevel\x1a\x1a.callboard.relays.v1.Notedb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,17 +33,17 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'relays_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_KNOWNLEVEL']._serialized_start=49
-  _globals['_KNOWNLEVEL']._serialized_end=96
-  _globals['_NOTED']._serialized_start=98
-  _globals['_NOTED']._serialized_end=105
-  _globals['_PARTS']._serialized_start=107
-  _globals['_PARTS']._serialized_end=156
-  _globals['_PART']._serialized_start=158
-  _globals['_PART']._serialized_end=282
-  _globals['_RELAYEDMESSAGE']._serialized_start=284
-  _globals['_RELAYEDMESSAGE']._serialized_end=376
-  _globals['_RELAYS']._serialized_start=378
-  _globals['_RELAYS']._serialized_end=455
-  _globals['_UPGRADE']._serialized_start=457
-  _globals['_UPGRADE']._serialized_end=537
+  _globals['_KNOWNLEVEL']._serialized_end=116
+  _globals['_NOTED']._serialized_start=118
+  _globals['_NOTED']._serialized_end=125
+  _globals['_PARTS']._serialized_start=127
+  _globals['_PARTS']._serialized_end=176
+  _globals['_PART']._serialized_start=178
+  _globals['_PART']._serialized_end=302
+  _globals['_RELAYEDMESSAGE']._serialized_start=304
+  _globals['_RELAYEDMESSAGE']._serialized_end=416
+  _globals['_RELAYS']._serialized_start=418
+  _globals['_RELAYS']._serialized_end=495
+  _globals['_UPGRADE']._serialized_start=497
+  _globals['_UPGRADE']._serialized_end=577
 # @@protoc_insertion_point(module_scope)

@@ -25,17 +25,21 @@ class KnownLevel(_message.Message):
 
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     level: _builtins.int
+    cluster_id: _builtins.str
+    """the follower's"""
     def __init__(
         self,
         *,
         replica_id: _builtins.str = ...,
         level: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "replica_id", b"replica_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "level", b"level", "replica_id", b"replica_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -127,8 +131,11 @@ class RelayedMessage(_message.Message):
 
     MESSAGE_FIELD_NUMBER: _builtins.int
     REPEATED_BY_RELAY_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     repeated_by_relay: _builtins.bool
     """a hello that the host sent earlier: it does not let the host join"""
+    cluster_id: _builtins.str
+    """the relay's, with each hello"""
     @_builtins.property
     def message(self) -> _host_pb2.HostMessage: ...
     def __init__(
@@ -136,10 +143,11 @@ class RelayedMessage(_message.Message):
         *,
         message: _host_pb2.HostMessage | None = ...,
         repeated_by_relay: _builtins.bool = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "repeated_by_relay", b"repeated_by_relay"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "message", b"message", "repeated_by_relay", b"repeated_by_relay"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,9 +21,9 @@ from google.protobuf.text_format import MessageToString
 from callboard.consensus.interface import Engine, NotApplied, ProposalError, ReadFailed
 from callboard.core.state.commands import (
     Command,
-    CommitNativeBatch,
+    CommitHostBatch,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     DeleteNamespace,
     EndGroup,
     OperatorRequest,
@@ -155,7 +155,7 @@ class AdminChanges:
             problem = settings.find_problem(policy)
             if problem is not None:
                 raise ValueError(f"namespace {request.name}: {problem}")
-            return CreateNativeNamespace(request.name, policy, request.slot_bits or SLOT_BITS_DEFAULT, settings)
+            return CreateHostNamespace(request.name, policy, request.slot_bits or SLOT_BITS_DEFAULT, settings)
 
         return await self._change(request, command)
 
@@ -188,7 +188,7 @@ class AdminChanges:
             namespace = self._get_namespace(request.namespace)
             names = _select_by_labels(namespace, request) if request.labels else (request.host,)
             marks = tuple(_update_mark(namespace.marks.get(name, HostMark(name)), request) for name in names)
-            return CommitNativeBatch(leader_epoch.number, request.namespace, marks=marks)
+            return CommitHostBatch(leader_epoch.number, request.namespace, marks=marks)
 
         return await self._change(request, command)
 
@@ -201,7 +201,7 @@ class AdminChanges:
             if member is None:
                 return admin_pb2.ChangeReply(text=f"host {request.host} is no member")
             removals = (Removal(request.host, member.incarnation),)
-            return CommitNativeBatch(
+            return CommitHostBatch(
                 leader_epoch.number, request.namespace, removals=removals, reason="operator", at_s=now_s
             )
 

@@ -13,10 +13,10 @@ from callboard.core.state.commands import (
     BeginRestore,
     Command,
     CommitBatch,
-    CommitNativeBatch,
+    CommitHostBatch,
     CompleteRestore,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     EntryBudget,
     RecordBackup,
     TakeState,
@@ -52,13 +52,16 @@ class Restorer:
         self._epochs = epochs
         self._clock = clock
 
-    async def restore(self, content: bytes, at_least_generation: int, successor: str = "") -> RestoreReply:
+    async def restore(
+        self, content: bytes, at_least_generation: int, successor: str = "", *, take_store: bool = False
+    ) -> RestoreReply:
         """Restore `content`, as `Backup` wrote it, into this empty cluster. Leader only.
 
         The new generation lies above the backup's and this cluster's, is at least `at_least_generation`, and at least
         the time in seconds, so restoring the same file twice gives two generations. A backup's generation more than ten
         years ahead, from a wrong clock, does not count. The group for which a former one ended goes on in the
         generation of the backup. `successor`: the name of that group, if no other may take the backup.
+        `take_store`: whether each namespace may take its state store from the cluster that owns it.
 
         Raises:
             RestoreRejectedError: damaged file, a cluster that is not empty, or no leadership.
@@ -114,7 +117,7 @@ class Restorer:
                 await self._propose(evolve(batch, upserts=fitting))
                 del hosts[: len(fitting)]
         for name, host_namespace in backup.native.items():
-            await self._restore_host_namespace(name, host_namespace)
+            await self._restore_host_namespace(name, host_namespace, take_store=take_store)
         await self._propose(RecordBackup(backup.last_backup_ms))
         await self._propose(CompleteRestore(source))
         await self._wait_for_leader_epoch()
@@ -130,11 +133,16 @@ class Restorer:
         found.generation = self._group.state.generation
         return found
 
-    async def _restore_host_namespace(self, name: str, host_namespace: HostNamespace) -> None:
+    async def _restore_host_namespace(self, name: str, host_namespace: HostNamespace, *, take_store: bool) -> None:
         """Restore policy, times, the store's id and operators' marks. Hosts rejoin as new incarnations.
         A namespace of a new generation grants nothing before all leases of the earlier one have expired."""
-        create = CreateNativeNamespace(
-            name, host_namespace.policy, host_namespace.slot_bits, host_namespace.settings, host_namespace.store_id
+        create = CreateHostNamespace(
+            name,
+            host_namespace.policy,
+            host_namespace.slot_bits,
+            host_namespace.settings,
+            host_namespace.store_id,
+            take_store,
         )
         await self._propose(create)
         made = self._group.state.native[name]
@@ -143,7 +151,7 @@ class Restorer:
         marks = list(host_namespace.marks.values())
         while marks:
             leader_epoch = await self._wait_for_leader_epoch()
-            batch = CommitNativeBatch(leader_epoch.number, name)
+            batch = CommitHostBatch(leader_epoch.number, name)
             fitting = EntryBudget.for_command(batch, leader_epoch.engine.limits.command_bytes).take(marks)
             await self._propose(evolve(batch, marks=fitting))
             del marks[: len(fitting)]

@@ -143,6 +143,7 @@ class AdminService:
             admission=decide_admission(state, self._settings),
             successor_addresses=state.successor.addresses if state.successor is not None else (),
             cluster_id=engine.cluster_id,
+            identity=state.cluster_id,
             non_voting=engine.non_voting,
             engine_unreachable=engine.unreachable,
             engine_alarms=engine.alarms,
@@ -305,7 +306,7 @@ class AdminService:
 
     async def restore(self, call: ServerCall) -> Status:
         """Fill an empty cluster; see `callboard.server.admin.restore`."""
-        content, at_least_generation, successor = bytearray(), 0, ""
+        content, at_least_generation, successor, take_store = bytearray(), 0, "", False
         # Read all chunks before refusing any: a gRPC client that still writes would not get the reason.
         payload = await read_first_message(call)
         while payload is not None:
@@ -313,6 +314,7 @@ class AdminService:
             content += chunk.content
             at_least_generation = max(at_least_generation, chunk.at_least_generation)
             successor = successor or chunk.successor
+            take_store |= chunk.take_store
             if len(content) > RESTORE_BYTES_MAX:
                 raise StatusError(Code.INVALID_ARGUMENT, f"the backup has more than {RESTORE_BYTES_MAX} bytes")
             payload = await call.read()
@@ -320,14 +322,16 @@ class AdminService:
             raise make_not_leader_error(self._group.leader_id(), "restore")
         try:
             async with self._restoring:
-                restored = await self.restorer.restore(bytes(content), at_least_generation, successor)
+                restored = await self.restorer.restore(
+                    bytes(content), at_least_generation, successor, take_store=take_store
+                )
         except RestoreRejectedError as error:
             raise StatusError(Code.FAILED_PRECONDITION, str(error)) from None
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"{error}; the restore of the same file can be repeated") from None
         log_change(
             identify_operator(call.peer),
-            admin_pb2.RestoreChunk(successor=successor),
+            admin_pb2.RestoreChunk(successor=successor, take_store=take_store),
             f"generation {restored.generation}",
         )
         await call.write(restored.SerializeToString())

@@ -93,8 +93,8 @@ class ConsoleService:
             )
 
     async def _forward_to_leader(self, method: str, request: bytes, operator: str) -> bytes:
-        leader = self._group.leader_id()
-        if leader is None or leader == self._group.replica_id:
+        leader, cluster_id = self._group.leader_id(), self._group.state.cluster_id
+        if leader is None or leader == self._group.replica_id or not cluster_id:
             raise StatusError(Code.UNAVAILABLE, "no replica leads now")
         try:
             address = self._group.leader_address(leader)
@@ -112,11 +112,13 @@ class ConsoleService:
                 expects=ReplicaIdentity(frozenset({leader})),
             )
             self._leader = (leader, address, channel)
-        question = console_pb2.Question(method=method, request=request, operator=operator).SerializeToString()
-        reply = await self._leader[2].unary(f"/{SERVICE}/Ask", question, timeout_ms=5000)
+        question = console_pb2.Question(method=method, request=request, operator=operator, cluster_id=cluster_id)
+        reply = await self._leader[2].unary(f"/{SERVICE}/Ask", question.SerializeToString(), timeout_ms=5000)
         return console_pb2.Reply.FromString(reply).content
 
     async def _handle_forwarded(self, question: console_pb2.Question, call: ServerCall) -> console_pb2.Reply:
+        if mismatch := self._group.find_cluster_mismatch(question.cluster_id):
+            raise StatusError(Code.UNAVAILABLE, mismatch)
         if not self._epochs.leads():
             raise StatusError(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
         # A replica without an id may not speak for an operator: a Sentry that checks no tokens certifies anybody.

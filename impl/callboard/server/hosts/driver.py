@@ -35,7 +35,7 @@ from callboard.core.hosts.leader_events import (
 from callboard.core.hosts.messages import Renewal, RenewalReply, Tick
 from callboard.core.hosts.tables import TableDelta
 from callboard.core.hosts.views import LeaseState, PendingHandoff
-from callboard.core.state.commands import Command, CommitNativeBatch
+from callboard.core.state.commands import Command, CommitHostBatch
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_records import HostMember, HostNamespace
 from callboard.protos import convert
@@ -312,7 +312,7 @@ class LeaderRunner:
     async def _propose(self, proposal_id: int, command: Command) -> None:
         """Report a proposal as failed unless it was surely applied: the protocol computes it anew from the present
         state."""
-        if isinstance(command, CommitNativeBatch):
+        if isinstance(command, CommitHostBatch):
             command = evolve(command, at_s=self._epoch.clock.wall_ms() // 1000)
         try:
             result = await self._epoch.proposer.propose(command)

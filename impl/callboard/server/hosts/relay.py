@@ -221,12 +221,12 @@ class Relay:
 
 
 async def serve_relay(
-    call: ServerCall, runner_of: Callable[[str], Awaitable[LeaderRunner | Status]], streams_max: int
+    call: ServerCall, runner_of: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int
 ) -> Status:
     """Serve the host streams that one relay opens in `call`, until the last one has ended. A stream that the relay
     opens just then fails as if the leader could not be reached.
 
-    `runner_of`: finds the runner of a namespace, or why the hosts of that namespace cannot be served here.
+    `runner_of`: finds the runner for a cluster id and a namespace, or why their hosts cannot be served here.
     """
     relayed = _RelayedHosts(runner_of, streams_max)
     try:
@@ -239,7 +239,7 @@ async def serve_relay(
 class _RelayedHosts:
     """All hosts of one relay, at the leader."""
 
-    def __init__(self, runner_of: Callable[[str], Awaitable[LeaderRunner | Status]], streams_max: int) -> None:
+    def __init__(self, runner_of: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int) -> None:
         self.writer = _Writer()
         self.links: dict[int, _RelayedLink] = {}
         self._runner_of = runner_of
@@ -268,7 +268,7 @@ class _RelayedHosts:
             text = f"the leader holds {len(self.links)} streams of this relay, the most allowed"
             rejection = Status(Code.RESOURCE_EXHAUSTED, text)
         else:
-            runner = await self._runner_of(message.message.hello.namespace)
+            runner = await self._runner_of(message.cluster_id, message.message.hello.namespace)
             if isinstance(runner, LeaderRunner):
                 link = self.links[part.stream] = _RelayedLink(self, part.stream, runner)
                 link.take(part)

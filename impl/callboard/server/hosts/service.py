@@ -129,6 +129,7 @@ class HostService:
         try:
             hello = await self._read_first_hello(call)
             end = self._validate_hello(hello, call)
+            end = end or await self._check_cluster(hello.cluster_id, call, host_pb2.ServerMessage)
             end = end or await host_stream.serve(hello, lambda later: self._validate_hello(later, call), self._attach)
         finally:
             del self._host_streams[host_stream]
@@ -166,10 +167,30 @@ class HostService:
         if call.peer is None:
             return None
         try:
-            check(call.peer, HostIdentity(hello.namespace, hello.name))
+            check(call.peer, HostIdentity.for_host(hello.namespace, hello.name))
         except CertificateError as error:
             return Status(Code.PERMISSION_DENIED, f"the certificate {error}")
         return None
+
+    async def _check_cluster(
+        self, expected: str, call: ServerCall, reply: type[host_pb2.ServerMessage | host_pb2.WatchUpdate]
+    ) -> Status | None:
+        """Return the rejection of a caller from another cluster, or the redirect of one that knows no cluster yet.
+
+        Both callers first get this cluster's id: to notice a restore, and to check where the redirect leads.
+        """
+        state, awaited = self._group.state, self._group.restore_awaited()
+        # A group that awaits a state is about to get another id.
+        if state.cluster_id in {"", expected} or (awaited is not None and state.successor is None):
+            return None
+        if mismatch := self._group.find_cluster_mismatch(expected):
+            end = Status(Code.ABORTED, mismatch)
+        elif awaited is not None:
+            end = Status(Code.UNAVAILABLE, awaited)
+        else:
+            return None
+        await call.write(reply(cluster_id=state.cluster_id).SerializeToString())
+        return end
 
     async def _attach(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status:
         """Return a route to the leader; wait for a leader if there is none. A Status ends the host's stream."""
@@ -191,6 +212,9 @@ class HostService:
         awaited = self._group.restore_awaited()
         if awaited is not None:
             return Status(Code.UNAVAILABLE, awaited)
+        cluster_id = self._group.state.cluster_id
+        if cluster_id and (mismatch := self._group.find_cluster_mismatch(hello.cluster_id)):
+            return Status(Code.ABORTED, mismatch)  # this replica has learned its id since the stream began
         leader_epoch, leader = self._epochs.current, self._group.leader_id()
         if leader_epoch is not None and not leader_epoch.closed:
             runner = await _get_runner(leader_epoch, hello.namespace)
@@ -199,10 +223,13 @@ class HostService:
                     self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
                 return LocalRoute(runner, to_host)
             return runner or f"namespace {hello.namespace} could not be created yet"
-        if leader is None:
+        if leader is None or not cluster_id:
             return "no leader is known"
         if leader == self._group.replica_id:
             return "this replica was elected, but its epoch has not begun"
+        return await self._relay_to(leader, hello, to_host)
+
+    async def _relay_to(self, leader: str, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status | str:
         try:
             address = self._group.leader_address(leader)
         except UnknownLeaderAddressError as error:
@@ -223,7 +250,8 @@ class HostService:
             return f"the leader {leader} does not answer at {address}"
         namespace = self._group.state.native.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
-        return RelayedRoute(self._leaders[leader, address], leader, to_host, tick_ms * GATHERED_PART_OF_TICK / 1000)
+        gather_s = tick_ms * GATHERED_PART_OF_TICK / 1000
+        return RelayedRoute(self._leaders[leader, address], self._group.state.cluster_id, leader, to_host, gather_s)
 
     def _shed_hosts(self) -> None:
         """End the streams of some hosts, so that they dial other replicas, until few are connected to the leader."""
@@ -244,7 +272,9 @@ class HostService:
         """Serve the host streams that another replica holds and relays."""
         return await serve_relay(call, self._get_relay_runner, self._settings.streams_max)
 
-    async def _get_relay_runner(self, namespace: str) -> LeaderRunner | Status:
+    async def _get_relay_runner(self, cluster_id: str, namespace: str) -> LeaderRunner | Status:
+        if mismatch := self._group.find_cluster_mismatch(cluster_id):
+            return Status(Code.UNAVAILABLE, mismatch)  # the relay logs it, and keeps its hosts for the next leader
         leader_epoch = self._epochs.current
         if leader_epoch is None or leader_epoch.closed:
             return Status(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
@@ -259,6 +289,8 @@ class HostService:
             convert.check_protocol_version(request.protocol_version)
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
+        if end := await self._check_cluster(request.cluster_id, call, host_pb2.WatchUpdate):
+            return end
         namespace = self._get_namespace(request.namespace)
         if self._watch_permits.exhausted:
             text = f"this replica holds {self._watch_permits.held} watches, the most allowed"
@@ -283,6 +315,7 @@ class HostService:
     def _encode_staleness(self, namespace: HostNamespace) -> bytes:
         """The fields of a WatchUpdate beside its tables."""
         update = host_pb2.WatchUpdate(
+            cluster_id=namespace.cluster_id,
             policy=namespace.policy.value,
             applied_index=self._group.state.applied_index,
             leader_known=self._group.leader_id() is not None,

@@ -97,7 +97,8 @@ class RelayedRoute:
     """Relays messages to the leader in another process. `gather_s`: how long a repeated renewal may wait for further
     ones."""
 
-    def __init__(self, relay: Relay, leader: str, to_host: HostSender, gather_s: float) -> None:
+    def __init__(self, relay: Relay, cluster_id: str, leader: str, to_host: HostSender, gather_s: float) -> None:
+        self._cluster_id = cluster_id
         self._relay = relay
         self._leader = leader
         self._to_host = to_host
@@ -107,6 +108,8 @@ class RelayedRoute:
     def send(self, message: host_pb2.HostMessage, *, by_relay: bool) -> None:
         self._number = self._number or self._relay.open(self._to_host)
         relayed = relays_pb2.RelayedMessage(message=message, repeated_by_relay=by_relay)
+        if message.HasField("hello"):
+            relayed.cluster_id = self._cluster_id
         self._relay.send(self._number, self._to_host, relayed)
 
     def repeat_renewal(self, number: int, load: host_pb2.Load) -> None:

@@ -17,8 +17,8 @@ from callboard.core.hosts.leader_events import LeaderLimits
 from callboard.core.state.commands import (
     AnnounceService,
     AwaitState,
+    CreateHostNamespace,
     CreateNamespace,
-    CreateNativeNamespace,
     RaiseGeneration,
     StartEpoch,
 )
@@ -185,14 +185,12 @@ class LeaderEpoch:
         if name in self.runners:
             raise NamespaceRejectedError(f"namespace {name} is for Dapr sidecars: give this host another `namespace=`")
         service_settings = self._settings.host_service
-        create = CreateNativeNamespace(
+        create = CreateHostNamespace(
             name, service_settings.policy, service_settings.slot_bits, service_settings.handoff
         )
         return await self._ensure_runner(self.leader_runners, create)
 
-    async def _ensure_runner(
-        self, runners: dict[str, Runner], create: CreateNamespace | CreateNativeNamespace
-    ) -> Runner:
+    async def _ensure_runner(self, runners: dict[str, Runner], create: CreateNamespace | CreateHostNamespace) -> Runner:
         """The runner of a namespace, which is created if it does not exist yet.
 
         Raises:

@@ -21,7 +21,7 @@ from callboard.server.logs import get_logger
 from callboard.server.requests import make_unary_handler
 from callboard.server.settings import ServerSettings
 from callboard.system import System
-from callboard.transport import ServerCall, Service, StatusError
+from callboard.transport import Code, ServerCall, Service, StatusError
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.util.log_throttle import LogThrottle
@@ -100,8 +100,10 @@ class Upgrade:
 
     async def _report(self) -> None:
         leader = self._group.leader_id()
-        report = relays_pb2.KnownLevel(replica_id=self._group.replica_id, level=self.known)
-        if leader is None or leader == report.replica_id:
+        report = relays_pb2.KnownLevel(
+            replica_id=self._group.replica_id, level=self.known, cluster_id=self._group.state.cluster_id
+        )
+        if leader is None or leader == report.replica_id or not report.cluster_id:
             return
         # An older leader has no such service. A leader that misses a report says so itself.
         with suppress(StatusError, UnknownLeaderAddressError):
@@ -118,6 +120,8 @@ class Upgrade:
                 await channel.close()
 
     async def _handle_report(self, report: relays_pb2.KnownLevel, _call: ServerCall) -> relays_pb2.Noted:
+        if mismatch := self._group.find_cluster_mismatch(report.cluster_id):
+            raise StatusError(Code.UNAVAILABLE, mismatch)
         if report.replica_id in self._group.replica_ids():
             self._reports[report.replica_id] = report.level, self._system.clock.now_ms() + REPORT_TTL_MS
         return relays_pb2.Noted()

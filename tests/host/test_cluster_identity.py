@@ -1,0 +1,261 @@
+"""CallsStayInCluster and StoreHasOneCluster: several real clusters on one network, which exchange addresses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+from attrs import evolve
+
+from callboard.core.state.commands import EndGroup, TakeStore
+from callboard.core.state.snapshot import encode_state
+from callboard.core.state.versions import Policy
+from callboard.host import Host, HostRefusedError, MemoryStore, NotServedError, Router
+from callboard.host.client.client import Client
+from callboard.host.common.errors import NotOwnerError
+from callboard.protos.generated import console_pb2, relays_pb2
+from callboard.server.replica import Replica
+from callboard.server.settings import HostServiceSettings
+from callboard.system import System
+from callboard.testing.cluster import STEADY
+from callboard.testing.network import Network
+from callboard.testing.shared_log import SharedLog
+from callboard.testing.virtual_time import Process, get_virtual_loop, step
+from callboard.transport import StatusError
+from harness.seeded_bugs import BUGS, inject_bug
+from harness.simulation.replicas import PORT, make_replica
+from tests.support.cart import Cart
+
+pytestmark = pytest.mark.virtual_time
+
+MISMATCH = "connection reached the wrong process"
+CARTS = 20
+
+
+def format_addresses(nodes: str) -> str:
+    return ",".join(f"{node}:{PORT}" for node in nodes.split())
+
+
+class Datacenter:
+    """Starts and kills processes, one on each node. Lists of nodes are separated by spaces."""
+
+    def __init__(self, policy: Policy) -> None:
+        self.network = Network(Random(1))
+        self.processes: dict[str, Process] = {}
+        self.clients: list[Client] = []
+        self._policy = policy
+        self._seeds = count()
+
+    def _boot(self, node: str) -> System:
+        self.processes[node] = Process(node)
+        transport, random = self.network.transport(node), Random(next(self._seeds))
+        return System(transport, get_virtual_loop(node), random, end_process=lambda: self.kill(node))
+
+    def kill(self, nodes: str) -> None:
+        for node in nodes.split():
+            self.processes.pop(node).kill()
+            self.network.fail(node)
+
+    async def start_cluster(self, nodes: str, dial: tuple[tuple[str, str], ...] = (), **settings: Any) -> Replica:
+        """Return the leader, which runs on the first node. `dial`: where replicas dial each other."""
+        names, replicas = nodes.split(), []
+        log = SharedLog(Random(1), names, lambda *_: True, STEADY)
+        service = HostServiceSettings(slot_bits=4, policy=self._policy, replicas=dial)
+        for name in names:
+            build = partial(log.build_engine, name)
+            replicas.append(make_replica(name, names, self._boot(name), build, host_service=service, **settings))
+            self.processes[name].at_exit(partial(log.on_crash, name))
+            await self.processes[name].start(replicas[-1].start())
+        log.elect(names[0])
+        await replicas[0].wait_for_leader_epoch()
+        return replicas[0]
+
+    async def start_host(self, node: str, replicas: str, store: MemoryStore, **options: Any) -> Host:
+        options = {"name": node, "policy": self._policy, "system": self._boot(node), **options}
+        host = Host(listen=f"{node}:7301", cluster=format_addresses(replicas), actors=[Cart], store=store, **options)
+        await self.processes[node].start(host.start())
+        return host
+
+    async def start_router(self, replicas: str) -> Client:
+        router = Router(cluster=format_addresses(replicas), system=self._boot("web"))
+        await self.processes["web"].start(router.__aenter__())
+        self.clients.append(router.client)
+        return router.client
+
+
+@asynccontextmanager
+async def open_datacenter(policy: Policy = Policy.EXCLUSIVE) -> AsyncIterator[Datacenter]:
+    center = Datacenter(policy)
+    try:
+        yield center
+    finally:
+        for client in center.clients:
+            await client.close()
+        center.kill(" ".join(center.processes))
+
+
+async def add_to_all(client: Client) -> set[int]:
+    return set(await asyncio.gather(*(client.actor(Cart, str(n), timeout_ms=20_000).add() for n in range(CARTS))))
+
+
+async def assert_not_served(client: Client) -> None:
+    with pytest.raises(NotServedError):
+        await client.actor(Cart, "0", timeout_ms=15_000).add()
+
+
+@pytest.mark.parametrize(
+    ("cluster", "options"),
+    [("s", {}), ("s", {"name": "other"}), ("p", {"namespace": "other"}), ("p", {"name": "other"})],
+)
+async def test_another_host_gets_the_address_of_a_dead_one(
+    cluster: str, options: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_datacenter() as center:
+        stores = {"p": MemoryStore(), "s": MemoryStore()}
+        for node in stores:
+            await center.start_cluster(node)
+        for node in ("h1", "h2"):
+            await center.start_host(node, "p", stores["p"])
+        web = await center.start_router("p")
+        assert await add_to_all(web) == {1}
+        center.kill("h1")
+        await asyncio.sleep(0.1)  # until the reset arrives, calls have an unknown outcome
+        adding = asyncio.ensure_future(add_to_all(web))
+        await center.start_host("h1", cluster, stores[cluster], **options)
+        assert await adding == {2}
+        assert await add_to_all(web) == {3}
+    assert caplog.text.count(MISMATCH) == 1
+
+
+async def test_a_redirect_hint_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_datacenter() as center:
+        await center.start_cluster("p")
+        await center.start_host("h1", "p", MemoryStore())
+        web = await center.start_router("p")
+        assert await add_to_all(web) == {1}
+        owner = web.owner("Cart", "0")
+        assert owner is not None
+        redirect = NotOwnerError("moved")
+        redirect.owner, redirect.version = evolve(owner, incarnation=99, address="nowhere:1"), 1 << 60
+
+        async def redirect_once(*_: object) -> bytes:
+            monkeypatch.undo()
+            raise redirect
+
+        monkeypatch.setattr(web.pool, "send", redirect_once)
+        assert await web.actor(Cart, "0").add() == 2
+        assert web.stats.healed == 1, "the client followed the hint"
+
+
+async def test_another_cluster_gets_the_address_of_a_dead_replica(caplog: pytest.LogCaptureFixture) -> None:
+    """Under `eventual` no store ownership stands in the way, and only the stranger answers at all."""
+    async with open_datacenter(Policy.EVENTUAL) as center:
+        await center.start_cluster("p1 p2 p3")
+        await center.start_host("h1", "p1 p2 p3", MemoryStore())
+        web = await center.start_router("p1 p2 p3")
+        assert await add_to_all(web) == {1}
+        center.kill("p1 p2 p3")
+        stranger = await center.start_cluster("p2")
+        await center.start_host("s1", "p2", MemoryStore())
+        await asyncio.sleep(70)
+        assert list(stranger.state.native["default"].members) == ["s1"]
+        assert await add_to_all(web) == {2}
+    assert caplog.text.count(MISMATCH) == 2, "by the host and by the router"
+
+
+@pytest.mark.parametrize("has_met_cluster", [True, False])
+async def test_a_redirect_leads_to_another_cluster(has_met_cluster: bool) -> None:
+    async with open_datacenter() as center:
+        former, stranger = await center.start_cluster("p"), await center.start_cluster("s")
+        await center.start_host("s1", "s", MemoryStore())
+        await center.start_host("h1", "p", MemoryStore())
+        if has_met_cluster:
+            assert await add_to_all(web := await center.start_router("p")) == {1}
+        await (await former.wait_for_leader_epoch()).proposer.propose(EndGroup("next", (f"s:{PORT}",)))
+        if not has_met_cluster:
+            web = await center.start_router("p")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(center.start_host("h2", "p", MemoryStore(), namespace="new"), 15)
+        await assert_not_served(web)
+        assert list(stranger.state.native) == ["default"]
+
+
+async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None:
+    async with open_datacenter() as center:
+        stranger = await center.start_cluster("s")
+        await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{PORT}"),))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(center.start_host("h1", "p2", MemoryStore()), 10)
+        assert not stranger.state.native
+        channel = center.network.transport("p3").dial(f"s:{PORT}", message_bytes=1 << 20)
+        for method, request in (
+            ("console.v1.Console/Ask", console_pb2.Question(method="state", cluster_id="p")),
+            ("relays.v1.Upgrade/Report", relays_pb2.KnownLevel(cluster_id="p")),
+        ):
+            with pytest.raises(StatusError, match="this address belongs to cluster"):
+                await channel.unary(f"/callboard.{method}", request.SerializeToString(), timeout_ms=1000)
+        await channel.close()
+
+
+@pytest.mark.parametrize("take_store", [True, False])
+async def test_running_hosts_and_routers_follow_a_restore(take_store: bool) -> None:
+    async with open_datacenter() as center:
+        lost = await center.start_cluster("p1 p2 p3")
+        host, web = await center.start_host("h1", "p1 p2 p3", MemoryStore()), await center.start_router("p1 p2 p3")
+        assert await add_to_all(web) == {1}
+        center.kill("p1 p2 p3")
+        restored = await center.start_cluster("p1 p2 p3", await_restore=True)
+        await restored.admin.restorer.restore(encode_state(lost.state), 0, take_store=take_store)
+        while host.membership.cluster_id == lost.state.cluster_id:
+            await step(1000)
+        assert len(host.runtime.table) == 0
+        if not take_store:
+            await assert_not_served(web)
+            assert "--take-store or run: callboard namespace take-store default" in host.runner.store_rejection
+            await (await restored.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
+        assert await add_to_all(web) == {2}
+        assert await add_to_all(host.client) == {3}
+
+
+async def test_three_servers_that_are_three_clusters_do_not_share_a_store() -> None:
+    async with open_datacenter() as center:
+        store, clusters = MemoryStore(), [await center.start_cluster(node) for node in ("a", "b", "c")]
+        for number in range(6):
+            await center.start_host(f"h{number}", "a b c", store)
+        sizes = {each.settings.replica_id: len(each.state.native["default"].members) for each in clusters}
+        assert sorted(sizes.values()) == [0, 0, 6]
+        with pytest.raises(HostRefusedError, match=r"belongs to another placement cluster .* take-store default"):
+            await center.start_host("late", min(sizes, key=sizes.__getitem__), store)
+
+
+async def test_hosts_stop_serving_before_the_new_owner_of_their_store_begins() -> None:
+    async with open_datacenter() as center:
+        store, blue, green = MemoryStore(), await center.start_cluster("blue"), await center.start_cluster("green")
+        old, web = await center.start_host("h1", "blue", store), await center.start_router("blue")
+        assert await add_to_all(web) == {1}
+        epoch = await green.wait_for_leader_epoch()
+        await epoch.leader_runner("default")
+        await epoch.proposer.propose(TakeStore("default"))
+        new = await center.start_host("h2", "green", store)
+        assert await center.processes["h2"].start(add_to_all(new.client)) == {2}
+        assert len(old.runtime.table) == 0, "an active actor would answer reads from memory"
+        await assert_not_served(web)
+        assert old.membership.get_contact()[1] == 0, "/readyz fails without a lease"
+        await (await blue.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
+        assert await add_to_all(web) == {3}
+
+
+async def test_seeded_bug_hosts_ignore_the_store_owner() -> None:
+    with inject_bug(BUGS["hosts_ignore_the_store_owner"]), pytest.raises(AssertionError, match="answer reads"):
+        await test_hosts_stop_serving_before_the_new_owner_of_their_store_begins()
+
+
+async def test_seeded_bug_any_replica_replaces_the_cluster(caplog: pytest.LogCaptureFixture) -> None:
+    with inject_bug(BUGS["any_replica_replaces_the_cluster"]), pytest.raises(AssertionError, match="h1"):
+        await test_another_cluster_gets_the_address_of_a_dead_replica(caplog)
