@@ -12,6 +12,7 @@
     values      encoding of state, arguments and results
     server      replicas around the core
     engine      the embedded Raft engine
+    resources   permits, shared dials and reused ids
 
 `python -m tests.seeded_bugs` lets finders look for bugs; `python -m harness.simulation --bug NAME` simulates a
 cluster that has one, and `pytest -m control` starts real processes with some. The package knows nothing of them.
@@ -27,6 +28,7 @@ from harness.seeded_bugs import (
     engine,
     handoff,
     membership,
+    resources,
     server,
     slots,
     stores,
@@ -37,6 +39,20 @@ from harness.seeded_bugs.registry import Bug, Scope, inject_bug
 
 __all__ = ["BUGS", "Bug", "Scope", "inject_bug"]
 
-PARTS = (membership, slots, tables, barrier, handoff, connection, actors, client, stores, values, server, engine)
+PARTS = (
+    membership,
+    slots,
+    tables,
+    barrier,
+    handoff,
+    connection,
+    actors,
+    client,
+    stores,
+    values,
+    server,
+    engine,
+    resources,
+)
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}
 assert len(BUGS) == sum(len(part.BUGS) for part in PARTS), "two bugs have one name"

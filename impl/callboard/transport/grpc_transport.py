@@ -239,13 +239,13 @@ async def _run(service: Service, call: _ServerCall, method: Callable[[], Awaitab
     except StatusError as error:
         status = error.status
     except asyncio.CancelledError:
-        if _task_is_cancelled():
+        if is_task_cancelled():
             raise
         status = METHOD_CANCELLED
     return await call.end(status)
 
 
-def _task_is_cancelled() -> bool:
+def is_task_cancelled() -> bool:
     """Whether the running task itself is cancelled, and not only something that it awaits."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
@@ -372,7 +372,7 @@ class GrpcChannel:
         except grpc.aio.AioRpcError as error:
             raise _to_status_error(error) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
             raise StatusError(Code.CANCELLED, "the call was given up while it ran") from None
         finally:
@@ -395,7 +395,7 @@ class GrpcChannel:
         except TimeoutError:
             raise StatusError(Code.UNAVAILABLE, NO_CONNECTION, sent=False, failure=ConnectFailure.TIMEOUT) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
         raise StatusError(Code.CANCELLED, "the call was given up before it was sent", sent=False)
 
@@ -531,6 +531,7 @@ class _StreamCall:
         if self._call is None:
             stream: grpc.aio.StreamStreamMultiCallable[Any, Any] = grpc_channel.stream_stream(self._method)
             self._call = stream()
+            self._call.add_done_callback(wake_writers)
         return self._call
 
     async def _wait_started(self) -> grpc.aio.StreamStreamCall[Any, Any]:
@@ -541,7 +542,7 @@ class _StreamCall:
             try:
                 grpc_channel = await await_shielded(self._connection.dialled)
             except asyncio.CancelledError:
-                if _task_is_cancelled():
+                if is_task_cancelled():
                     raise
             else:
                 if self._connection is not None:
@@ -559,7 +560,7 @@ class _StreamCall:
         except grpc.aio.AioRpcError as error:
             raise _to_status_error(error) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
             raise await _read_error(call) from None
 
@@ -570,7 +571,7 @@ class _StreamCall:
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
             raise await _read_error(call) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
             raise await _read_error(call) from None
 
@@ -585,6 +586,11 @@ class _StreamCall:
         if self._connection is not None:
             self._channel.release(self._connection)
             self._connection = None
+
+
+def wake_writers(call: Any) -> None:
+    """Done callback of a client stream. If a call is cancelled while it connects, grpc.aio never wakes its writers."""
+    call._metadata_sent.set()  # noqa: SLF001
 
 
 async def _read_error(call: grpc.aio.StreamStreamCall[Any, Any]) -> StatusError:

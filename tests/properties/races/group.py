@@ -104,6 +104,7 @@ class Group(Machine):
         return self.replicas[self.log.leader or ""]
 
     async def end(self) -> None:
+        await self.check_reuse()
         for replica in self.replicas.values():
             async with asyncio.timeout(0.001):  # no stream makes it wait
                 await replica.stop()

@@ -5,8 +5,8 @@ how many iterations of the event loop lie between two of them: often so few that
 same with timers: time passes until a timer is almost due, and the timer fires just before or after the next event,
 which is mostly the end of an access.
 
-Three promises hold for every machine: no exception reaches the event loop or the log, and the code leaves no task and
-no timer behind when it has stopped.
+In every machine, no exception may reach the event loop or the log, and stopped code leaves no task, timer, permit, lock
+or queue entry behind. Before the code stops, `check_reuse` uses the same ids and connections again.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ from callboard.system import System
 from callboard.testing.network import Network
 from callboard.testing.virtual_time import advance, get_virtual_loop, run, settle
 from tests.properties.races.held import Event, Gate, HeldTransport
+from tests.properties.races.resources import track_resources
+from tests.support.leaks import wait_until_released
 
 STEPS = 40
 SCRIPT_BYTES = 2 + 3 * STEPS
@@ -42,12 +44,14 @@ RACE = "a timer is almost due"
 WEIGHTS = (1, 0, 1, 2, 4)
 """Each script favours some kinds of events and leaves out others, so that it gets far in one direction."""
 ALMOST_S = 1e-5
+HORIZON_S = 120
+"""Machines disable a timer by setting it later than this."""
 FAKES = ("callboard.testing", "callboard.transport", "tests")
 """The modules whose timers belong to the surroundings of the code under test."""
 
 
 class Machine:
-    """The code under test, its surroundings, and its promises. Subclasses fill in the five methods that come first."""
+    """The code under test, its surroundings, and its promises. Subclasses fill in the six methods that come first."""
 
     held: ClassVar[tuple[str, ...]] = ()
     """The kinds of accesses that scripts hold."""
@@ -69,8 +73,11 @@ class Machine:
     def check_at_rest(self) -> None:
         """Check what holds when every task waits, and none of them at the gate."""
 
+    async def reuse(self) -> None:
+        """Use the script's ids and connections again, and require success."""
+
     async def end(self) -> None:
-        """Check what holds once nothing is held any more, and stop the code."""
+        """Check what holds once nothing is held any more, call `check_reuse`, and stop the code."""
 
     def __init__(self) -> None:
         self.loop = get_virtual_loop("a machine")
@@ -79,6 +86,8 @@ class Machine:
         self.tasks: list[asyncio.Task[Any]] = []
         self._broken: list[str] = []
         self._almost_due_s: float | None = None
+        self._waits_for_timers = False
+        self._list_held: Callable[[], list[str]] = list
 
     def system(self, node: str) -> System:
         """Return the surroundings of a process, with a held wire."""
@@ -95,16 +104,39 @@ class Machine:
         if not holds:
             self._broken.append(guarantee)
 
+    async def check_released(self) -> None:
+        """Require that no permit, lock or queue entry stays held."""
+        await wait_until_released(self._list_held)
+
+    async def check_reuse(self) -> None:
+        """Let the pending timers fire, then require that the code still works.
+
+        Half of the scripts skip the wait, because it would hide timers that nobody cancelled.
+        """
+        if self._waits_for_timers:
+            delays_s = [due_s - self.loop.time() for due_s, _ in self._timers()]
+            self.steps.append("all timers fire")
+            await advance(max((each for each in delays_s if each <= HORIZON_S), default=0) * 1000 + 1)
+        async with asyncio.timeout(HORIZON_S):
+            await self.reuse()
+        await self._after_step()
+
     # -- playing a script ------------------------------------------------------------------------------------------
 
     async def play(self, script: bytes, steps: list[str]) -> None:
         """Play a script, and note in `steps` what happens."""
         self.steps = steps
+        self._waits_for_timers = script[0] % 2 == 0
+        with track_resources() as self._list_held:
+            await self._play(script)
+            await self.check_released()
+
+    async def _play(self, script: bytes) -> None:
         self.loop.set_exception_handler(lambda _, what: self._broken.append(f"the event loop got {what}"))
         await self.begin()
         await settle()
         self.gate.held.update(kind for bit, kind in enumerate(self.held) if script[1] >> bit & 1)
-        steps.append(f"held at first: {sorted(self.gate.held)}")
+        self.steps.append(f"held at first: {sorted(self.gate.held)}")
         for kind, whom, gap in zip(script[2::3], script[3::3], script[4::3], strict=True):
             if kind:
                 await self._step(script[0], kind, whom, gap)

@@ -144,10 +144,15 @@ class Callers(Machine):
     def check_at_rest(self) -> None:
         self.broken = False
 
+    async def reuse(self) -> None:
+        await self.check_released()
+        self.call(streams=True)
+        await self.calls[-1]
+
     async def end(self) -> None:
         await advance(CallSettings().pause_max_ms + 1)
         assert not self.open_calls(), "a call is not served"
-        await self.check()
+        await self.check_reuse()
         for served in self.served:
             served.retire()
         await settle()

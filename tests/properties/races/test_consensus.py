@@ -162,9 +162,12 @@ class EtcdCalls(Machine):
     async def check(self) -> None:
         assert self.ran.isdisjoint(self.not_run), "a call has run, and its error says that it has not"
 
+    async def reuse(self) -> None:
+        await self.client.range(b"again", timeout_ms=200)
+
     async def end(self) -> None:
         await advance(200)
-        await self.check()
+        await self.check_reuse()
 
 
 test_errors_of_etcd_say_whether_a_call_may_have_run = guarantees_hold(EtcdCalls, scripts=50)

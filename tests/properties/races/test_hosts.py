@@ -82,6 +82,14 @@ class Lives(Group):
     async def check(self) -> None:
         assert self.store.is_open or not self.serving, "a host serves, and its store is closed"
 
+    async def reuse(self) -> None:
+        self._start("h4")
+        await advance(1000)
+        assert "h4" in self.serving, "a host cannot start on the store that earlier hosts used"
+        await self.check()
+        self.serving["h4"].set()
+        await self.programs["h4"]
+
     async def end(self) -> None:
         await advance(500)
         await self.check()

@@ -106,6 +106,9 @@ class Proposals(Machine):
         await advance(200)
         await self.check()
         assert not self.unanswered, "a leadership check is not answered"
+        await self.check_reuse()
+
+    async def reuse(self) -> None:
         await self.proposer.propose(CreateNamespace("last"))
         (session,) = self.state_machine.state.sessions.values()
         assert len(session.answers) == 1, "the log keeps answers that nobody will ask for again"
@@ -203,11 +206,12 @@ class Changes(Group):
                 assert self._is_made(number), f"request {number} was acknowledged, and has no effect"
 
     async def end(self) -> None:
-        leader = await self.calm_down()
-        await self._request(leader.settings.replica_id, self.requests, 10_000)
-        assert self.requests - 1 in self.replies, "the leader makes no more changes"
-        await self.check()
+        self.leader = await self.calm_down()
         await super().end()
+
+    async def reuse(self) -> None:
+        await self._request(self.leader.settings.replica_id, self.requests, 10_000)
+        assert self.requests - 1 in self.replies, "the leader makes no more changes"
 
 
 test_operators_hear_the_truth_about_their_changes = guarantees_hold(Changes, scripts=70)
@@ -331,7 +335,7 @@ class HostStreams(Group):
         await host.renew(news=True)
 
     async def end(self) -> None:
-        leader = await self.calm_down()
+        self.leader = await self.calm_down()
         await advance(1000)  # the longest pause of a relay
         if any(host.stream is not None and host.welcome is None and host.namespace != "first" for host in self.hosts):
             # An election may have lost a proposal to create the namespace, even if another leader has created it.
@@ -340,6 +344,9 @@ class HostStreams(Group):
             if host.stream is not None and not host.incarnation:
                 await host.say_hello()  # only the host's own hello lets it join
         await advance(2 * TICK_MS)
+        await super().end()
+
+    async def reuse(self) -> None:
         connected = [host for host in self.hosts if host.stream is not None]
         welcomes = [host.welcomes for host in connected]
         for host in connected:
@@ -350,10 +357,9 @@ class HostStreams(Group):
         await advance(2 * TICK_MS)
         assert [host.answered for host in connected] == [host.number for host in connected], "a renewal is unanswered"
         assert welcomes == [host.welcomes for host in connected], "a route ends without a cause"
-        assert sum(each.stream_count() for each in leader.epochs.leader_runners().values()) == len(connected)
+        assert sum(each.stream_count() for each in self.leader.epochs.leader_runners().values()) == len(connected)
         for host in self.hosts:
             host.stream = None  # the replicas end the streams now
-        await super().end()
 
 
 @pytest.fixture
@@ -471,6 +477,14 @@ class Watches(Group):
         for watcher in self.watches:
             newest = build_view(self.state.native[NAMESPACES[watcher % 2]])
             assert self.views[watcher].hosts == newest.hosts, f"watcher {watcher} does not have the newest table"
+
+    async def reuse(self) -> None:
+        for watcher in set(range(len(self.views))) - self.watches.keys():
+            self._open(watcher)
+        for name in NAMESPACES:
+            self._change(name)
+        await settle()
+        self.check_at_rest()
 
 
 test_watchers_have_the_newest_table = guarantees_hold(Watches, scripts=40)

@@ -65,13 +65,15 @@ class Sidecars(Group):
             counted = sum(each.value for family in replica.metrics.runtimes.collect() for each in family.samples)
             assert counted <= connected, f"{name} counts sidecars that are gone"
 
-    async def end(self) -> None:
-        leader = await self.calm_down()
+    async def reuse(self) -> None:
         self.unlocked.clear()
         for number in range(3):
-            self._connect(number, leader.settings.replica_id)
+            self._connect(number, self.leader.settings.replica_id)
         await advance(2000)
         assert len(self.unlocked) == 3, "a round does not end"
+
+    async def end(self) -> None:
+        self.leader = await self.calm_down()
         await super().end()
         await settle()
         self.check_at_rest()

@@ -17,7 +17,6 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from callboard.consensus.etcd_engine.errors import (
-    EtcdError,
     EtcdRejected,
     EtcdUnreachable,
     HistoryCompacted,
@@ -25,6 +24,7 @@ from callboard.consensus.etcd_engine.errors import (
     WrongEtcd,
 )
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
+from callboard.transport.grpc_transport import is_task_cancelled, wake_writers
 from callboard.transport.tls import CertificateReloader, Certificates, ClientTlsFiles
 from callboard.util.futures import TimeLimit
 
@@ -170,7 +170,7 @@ class EtcdClient:
         self._endpoints = [_Endpoint(address, credentials) for address in self._addresses]
 
     async def close(self) -> None:
-        """Close all channels. Calls under way end with an error. Idempotent."""
+        """Close all channels. Calls under way end with EtcdUnreachable. Idempotent."""
         endpoints, self._endpoints = self._endpoints, []
         if self._login is not None:
             self._login.cancel()
@@ -224,6 +224,7 @@ class EtcdClient:
         async def attempt(endpoint: _Endpoint, timeout_s: float) -> rpc.LeaseKeepAliveResponse:
             stub = endpoint.stream("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse)
             call = stub(timeout=timeout_s, metadata=self._build_metadata())
+            call.add_done_callback(wake_writers)
             try:
                 await call.write(rpc.LeaseKeepAliveRequest(ID=lease_id))
                 reply = await call.read()
@@ -258,6 +259,7 @@ class EtcdClient:
         # With "hasleader" a member ends its streams when it is cut off from the other members.
         metadata = (*self._build_metadata(), ("hasleader", "true"))
         call = endpoint.stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse)(metadata=metadata)
+        call.add_done_callback(wake_writers)
         request = rpc.WatchCreateRequest(
             key=key,
             range_end=range_end,
@@ -279,6 +281,10 @@ class EtcdClient:
         except grpc.aio.AioRpcError as error:
             self._rotate_endpoint(endpoint)
             raise EtcdUnreachable(f"watch on {endpoint.address}: {_describe_error(error)}") from None
+        except asyncio.CancelledError:
+            if not is_task_cancelled():
+                self._check_open()
+            raise
         finally:
             call.cancel()
 
@@ -334,6 +340,10 @@ class EtcdClient:
                     raise EtcdRejected(f"{name} at {failure}", may_have_run=may_have_run) from None
             except EtcdUnreachable as error:
                 failure = str(error)
+            except (asyncio.CancelledError, grpc.aio.UsageError):  # how gRPC ends the calls of a closed channel
+                if not is_task_cancelled():
+                    self._check_open()
+                raise
             may_have_run = True
             self._rotate_endpoint(endpoint)
             await asyncio.sleep(min(pause_s, max(0.0, deadline - clock())))
@@ -342,9 +352,12 @@ class EtcdClient:
             f"no answer to {name} from etcd within {timeout_ms} ms; last: {failure}", may_have_run=may_have_run
         )
 
-    def _get_endpoint(self) -> _Endpoint:
+    def _check_open(self) -> None:
         if not self._endpoints:
-            raise EtcdError("the etcd client is closed")
+            raise EtcdUnreachable("the etcd client is closed", may_have_run=True) from None
+
+    def _get_endpoint(self) -> _Endpoint:
+        self._check_open()
         if self._certificates is not None and self._certificates.current() is not self._used:
             self._make_endpoints()  # the former channels end with the calls and watches that use them
         return self._endpoints[self._current]

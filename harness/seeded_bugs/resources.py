@@ -1,0 +1,51 @@
+"""Bugs that need an error path, a disruption during one await, or a second use of a resource."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from callboard.core.state.slot_records import HostNamespace
+from callboard.host.stores.sqlite import SqliteStore
+from callboard.server.hosts.service import HostService
+from callboard.transport import grpc_transport
+from harness.seeded_bugs.registry import Bug, Registrar
+
+BUGS: list[Bug] = []
+bug = Registrar(BUGS)
+
+
+@bug("NothingLeft")
+def rejected_watch_keeps_its_permit(patched: pytest.MonkeyPatch) -> None:
+    """A watch of a namespace that does not exist never releases its permit."""
+    original = HostService._get_namespace
+
+    def get_namespace(self: HostService, name: str) -> HostNamespace:
+        self._watch_permits.take()
+        namespace = original(self, name)
+        self._watch_permits.release()
+        return namespace
+
+    patched.setattr(HostService, "_get_namespace", get_namespace)
+
+
+@bug("NothingLeft")
+def failed_access_keeps_its_permit(patched: pytest.MonkeyPatch) -> None:
+    """A rejected, failed or cancelled SQLite access never releases its permit."""
+    original = SqliteStore._run
+
+    async def run(self: SqliteStore, work: Any) -> Any:
+        try:
+            return await original(self, work)
+        except BaseException:
+            self._waiting.take()
+            raise
+
+    patched.setattr(SqliteStore, "_run", run)
+
+
+@bug()
+def shared_dial_is_not_shielded(patched: pytest.MonkeyPatch) -> None:
+    """A call that times out during a TLS handshake cancels the dial that other calls share."""
+    patched.setattr(grpc_transport, "await_shielded", lambda future: future)
