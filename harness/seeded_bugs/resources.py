@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
 
 from callboard.core.state.slot_records import HostNamespace
+from callboard.host.runtime.transaction import ActivationTransaction
+from callboard.host.stores import postgres
+from callboard.host.stores.base import StateStore
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.server.hosts.service import HostService
 from callboard.transport import grpc_transport
@@ -49,3 +53,30 @@ def failed_access_keeps_its_permit(patched: pytest.MonkeyPatch) -> None:
 def shared_dial_is_not_shielded(patched: pytest.MonkeyPatch) -> None:
     """A call that times out during a TLS handshake cancels the dial that other calls share."""
     patched.setattr(grpc_transport, "await_shielded", lambda future: future)
+
+
+@bug("SingleActivation")
+def delete_checks_the_lease_before_the_lock(patched: pytest.MonkeyPatch) -> None:
+    """A deletion that waited behind a slow save reaches the store after the host has lost the actor."""
+    delete, get_store = ActivationTransaction.delete, ActivationTransaction._get_store
+    checked: ContextVar[StateStore | None] = ContextVar("checked", default=None)
+
+    async def check_and_delete(self: ActivationTransaction) -> None:
+        checked.set(get_store(self))
+        await delete(self)
+
+    patched.setattr(ActivationTransaction, "delete", check_and_delete)
+    patched.setattr(ActivationTransaction, "_get_store", lambda self: checked.get() or get_store(self))
+
+
+@bug("SeenIsStored")
+def forget_deleted_removes_live_actors(patched: pytest.MonkeyPatch) -> None:
+    """PostgreSQL's `forget_deleted` removes the state of an actor whose id was deleted and then used again."""
+    original = postgres._Session._run
+
+    async def run(self: postgres._Session, how: str, statement: str, *arguments: Any, **named: Any) -> Any:
+        if statement.startswith("DELETE FROM callboard_actor"):
+            statement = statement.replace("value IS NULL", "TRUE")
+        return await original(self, how, statement, *arguments, **named)
+
+    patched.setattr(postgres._Session, "_run", run)

@@ -60,6 +60,11 @@ TRACED = {
 LIVENESS = {"EventuallyServed", "Convergence"}
 """What never happens shows in no finite trace."""
 OWN_TESTS = {
+    "rejected_watch_keeps_its_permit": "tests/properties/races/test_streams.py",
+    "shared_dial_is_not_shielded": "tests/properties/races/test_adapters.py",
+    "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
+    "delete_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
+    "forget_deleted_removes_live_actors": "tests/host/stores/test_stores.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",
     "models_are_read_by_aliases": "tests/testing/test_property_checks.py",

@@ -7,6 +7,7 @@ import sqlite3
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,7 @@ from harness import seeded_bugs
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
 from harness.seeded_bugs import inject_bug
+from tests.host.stores.reuse import WRITES, check_reuse
 from tests.host.stores.store_scenarios import BOB, KEY, SCENARIOS, Connect, StoreScenario
 from tests.support.cart import Cart
 
@@ -80,6 +82,25 @@ def connect(
 @pytest.mark.parametrize("kind", KINDS)
 async def test_conformance(kind: str, scenario: StoreScenario, connect: Connect) -> None:
     await scenario(connect)
+    await check_reuse(await connect(), KEY, ("delete", "save"))
+
+
+@pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
+async def test_an_id_can_be_reused_after_any_writes(connect: Connect) -> None:
+    store = await connect()
+    for first, second in product(product(WRITES, repeat=2), WRITES):
+        key = ActorKey("shop", "Cart", "-".join((*first, second)))
+        await check_reuse(store, key, first)
+        await check_reuse(store, key, [second])
+
+
+@pytest.mark.parametrize("kind", ["postgres"])
+async def test_the_bug_forget_deleted_removes_live_actors_is_caught(kind: str, connect: Connect) -> None:
+    with (
+        inject_bug(seeded_bugs.BUGS["forget_deleted_removes_live_actors"]),
+        pytest.raises(AssertionError, match="lost data"),
+    ):
+        await test_conformance(kind, SCENARIOS[0], connect)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])

@@ -6,6 +6,7 @@ All three wrap the real thing, and share one `Gate`. An access passes the gate a
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context, copy_context
@@ -144,9 +145,13 @@ class Gate:
 
 class HeldStore:
     """A state store whose accesses are of the kind "store". `stored` has the data, and never waits. `replies`:
-    whether every access gets its answer in the end."""
+    whether every access gets its answer in the end.
 
-    def __init__(self, gate: Gate) -> None:
+    `on_access` gets the name and arguments of each access as it begins.
+    """
+
+    def __init__(self, gate: Gate, on_access: Callable[[str, dict[str, Any]], None] = lambda *_: None) -> None:
+        self._on_access = on_access
         self.stored = MemoryStore()
         self.replies = False
         self._gate = gate
@@ -154,9 +159,10 @@ class HeldStore:
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         method = getattr(self.stored, name)
 
-        def access(*arguments: Any, **named: Any) -> Awaitable[Any]:
+        async def access(*arguments: Any, **named: Any) -> Any:
+            self._on_access(name, inspect.signature(method).bind(*arguments, **named).arguments)
             work = partial(method, *arguments, **named)
-            return self._gate.access(
+            return await self._gate.access(
                 "store", work, unknown=None if self.replies else StoreUnavailableError("no answer")
             )
 

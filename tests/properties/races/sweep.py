@@ -69,6 +69,9 @@ class Adapter(ABC):
     def disconnect(self) -> None:
         """Break the connections to the backend."""
 
+    async def check(self) -> None:  # noqa: B027 - optional
+        """Check the backend's data after a disruption."""
+
     async def pass_timers(self) -> None:
         """Wait until the timeouts of earlier operations have expired."""
         await asyncio.sleep(1.5 * SHORT_MS / 1000)
@@ -202,6 +205,7 @@ async def _reuse(adapter: Adapter) -> None:
     for name in adapter.operations:
         while True:
             try:
+                await adapter.check()
                 await getattr(adapter, name)(LONG_MS)
                 break
             except adapter.errors as error:

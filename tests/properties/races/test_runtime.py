@@ -35,7 +35,7 @@ class OneHost(Machine):
 
     async def begin(self) -> None:
         OneHost.present = self
-        self.store = HeldStore(self.gate)
+        self.store = HeldStore(self.gate, self._check_access)
         self.host = LoneHost(self.actor, store=cast("StateStore", self.store), limits=self.limits)
         self.host.give()
         self.calls: dict[int, asyncio.Task[None]] = {}
@@ -43,6 +43,17 @@ class OneHost(Machine):
         """Of the calls whose methods have begun."""
         self.not_run: set[int] = set()
         """Calls whose errors say that their methods did not run."""
+
+    def _check_access(self, name: str, arguments: dict[str, Any]) -> None:
+        """Require a valid lease and grant whenever a fenced access begins, however long it waited for its turn."""
+        fence = arguments["commit"].fence if name == "commit" else arguments.get("fence")
+        # A host that loses an actor marks its delivery as ended afterwards. The reminder's token guards that write.
+        ends_delivery = name == "save_reminder" and arguments.get("replaces") == arguments["reminder"].token
+        if fence and not (ends_delivery and not arguments["reminder"].unfinished):
+            held = self.host.runner.protocol._held_grants
+            grants = [*held.live.get(self.actor.__name__, {}).values(), *held.retained]
+            self.require(any(each.fence == fence for each in grants), f"{name} begins without a grant")
+            self.require(self.loop.now_ms() < self.host.leased_ms + SETTINGS.lease_ms, f"{name} begins without a lease")
 
     def open_calls(self) -> list[int]:
         return [number for number, call in self.calls.items() if not call.done()]
@@ -80,6 +91,11 @@ class OneHost(Machine):
         assert not self.open_calls(), "a call does not end"
         await self.check()
         assert self.host.runtime.stats.types[self.actor.__name__].waiting == 0, "calls that are over count as waiting"
+        await self.check_released()
+        await self.check_reuse()
+        await self.stop()
+
+    async def stop(self) -> None:
         await self.host.kill()
 
 
@@ -182,6 +198,9 @@ class Saves(OneHost):
     async def check(self) -> None:
         await super().check()
         assert self.seen <= await self.entries(), "a caller has seen what is not stored"
+
+    async def reuse(self) -> None:
+        await self.make(self.host.actor(Journal).work, 1)
 
     async def end(self) -> None:
         self.call("work")
@@ -302,6 +321,9 @@ class Accesses(OneHost):
         for name in ("load", "save"):
             yield name, "a", partial(self.call, name)
 
+    async def reuse(self) -> None:
+        await self.host.actor(Page).save(1)
+
 
 test_accesses_of_one_activation_do_not_hinder_each_other = guarantees_hold(Accesses, scripts=60)
 
@@ -407,6 +429,11 @@ class Turns(OneHost):
         idle_ms = self.loop.now_ms() - min(self.used_ms.values(), default=self.loop.now_ms())
         assert idle_ms <= IDLE_MS + IDLE_CHECK_MS + 1, "an idle actor stays"
 
+    async def reuse(self) -> None:
+        self.call("work")
+        await self.calls[max(self.calls)]
+        assert max(self.calls) in self.turns, "the actor no longer serves calls"
+
 
 test_each_call_gets_its_turn = guarantees_hold(Turns, scripts=200)
 
@@ -495,6 +522,9 @@ class HeldGrants(Turns):
         self.check_at_rest()
         self._give()
         self._grant()
+        await super().end()
+
+    async def stop(self) -> None:
         self.call("resist", actor_id="last")
         await advance(500)
         assert self.open_calls() == [max(self.calls)], "a call does not get its turn"
@@ -504,7 +534,8 @@ class HeldGrants(Turns):
             await self.host.runtime.close()
         self.gate.free()
         self.calls[max(self.calls)].cancel()
-        await super().end()
+        await advance(600)
+        await super().stop()
 
 
 test_calls_begin_only_under_a_right = guarantees_hold(HeldGrants, scripts=150)

@@ -471,9 +471,11 @@ class PostgresStore(StateStore):
         Until then the fence refuses writes of hosts that were frozen before the deletion. Raises StoreUnavailableError.
         """
         old = f"namespace = $1 AND value IS NULL AND version BETWEEN {DELETED_VERSION_MIN} AND {_NOW_MS} - $2"
+        # An id that was reused may have reminders but no state.
+        reminders = "SELECT 1 FROM callboard_reminder r WHERE r.namespace = $1 AND r.type = a.type AND r.id = a.id"
         async with self._borrow_connection() as connection:
             done = await connection.execute(
-                f"DELETE FROM callboard_actor WHERE {old}",  # noqa: S608
+                f"DELETE FROM callboard_actor a WHERE {old} AND NOT EXISTS ({reminders})",  # noqa: S608
                 *(namespace, after_ms),
                 timeout_ms=_SEARCH_TIMEOUT_MS,
             )

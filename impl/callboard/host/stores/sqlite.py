@@ -283,7 +283,12 @@ class SqliteStore(StateStore):
         Until then the fence refuses writes of hosts that were frozen before the deletion. Raises StoreUnavailableError.
         """
         old = f"namespace = ? AND value IS NULL AND version BETWEEN {DELETED_VERSION_MIN} AND {_NOW_MS} - ?"
-        delete = f"DELETE FROM callboard_actor WHERE {old}"  # noqa: S608
+        # An id that was reused may have reminders but no state.
+        delete = (
+            "DELETE FROM callboard_actor WHERE (namespace, type, id) IN ("  # noqa: S608
+            f"SELECT namespace, type, id FROM callboard_actor WHERE {old} "
+            "EXCEPT SELECT namespace, type, id FROM callboard_reminder)"
+        )
         return await self._run_in_transaction(
             lambda connection: connection.execute(delete, (namespace, after_ms)).rowcount
         )

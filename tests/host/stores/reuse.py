@@ -1,0 +1,33 @@
+"""The last step of store scenarios: use an id again, and let every retention period expire."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from attrs import evolve
+
+from callboard.host import ActorKey, Commit, PostgresStore, Reminder, SqliteStore, StateStore
+from callboard.host.stores.base import ReminderChange, list_actor_reminders
+
+WRITES = ("delete", "save", "remind")
+
+
+async def check_reuse(store: StateStore, key: ActorKey, writes: Iterable[str]) -> None:
+    """Apply `writes`, then require that cleanup keeps a live actor's state, version and reminders."""
+    stored, reminders = await store.load(key, 0), set(await list_actor_reminders(store, key))
+    value, version, reminder = stored.value, stored.version, Reminder(key, "again", 1, None, b"", "token")
+    for write in writes:
+        commit = Commit(key, expected_version=version, fence=0)
+        if write == "delete":
+            commit, value, reminders = evolve(commit, delete=True), None, set()
+        elif write == "save":
+            commit, value = evolve(commit, value=b"again"), b"again"
+        else:
+            commit = evolve(commit, reminders=(ReminderChange(reminder.name, reminder),))
+            reminders.add(reminder)
+        version = await store.commit(commit)
+    if isinstance(store, SqliteStore | PostgresStore):
+        await store.forget_deleted(key.namespace, after_ms=-60_000)  # a cutoff in the future replaces the wait
+    stored = await store.load(key, 0)
+    assert (stored.value, set(await list_actor_reminders(store, key))) == (value, reminders), f"{key} lost data"
+    assert stored.version == version or (value is None and not reminders), f"{key} lost its version"

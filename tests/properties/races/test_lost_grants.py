@@ -1,0 +1,165 @@
+"""Every store operation of an actor, held while the actor moves, the lease expires or the caller gives up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import count, product
+from typing import Any
+
+import pytest
+
+from callboard.host import Actor, CallError, StoreError, method, persistent
+from callboard.testing.virtual_time import advance, settle
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.host.lone_host import SETTINGS
+from tests.properties.races.held import Event
+from tests.properties.races.machine import guarantees_hold, play
+from tests.properties.races.test_runtime import OneHost
+
+OPERATIONS: dict[str, Callable[[Ledger], Awaitable[object]]] = {
+    "save": lambda actor: actor.save(),
+    "load": lambda actor: actor.context.load(),
+    "delete": lambda actor: actor.context.delete(),
+    "remind": lambda actor: actor.context.remind("wake", due_ms=0),
+    "cancel_reminder": lambda actor: actor.context.cancel_reminder("later"),
+}
+CALLERS = ("in_turn", "in_task")
+DISRUPTIONS = ("move", "expire_lease", "cancel_callers")
+
+
+class Ledger(Actor):
+    total = persistent(int)
+
+    async def save(self) -> None:
+        self.total += 1
+        await self.context.save_state()
+
+    async def attempt(self, operation: str) -> None:
+        with suppress(CallError, StoreError, RuntimeError):
+            await OPERATIONS[operation](self)
+
+    @method(interleave=True)
+    async def in_turn(self, operation: str) -> None:
+        await self.attempt(operation)
+
+    @method
+    async def prepare(self) -> None:
+        """Start a task that the runtime does not know, so that only the lease check can stop its operations."""
+        await self.context.remind("later", due_ms=10_000_000)
+        OneHost.present.workers.append(OneHost.present.start(self.work()))
+
+    async def work(self) -> None:
+        while True:
+            operation = await OneHost.present.requests.get()
+            OneHost.present.workers.append(OneHost.present.start(self.attempt(operation)))
+
+    @method
+    async def add(self) -> int:
+        self.total += 1
+        return self.total
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await self.attempt("save")
+
+
+class LostGrants(OneHost):
+    """No store access begins after its grant or lease has ended (`OneHost` checks this), and the actor recovers."""
+
+    actor = Ledger
+    held = ("store",)
+    pauses_ms = (100,)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.requests = asyncio.Queue[str]()
+        self.workers: list[asyncio.Task[Any]] = []
+        await self.host.actor(Ledger).prepare()
+        await settle()
+        self.gate.held.add("store")
+
+    def events(self) -> Iterator[Event]:
+        for caller, operation in product(CALLERS, OPERATIONS):
+            yield caller, operation, partial(getattr(self, caller), operation)
+        for name in (*DISRUPTIONS, "restore"):
+            yield "placement", name, getattr(self, name)
+
+    def in_turn(self, operation: str) -> None:
+        async def call() -> None:
+            with suppress(CallError):
+                await self.host.actor(Ledger, timeout_ms=500).in_turn(operation)
+
+        self.calls[len(self.calls)] = self.start(call())
+
+    def in_task(self, operation: str) -> None:
+        self.requests.put_nowait(operation)
+
+    async def move(self) -> None:
+        self.host.take_away()
+        await advance(SETTINGS.leave_ms + SETTINGS.tick_ms)
+
+    async def expire_lease(self) -> None:
+        self.host.replies = False
+        await advance(SETTINGS.lease_ms)
+
+    async def cancel_callers(self) -> None:
+        for task in (*self.calls.values(), *self.workers[1:]):
+            task.cancel()
+
+    async def restore(self) -> None:
+        self.host.replies = True
+        self.host.renew()
+        await self.move()
+        self.host.give()
+
+    async def reuse(self) -> None:
+        ledger = self.host.actor(Ledger)
+        assert await ledger.add() < await ledger.add()
+
+    async def end(self) -> None:
+        self.workers[0].cancel()
+        await self.restore()
+        await super().end()
+
+
+test_no_access_begins_without_a_grant = guarantees_hold(LostGrants, scripts=30)
+
+
+def disrupt_at(position: int, caller: str, operation: str, disruption: str) -> bool:
+    """Queue an operation behind a slow save, answer `position` accesses, and disrupt the next one if there is one."""
+    reached = False
+
+    class Trial(LostGrants):
+        async def begin(self) -> None:
+            nonlocal reached
+            await super().begin()
+            self.steps.append(f"{disruption} at access {position} of {operation} {caller}")
+            self.in_task("save")
+            await settle()
+            getattr(self, caller)(operation)
+            await settle()
+            for _ in range(position):
+                self.gate.reply(self.gate.waiting[0])
+                await advance(2)
+            if reached := bool(self.gate.waiting):
+                await getattr(self, disruption)()
+
+    play(Trial, bytes([1, 0]))  # a script without steps
+    return reached
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_an_operation_is_disrupted_at_each_store_access(operation: str) -> None:
+    for caller, disruption in product(CALLERS, DISRUPTIONS):
+        accesses = next(each for each in count() if not disrupt_at(each, caller, operation, disruption))
+        assert accesses > 1, "the operation never reached the store"
+
+
+def test_the_bug_delete_checks_the_lease_before_the_lock_is_caught() -> None:
+    with (
+        inject_bug(BUGS["delete_checks_the_lease_before_the_lock"]),
+        pytest.raises(AssertionError, match="commit begins without"),
+    ):
+        test_an_operation_is_disrupted_at_each_store_access("delete")
