@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from attrs import evolve
 
 from callboard.host import Commit
 from callboard.host.actor.state import PersistentAttribute
@@ -294,3 +295,23 @@ def cancelled_early_calls_leak(patched: pytest.MonkeyPatch) -> None:
             raise
 
     patched.setattr(EarlyCalls, "wait", wait)
+
+
+@bug("TurnsAreAtomic", needs=Scope.CLUSTER)
+def reminders_commit_separately(patched: pytest.MonkeyPatch) -> None:
+    """A turn writes its state and its reminder changes in two store operations."""
+    original = ActivationTransaction._write
+
+    async def write(self: ActivationTransaction, commit: Commit) -> None:
+        if commit.value is not None and commit.reminders:
+            await original(self, evolve(commit, value=None))
+            commit = evolve(commit, reminders=(), expected_version=commit.expected_version + 1)
+        await original(self, commit)
+
+    patched.setattr(ActivationTransaction, "_write", write)
+
+
+@bug("TurnsAreAtomic", needs=Scope.CLUSTER)
+def lost_responses_count_as_rollbacks(patched: pytest.MonkeyPatch) -> None:
+    """After a commit whose response was lost, an actor continues with its old state and its new reminders."""
+    patched.setattr(PersistentAttribute, "rebase", lambda _attribute, _stored: False)

@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from callboard.cli.dependent import wrap_command
-from callboard.host import ActorKey, Reminder, ReminderQuery
+from callboard.host import ReminderQuery
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import REPOSITORY, PortLease
 from tests.examples.loading import EXAMPLES, example
@@ -54,8 +54,6 @@ async def test_a_job_goes_on(
         ActorTestCluster(actors=[jobs.Job], hosts=2, store=jobs.store()) as cluster,
         TestServer(application) as server,
     ):
-        lonely = Reminder(ActorKey("test", "Job", "never saved"), "run", 0, None, b"", "token", "* * * * * UTC")
-        await cluster.store.save_reminder(lonely, fence=0)  # as if its host had died in the middle of `start`
         job = cluster.client.actor(jobs.Job, "report")
         await job.start(str(server.make_url("/")), "* * * * * UTC")
         await cluster.until(lambda: len(hook.keys) == 2, "two calls")

@@ -109,7 +109,7 @@ def test_the_path_to_what_cannot_be_encoded_is_cut() -> None:
 
 
 async def test_an_actor_has_a_bounded_number_of_timers() -> None:
-    timers, activation = Timers(Mock(), 2), Mock(timers={}, closing=None)
+    timers, activation = Timers(Mock(), 2), Mock(timers={}, closing=None, loop=asyncio.get_running_loop())
     for name in "aba":
         timers.start(activation, name, Mock(), 1000, None)
     with pytest.raises(ValueError, match="has 2 timers, the most allowed"):

@@ -65,6 +65,8 @@ OWN_TESTS = {
     "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
     "delete_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
     "forget_deleted_removes_live_actors": "tests/host/stores/test_stores.py",
+    "reminders_commit_separately": "tests/properties/reference/test_atomic_turns.py",
+    "lost_responses_count_as_rollbacks": "tests/properties/reference/test_atomic_turns.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",
     "models_are_read_by_aliases": "tests/testing/test_property_checks.py",

@@ -80,9 +80,6 @@ class Job(Actor):
 
         Each attempt sends the same key, by which the web hook can tell that it has done the work already.
         """
-        if not self.plan.url:  # `start` has set the reminder, but its host died before it saved the plan
-            await self.context.delete()
-            return
         due = self.context.due.isoformat()
         headers = {"Idempotency-Key": f"{self.context.actor_id} {due}"}
         timeout = aiohttp.ClientTimeout(total=30)

@@ -540,3 +540,20 @@ async def test_an_interleaving_call_does_not_activate_an_actor_without_end() -> 
     host.give()
     with pytest.raises(NotServedError, match="on_activate has called deactivate"):
         await host.actor(Brief).look()
+
+
+@pytest.mark.virtual_time
+async def test_a_rejected_call_names_the_reason_for_the_deactivation() -> None:
+    class Sleeper(Actor):
+        @method
+        async def sleep(self) -> None:
+            await asyncio.sleep(0.1)
+
+    host = LoneHost(Sleeper)
+    host.give()
+    arguments = host._kinds["Sleeper"].methods["sleep"].encode_arguments((), {})
+    call = Invocation("Sleeper", "a", "sleep", arguments, host.clock.now_ms() + 5000)
+    running, waiting = [await host.begin(host.runtime.dispatcher.call(call)) for _ in range(2)]
+    host.take_away()
+    await running
+    assert str(waiting.exception()).endswith("is being deactivated: moved")

@@ -13,6 +13,7 @@ from callboard.host import (
     ActorQuery,
     Commit,
     Reminder,
+    ReminderChange,
     ReminderQuery,
     StaleFenceError,
     StateStore,
@@ -77,6 +78,30 @@ async def a_rejected_write_changes_nothing(connect: Connect) -> None:
     with pytest.raises(VersionConflictError):
         await store.commit(Commit(KEY, b"other", expected_version=0, fence=9))
     assert await store.load(KEY, 5) == Stored(b"value", 1), "neither the value nor the fence"
+
+
+async def commits_are_atomic(connect: Connect) -> None:
+    store = await connect()
+    full = tuple(ReminderChange(str(n), reminder(name=str(n))) for n in range(REMINDERS_PER_ACTOR_MAX))
+    assert await store.commit(Commit(KEY, b"old", expected_version=0, fence=5, reminders=full)) == 1
+    before, added = await store.list_reminders(everything()), ReminderChange("wake", reminder())
+    swap = Commit(KEY, b"new", expected_version=1, fence=5, reminders=(added, ReminderChange("0", None, "t")))
+    for wrong, text in (
+        (evolve(swap, expected_version=0), "has version 1, not 0"),
+        (evolve(swap, fence=4), "fence 4 is older"),
+        (evolve(swap, reminders=(added, ReminderChange("0", None, "other token"))), "has 100 reminders"),
+        (evolve(swap, reminders=(added, added)), "is changed twice"),
+        (evolve(swap, reminders=(ReminderChange("wake", reminder(BOB)),)), "of shop/Cart/bob"),
+        (evolve(swap, delete=True), "excludes value"),
+        (Commit(KEY, expected_version=0, fence=5, delete=True), "has version 1, not 0"),
+    ):
+        with pytest.raises(StoreError, match=text):
+            await store.commit(wrong)
+        assert (await store.load(KEY, 5), await store.list_reminders(everything())) == (Stored(b"old", 1), before)
+    assert await store.commit(swap) == 2
+    assert await store.commit(Commit(KEY, expected_version=2, fence=5)) == 3
+    assert await store.load(KEY, 5) == Stored(b"new", 3)
+    assert await store.list_reminders(everything()) == (*before[1:], reminder())
 
 
 async def fences_reach_reminders(connect: Connect) -> None:
@@ -378,6 +403,7 @@ async def pages(store: StateStore, query: ReminderQuery) -> list[Reminder]:
 
 SCENARIOS: tuple[StoreScenario, ...] = (
     values_have_versions,
+    commits_are_atomic,
     old_fences_are_rejected,
     a_rejected_write_changes_nothing,
     fences_reach_reminders,

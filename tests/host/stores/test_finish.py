@@ -288,3 +288,33 @@ async def test_seeded_bugs_are_noticed(cluster: ActorTestCluster, bug: str, monk
         monkeypatch.setattr(ReminderDelivery, "load", nothing_left)
     with pytest.raises(AssertionError):
         await each_job_counts_once(cluster, None)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_finish_commits_all_pending_changes(cluster: ActorTestCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def on_reminder(job: Job, _name: str, _payload: bytes) -> None:
+        how = job.context.actor_id
+        await job.context.remind("old", due_ms=HOUR_MS)
+        await job.context.save_state()
+        job.count = 1
+        if how == "too many":
+            for number in range(100):
+                await job.context.remind(str(number), due_ms=HOUR_MS)
+        else:
+            await job.context.cancel_reminder("old")
+            await job.context.remind("new", due_ms=HOUR_MS)
+        if how == "delete":
+            await job.context.delete()
+        await job.database.run(*job.statements(), end="ROLLBACK" if how == "rollback" else "COMMIT")
+        raise ConnectionError  # so only the application's transaction can have stored anything
+
+    monkeypatch.setattr(Job, "on_reminder", on_reminder)
+    unchanged = 0, ["'r' %s :a ?", "old"]
+    expected = {"commit": (1, ["new"]), "delete": (0, []), "rollback": unchanged, "too many": unchanged}
+    for how in expected:
+        await cluster.client.actor(Job, how).plan(None)
+    await cluster.advance(1500)
+    for how, outcome in expected.items():
+        count = await cluster.client.actor(Job, how).add(0)
+        left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
+        assert (count, [each.name for each in left if each.key.actor_id == how]) == outcome, how

@@ -19,6 +19,7 @@ from callboard.host import (
     MemoryStore,
     PostgresStore,
     Reminder,
+    ReminderChange,
     SqliteStore,
     StaleFenceError,
     StateStore,
@@ -406,3 +407,42 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
         await store.open()
         async with store._open_transaction() as connection:
             assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"
+
+
+@pytest.mark.parametrize("kind", ["postgres"])
+async def test_a_takeover_between_two_statements_fails_the_commit(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ours, theirs = await connect(), await connect()
+    assert isinstance(ours, PostgresStore)
+    assert await ours.set_ownership("shop", StoreOwnership("old", 1 << 32), replaces="")
+    check_fence = ours._check_fence
+
+    async def check_then_take(connection: postgres._Session, key: ActorKey, fence: int) -> int:
+        version = await check_fence(connection, key, fence)
+        assert await theirs.set_ownership("shop", StoreOwnership("new", 2 << 32), replaces="old")
+        return version
+
+    monkeypatch.setattr(ours, "_check_fence", check_then_take)
+    with pytest.raises(StaleFenceError):
+        await ours.commit(Commit(KEY, b"v", expected_version=0, fence=(1 << 32) + 1))
+    assert await theirs.load(KEY, (2 << 32) + 1) == Stored(None, 0)
+
+
+@pytest.mark.parametrize("table", ["callboard_actor", "callboard_reminder"])
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_a_write_that_affects_no_row_fails_the_commit(connect: Connect, table: str) -> None:
+    store = await connect()
+    await store.load(KEY, 1)
+    if isinstance(store, SqliteStore):
+        with closing(sqlite3.connect(store.path)) as file:
+            file.execute(f"CREATE TRIGGER skip BEFORE INSERT ON {table} BEGIN SELECT RAISE(IGNORE); END")
+    elif isinstance(store, PostgresStore):
+        await store._pool.execute(
+            "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
+            f"CREATE TRIGGER skip BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION skip()"
+        )
+    change = ReminderChange("r", Reminder(KEY, "r", 1, None, b"", "t"))
+    with pytest.raises(StoreUnavailableError, match="affected 0 rows"):
+        await store.commit(Commit(KEY, b"v", expected_version=0, fence=1, reminders=(change,)))
+    assert (await store.load(KEY, 1), await store.load_reminder(KEY, "r", fence=1)) == (Stored(None, 0), None)

@@ -86,6 +86,10 @@ class Transaction(Protocol):
     def in_doubt(self) -> bool:
         """Whether an unconfirmed commit may still reach the store under the activation's fence."""
 
+    @property
+    def is_stale(self) -> bool:
+        """Whether the store may be ahead of memory, so that `synchronize` must precede the next turn."""
+
     async def run(self, turn: Turn, body: Body) -> None:
         """Run a method or hook, and commit. If either fails, roll back, unless other turns share the changes."""
 

@@ -23,6 +23,7 @@ from callboard.host.client import tracing
 from callboard.host.common.errors import (
     ActivationFailedError,
     ActorFailedError,
+    GrantLostError,
     NotOwnerError,
     NotServedError,
     OutcomeUnknownError,
@@ -211,6 +212,9 @@ class TurnExecutor:
         if not activation.activated:
             await self._activate(activation, turn)
             began_ms = self._clock.now_ms()
+        if activation.activated and activation.transaction.is_stale:
+            await self._synchronize(activation, turn)
+            began_ms = self._clock.now_ms()
         if turn.over or (
             turn.deadline_ms is not None and began_ms >= turn.deadline_ms and not self._extend_after_breakpoint(turn)
         ):
@@ -232,6 +236,19 @@ class TurnExecutor:
         self._admission.check_lease(activation, turn.stepped_ms)
         if failed is not None:
             raise failed
+
+    async def _synchronize(self, activation: Activation, turn: Turn) -> None:
+        """Resolve a commit in doubt before the method begins. A failure is definite, like that of the first load."""
+        self._arm_deadline(turn)
+        try:
+            await activation.transaction.synchronize()
+        except GrantLostError:
+            raise self._make_moved_error(turn) from None
+        except BaseException as error:  # noqa: BLE001  # as above
+            failed = self._failures.convert(ActivationFailedError, turn, error)
+        else:
+            return
+        raise failed
 
     def _arm_deadline(self, turn: Turn) -> None:
         """Start the timer for the call's deadline, as the turn waits for something. Most turns never do. The turn of an
@@ -380,6 +397,11 @@ class TurnExecutor:
             await asyncio.wait(activation.tasks, timeout=OVERDUE_MS / 1000)
             for task in activation.tasks:
                 self._warnings.warn("a background task ignores its cancellation", task=task.get_name(), ms=OVERDUE_MS)
+        if activation.activated and activation.transaction.is_stale:
+            try:
+                await self._synchronize(activation, turn)
+            except (ActivationFailedError, NotOwnerError):
+                activation.outdated = True  # `on_deactivate` must still get to release its resources
         if (
             not activation.activated
             or activation.closing is None

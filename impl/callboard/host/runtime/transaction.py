@@ -72,13 +72,15 @@ class ActivationTransaction:
         # Without a fence, another host may have raised the version. `StoreAccess` ends such an activation instead.
         return (self._unconfirmed is not None or self._inherited_doubt) and self._activation.grant.fence > 0
 
+    @property
+    def is_stale(self) -> bool:
+        return self._rolled_back or self._inherited_doubt
+
     # -- turns
 
     async def run(self, turn: Turn, body: Callable[[], Awaitable[None]]) -> None:
         activation, scope = self._activation, Scope(self._activation.key)
         attribute = turn.attribute = activation.attribute
-        if self._rolled_back or self._inherited_doubt:
-            await self._catch_up()
         enter_scope(scope)
         if attribute is not None:
             attribute.received[scope] = turn.received
@@ -96,14 +98,6 @@ class ActivationTransaction:
             if attribute is not None:
                 del attribute.received[scope]
         enter_scope(None)
-
-    async def _catch_up(self) -> None:
-        try:
-            await self.synchronize()
-        except StoreError:
-            if not self._activation.deactivates:
-                raise
-            self._activation.outdated = True  # `on_deactivate` must still get to release its resources
 
     async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
         while scope.undo:

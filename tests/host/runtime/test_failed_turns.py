@@ -1,0 +1,215 @@
+"""A failed turn changes nothing, even later, and background work ends with its activation."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
+from typing import Any, ClassVar
+
+import pytest
+
+from callboard.host import Actor, ActorFailedError, DeactivationReason, ReminderQuery, method, persistent
+from callboard.testing import ActorTestCluster
+
+
+class Booking(Actor):
+    events = persistent(list[str])
+    script: ClassVar[Callable[[Booking], Any]]
+    log: ClassVar[list[str]]
+
+    @method
+    async def play(self, fails: bool) -> None:
+        if asyncio.iscoroutine(result := Booking.script(self)):
+            await result
+        if fails:
+            raise ConnectionError("planned")
+
+    @method
+    async def read(self) -> list[str]:
+        return self.events
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        self.events.append(name)
+        if name == "forever":
+            await stay_connected()
+
+    async def on_deactivate(self, reason: DeactivationReason) -> None:
+        self.log.append("deactivated")
+
+
+async def stay_connected() -> None:
+    Booking.log.append("connected")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(0.01)
+        Booking.log.append("closed")
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[ActorTestCluster]:
+    Booking.log = []
+    async with ActorTestCluster([Booking], hosts=2) as cluster:
+        yield cluster
+
+
+async def play(cluster: ActorTestCluster, script: Callable[[Booking], Any], *, fails: bool = False) -> None:
+    Booking.script = script
+    with pytest.raises(ActorFailedError, match="planned") if fails else nullcontext():
+        await cluster.client.actor(Booking, "a").play(fails)
+
+
+async def read(cluster: ActorTestCluster) -> list[str]:
+    return await cluster.client.actor(Booking, "a").read()
+
+
+def start_timer(actor: Booking, name: str, due_ms: int) -> None:
+    actor.context.start_timer(name, lambda: actor.events.append(name), due_ms=due_ms)
+
+
+CHANGES: dict[str, Callable[[Booking], Any]] = {
+    "append": lambda actor: actor.events.append("wrong"),
+    "assign": lambda actor: setattr(actor, "events", ["wrong"]),
+    "remind": lambda actor: actor.context.remind("wrong", due_ms=1),
+    "postpone reminder": lambda actor: actor.context.remind("expire", due_ms=100_000),
+    "cancel reminder": lambda actor: actor.context.cancel_reminder("expire"),
+    "delete": lambda actor: actor.context.delete(),
+    "start timer": lambda actor: start_timer(actor, "wrong", 1),
+    "postpone timer": lambda actor: start_timer(actor, "tick", 100_000),
+    "cancel timer": lambda actor: actor.context.cancel_timer("tick"),
+}
+
+
+@pytest.mark.parametrize("late", [False, True])
+@pytest.mark.parametrize("change", CHANGES)
+async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: str, late: bool) -> None:
+    tasks = []
+
+    async def change_later(actor: Booking) -> None:
+        await asyncio.sleep(0.1)
+        await CHANGES[change](actor)
+
+    await play(cluster, lambda actor: actor.context.remind("expire", due_ms=2000))
+    await play(cluster, lambda actor: start_timer(actor, "tick", 1000))
+    if late:
+        await play(cluster, lambda actor: tasks.append(asyncio.create_task(change_later(actor))), fails=True)
+        with pytest.raises(RuntimeError, match="the turn that started this task or thread failed"):
+            await tasks[0]
+    else:
+        await play(cluster, CHANGES[change], fails=True)
+    await cluster.advance(3000)
+    assert await read(cluster) == ["tick", "expire"]
+
+
+@pytest.mark.parametrize("how", ["cancelled", "raises", "returns", "plain executor", "held reference"])
+async def test_a_thread_cannot_overwrite_a_later_turn(cluster: ActorTestCluster, how: str) -> None:
+    started, proceed, threads = asyncio.Event(), threading.Event(), list[asyncio.Future[None]]()
+
+    def overwrite(actor: Booking, held: list[str]) -> None:
+        proceed.wait(60)
+        if how == "held reference":
+            held.clear()
+        actor.events = ["stale"]
+
+    async def start(actor: Booking) -> None:
+        if how == "plain executor":
+            threads.append(asyncio.get_running_loop().run_in_executor(None, overwrite, actor, actor.events))
+        else:
+            threads.append(asyncio.create_task(asyncio.to_thread(overwrite, actor, actor.events)))
+        started.set()
+        if how == "cancelled":
+            await asyncio.Event().wait()
+
+    call = asyncio.create_task(play(cluster, start, fails=how != "returns"))
+    await started.wait()
+    if how == "cancelled":
+        call.cancel()
+    await asyncio.wait([call])
+    await play(cluster, lambda actor: actor.events.append("acknowledged"))
+    proceed.set()
+    (outcome,) = await asyncio.gather(*threads, return_exceptions=True)
+    assert await read(cluster) == ["acknowledged"]
+    assert isinstance(outcome, RuntimeError)
+
+
+async def test_a_thread_may_use_the_state_during_its_turn(cluster: ActorTestCluster) -> None:
+    await play(cluster, lambda actor: asyncio.to_thread(lambda: actor.events.append("booked")))
+    assert await read(cluster) == ["booked"]
+
+
+async def test_work_of_on_activate_survives_a_failure_of_the_first_call(
+    cluster: ActorTestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work(actor: Booking) -> None:
+        await asyncio.sleep(1)
+        await actor.context.remind("task", due_ms=0)
+
+    async def on_activate(actor: Booking) -> None:
+        start_timer(actor, "timer", 500)
+        actor.context.start_task(work(actor))
+
+    monkeypatch.setattr(Booking, "on_activate", on_activate)
+    await play(cluster, lambda _: None, fails=True)
+    await cluster.advance(2000)
+    assert await read(cluster) == ["timer", "task"]
+
+
+@pytest.mark.parametrize("end", ["deactivate", "move", "stop", "lease loss", "failed turn"])
+async def test_a_background_task_ends_with_its_activation(cluster: ActorTestCluster, end: str) -> None:
+    async def start(actor: Booking) -> None:
+        actor.context.start_task(stay_connected())
+        await asyncio.sleep(1)
+
+    await play(cluster, start, fails=end == "failed turn")
+    assert Booking.log == ["connected"]
+    if end == "deactivate":
+        await play(cluster, lambda actor: actor.context.deactivate())
+    elif end == "move":
+        await cluster.move(Booking, "a")
+    elif end != "failed turn":
+        await (cluster.stop if end == "stop" else cluster.isolate)(cluster.owner(Booking, "a"))
+    await cluster.advance(6500)
+    assert Booking.log == ["connected", "closed", *["deactivated"] * (end not in {"lease loss", "failed turn"})]
+
+
+async def test_background_tasks_are_bounded_and_their_failures_logged(
+    cluster: ActorTestCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def crash() -> None:
+        raise KeyError("lost")
+
+    await play(cluster, lambda actor: actor.context.start_task(crash()))
+    await cluster.advance(1)
+    assert caplog.text.count("test/Booking/a.task crash") == 1
+    with pytest.raises(ActorFailedError, match="has 1000 tasks, the most allowed"):
+        await play(cluster, lambda actor: [actor.context.start_task(asyncio.sleep(1)) for _ in range(1001)])
+
+
+async def test_a_long_turn_learns_that_its_actor_should_move(cluster: ActorTestCluster) -> None:
+    async def work(actor: Booking) -> None:
+        actor.events.append(str(actor.context.leaving))
+        await actor.context.wait_until_leaving()
+        actor.events.append(str(actor.context.leaving))
+        await actor.context.remind("resume", due_ms=0)
+
+    call = asyncio.create_task(play(cluster, work))
+    await cluster.advance(1000)
+    await cluster.stop(cluster.owner(Booking, "a"))
+    await call
+    await cluster.advance(1000)
+    assert await read(cluster) == ["False", "True", "resume"]
+
+
+async def test_deploys_do_not_count_as_crashed_attempts(cluster: ActorTestCluster) -> None:
+    await play(cluster, lambda actor: actor.context.remind("forever", due_ms=0))
+    for deploys in range(4):
+        await cluster.advance(10_000)
+        assert Booking.log.count("connected") == deploys + 1
+        (stored,) = await cluster.store.list_reminders(ReminderQuery("test", "Booking"))
+        assert stored.unfinished == 1, "only the running attempt"
+        owner = cluster.owner(Booking, "a")
+        await cluster.add_host()
+        await cluster.stop(owner)
+    await cluster.stop(cluster.owner(Booking, "a"))

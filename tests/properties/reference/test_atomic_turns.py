@@ -1,0 +1,236 @@
+"""Runs drawn turns on real hosts and stores beside `spec.model.turns`, with failures and lost responses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+from hypothesis import Phase, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+
+from callboard.host import (
+    Actor,
+    ActorKey,
+    CallError,
+    Commit,
+    MemoryStore,
+    PostgresStore,
+    SqliteStore,
+    StateStore,
+    StoreError,
+    StoreUnavailableError,
+    method,
+    persistent,
+)
+from callboard.host.actor.state import Persistent
+from callboard.host.stores.base import Reminder, list_actor_reminders
+from callboard.testing import ActorTestCluster
+from harness.seeded_bugs import BUGS, inject_bug
+from spec.model import turns
+from spec.model.turns import Record, TurnsAreAtomic
+
+YEAR_MS = 365 * 24 * 3_600_000
+STATE = Persistent(int, 1, None)
+STEPS = st.lists(
+    st.sampled_from(["write", "write", "remind a", "remind b", "cancel a", "cancel b", "save", "try to save"]),
+    max_size=5,
+)
+ENDS = st.sampled_from(["return", "return", "raise", "delete", "delete and raise"])
+FAULTS = st.lists(st.sampled_from(["none", "request lost", "response lost", "delayed"]), max_size=3)
+NUMBERS = count(1)
+
+
+def build_record(state: int, reminders: tuple[Reminder, ...]) -> Record:
+    return Record(state, frozenset((each.name, int(each.payload)) for each in reminders))
+
+
+class FaultyLink:
+    """Passes commits to a real store, and applies one entry of `faults` to each."""
+
+    def __init__(self, store: StateStore) -> None:
+        self.store = store
+        self.faults: list[str] = []
+        self.delayed: list[Commit] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.store, name)
+
+    async def commit(self, commit: Commit) -> int:
+        fault = self.faults.pop(0) if self.faults else "none"
+        if fault == "none":
+            return await self.store.commit(commit)
+        if fault == "response lost":
+            await self.store.commit(commit)
+        if fault == "delayed":
+            self.delayed.append(commit)
+        raise StoreUnavailableError(fault)
+
+
+class Scripted(Actor):
+    """Applies each step to itself and to the model."""
+
+    number = persistent(int)
+    machine: ClassVar[TurnMachine]
+
+    async def look(self) -> Record:
+        return build_record(self.number, await self.context.reminders())
+
+    @method
+    async def play(self, steps: list[str], end: str) -> None:
+        machine, model = self.machine, self.machine.model
+        machine.check(seen := await self.look())
+        model.begin(seen)
+        for step in steps:
+            await self.apply(step, model)
+        if (seen := await self.look()) != model.copy:
+            machine.violations.append(f"a turn sees {seen} instead of its own changes {model.copy}")
+        if "delete" in end:
+            await self.context.delete()
+            model.delete()
+        if "raise" in end:
+            raise ValueError(end)
+        if end == "hang":
+            await asyncio.Event().wait()
+        machine.returned = True
+
+    async def apply(self, step: str, model: turns.Actor) -> None:
+        number = next(NUMBERS)
+        match step.split():
+            case ["write"]:
+                self.number = number
+                model.write(number)
+            case ["remind", name]:
+                await self.context.remind(name, due_ms=500 if name == "job" else YEAR_MS, payload=b"%d" % number)
+                model.remind(name, number)
+            case ["cancel", name]:
+                await self.context.cancel_reminder(name)
+                model.cancel(name)
+            case _:
+                model.commit(acknowledged=False)
+                with suppress(*([StoreUnavailableError] if "try" in step else [])):
+                    await self.context.save_state()
+                    model.commit(acknowledged=True)
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await self.play(*self.machine.jobs.pop())  # later attempts raise IndexError
+        self.machine.model.cancel(name)
+        self.machine.model.commit(acknowledged=False)
+
+
+class TurnMachine(RuleBasedStateMachine):
+    """Each example uses a new actor in a shared cluster."""
+
+    runner: ClassVar[asyncio.Runner]
+    cluster: ClassVar[ActorTestCluster]
+    link: ClassVar[FaultyLink]
+
+    def __init__(self) -> None:
+        super().__init__()
+        Scripted.machine = self
+        self.key = ActorKey("test", "Scripted", str(next(NUMBERS)))
+        self.model = turns.Actor()
+        self.violations: list[str] = []
+        self.jobs: list[tuple[list[str], str]] = []
+        self.returned = False
+
+    def check(self, found: Record) -> None:
+        if not TurnsAreAtomic(self.model, found):
+            self.violations.append(f"{found} is none of {self.model.possible}")
+
+    @rule(steps=STEPS, end=ENDS | st.just("hang"), faults=FAULTS)
+    def call(self, steps: list[str], end: str, faults: list[str]) -> None:
+        self.runner.run(self._call(steps, end, faults))
+
+    async def _call(self, steps: list[str], end: str, faults: list[str]) -> None:
+        self.link.faults, self.returned = list(faults), False
+        try:
+            await self.cluster.client.actor(Scripted, self.key.actor_id, timeout_ms=2000).play(steps, end)
+        except CallError:
+            if not faults and end in {"return", "delete"}:
+                raise
+            if self.returned:
+                self.model.commit(acknowledged=False)
+        else:
+            self.model.commit(acknowledged=True)
+
+    @rule(steps=STEPS, end=ENDS, faults=FAULTS)
+    def deliver_reminder(self, steps: list[str], end: str, faults: list[str]) -> None:
+        self.call(["remind job"], "return", [])
+        self.jobs, self.link.faults, self.returned = [(steps, end)], list(faults), False
+        for _ in range(len(faults) + 1):  # the host retries the commit once a second
+            self.runner.run(self.cluster.advance(1000))
+            self.check_store()
+        assert not self.jobs, "the reminder was not delivered"
+        if self.returned:
+            self.model.commit(acknowledged=True)
+        self.call(["cancel job"], "return", [])
+
+    @rule(steps=STEPS, fault=st.sampled_from(["response lost", "delayed"]))
+    def call_after_unknown_outcome(self, steps: list[str], fault: str) -> None:
+        self.call(["write", "remind a"], "return", [fault])
+        self.call(steps, "return", [])
+
+    @rule()
+    def deliver_delayed_commits(self) -> None:
+        while self.link.delayed:
+            with suppress(StoreError):
+                self.runner.run(self.link.store.commit(self.link.delayed.pop()))
+
+    @rule(faults=FAULTS)
+    def move(self, faults: list[str]) -> None:
+        self.link.faults = list(faults)
+        self.runner.run(self.cluster.move(Scripted, self.key.actor_id))
+
+    @invariant()
+    def check_store(self) -> None:
+        self.runner.run(self._read_store())
+        assert not self.violations, f"TurnsAreAtomic: {self.violations}"
+
+    async def _read_store(self) -> None:
+        store = self.link.store
+        stored, reminders = await store.load(self.key, 0), await list_actor_reminders(store, self.key)
+        if stored == await store.load(self.key, 0):  # no commit came between the two reads
+            self.check(build_record(STATE.decode(stored.value), reminders))
+
+    def teardown(self) -> None:
+        self.link.faults, self.link.delayed = [], []
+
+
+@pytest.fixture
+def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[type[TurnMachine]]:
+    store: StateStore = MemoryStore()
+    if kind == "sqlite":
+        store = SqliteStore(tmp_path / "state.db")
+    elif kind == "postgres":
+        store = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
+    TurnMachine.link = FaultyLink(store)
+
+    async def start() -> ActorTestCluster:
+        await store.open()  # on real time: creating the schema can be slow
+        return await ActorTestCluster([Scripted], hosts=2, store=TurnMachine.link).__aenter__()
+
+    with asyncio.Runner() as TurnMachine.runner:
+        TurnMachine.cluster = TurnMachine.runner.run(start())
+        yield TurnMachine
+        TurnMachine.runner.run(TurnMachine.cluster.__aexit__(None, None, None))
+
+
+@pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
+def test_turns_are_atomic(machine: type[TurnMachine], kind: str) -> None:
+    examples = settings().max_examples // (1 if kind == "memory" else 4)
+    run_state_machine_as_test(machine, settings=settings(max_examples=examples, stateful_step_count=10))  # type: ignore[no-untyped-call]
+
+
+@pytest.mark.parametrize("kind", ["memory"])
+@pytest.mark.parametrize("bug", [name for name, bug in BUGS.items() if "TurnsAreAtomic" in bug.properties])
+def test_the_machine_catches_a_seeded_bug(machine: type[TurnMachine], bug: str) -> None:
+    search = settings(max_examples=500, stateful_step_count=10, phases=[Phase.generate], report_multiple_bugs=False)
+    with inject_bug(BUGS[bug]), pytest.raises(AssertionError, match="TurnsAreAtomic"):
+        run_state_machine_as_test(seed(1)(partial(machine)), settings=search)  # type: ignore[no-untyped-call]
