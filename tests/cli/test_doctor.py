@@ -33,7 +33,7 @@ from callboard.core.state.commands import TakeStore
 from callboard.core.state.host_history import FLAPS
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import StoreOwnership
-from callboard.host import Actor, ActorKey, Host, MemoryStore, Reminder
+from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
 from callboard.host.common.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.server.hosts.stream import LeaderContact
@@ -598,18 +598,32 @@ async def test_a_database_that_is_down_while_nobody_calls(
     assert (caplog.text.count("host does not answer"), caplog.text.count("answers now")) == (1, 1)
 
 
-async def test_a_store_that_another_cluster_has_taken() -> None:
+async def test_a_host_that_has_seen_another_store_owner() -> None:
+    store = MemoryStore()
+    async with serving() as replica, host_of(replica, "h", Cart, store=store):
+        ours = await store.get_ownership("default")
+        await store.set_ownership("default", StoreOwnership("another", ours.fence + 2**32), replaces=ours.owner)
+        problem = "belongs to another placement cluster .* callboard namespace take-store default"
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem, "has no host")
+
+
+async def test_a_store_that_another_cluster_has_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before the host's next poll, only the failed calls show it."""
+    monkeypatch.setattr("callboard.host.runtime.driver.POLLS_PER_LEASE", 0.01)
     store = MemoryStore()
     async with serving() as replica, host_of(replica, "h", Cart, store=store) as host:
         cart = host.client.actor(Cart, "a")
         await cart.add()
         ours = await store.get_ownership("default")
         await store.set_ownership("default", StoreOwnership("another", ours.fence + 2**32), replaces=ours.owner)
-        await until(lambda: bool(host.runner.store_rejection), "the host has noticed")
+        for _ in range(2 * host_rules.FAILED_MIN):
+            with pytest.raises(ActorFailedError, match="StoreTakenError"):
+                await cart.add()
         problem = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
         await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
-        await until(lambda: not host._health.report().store_taken, "doctor advises no second take-store")
+        await until(lambda: not host.runtime.stats.store_error[1], "doctor advises no second take-store")
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "ask again in a minute")
         await cart.add()
 
 

@@ -217,7 +217,7 @@ async def test_running_hosts_and_routers_follow_a_restore(take_store: bool) -> N
         assert len(host.runtime.table) == 0
         if not take_store:
             await assert_not_served(web)
-            assert "--take-store or run: callboard namespace take-store default" in host.runner.store_rejection
+            assert "--take-store or run: callboard namespace take-store default" in host.runner.no_contact
             await (await restored.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         assert await add_to_all(web) == {2}
         assert await add_to_all(host.client) == {3}

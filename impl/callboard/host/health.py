@@ -74,7 +74,6 @@ class Health:
         if now_ms - failed_ms >= RECENT_MS:
             store_error = ""
         runner = self._membership.runner
-        is_taken = bool(runner.store_rejection or (stats.store_taken and store_error))
         return actors_pb2.HostHealth(
             cluster_id=self._membership.cluster_id,
             namespace=self._namespace,
@@ -99,7 +98,7 @@ class Health:
                 )
                 for reason, count in (stats.failed_calls - failed).most_common()
             ],
-            store_error=runner.store_error or runner.store_rejection or store_error,
-            store_taken=is_taken and not runner.store_error,
+            store_error=runner.store_error or store_error,
+            store_taken=stats.store_taken and bool(store_error) and not runner.store_error,
             unreached=self._pool.list_unreachable(),
         )

@@ -147,8 +147,6 @@ class HostRunner:
         """The store's owner when this host last joined."""
         self._has_lost_store = False
         """Whether this host has been a member, and its store no longer names the owner that its cluster expects."""
-        self.store_rejection = ""
-        """Why the cluster rejects this host since it lost its store; empty if it does not."""
 
     @property
     def cluster_id(self) -> str:
@@ -271,8 +269,7 @@ class HostRunner:
                 self._end_stream(reason)
                 return
             case Welcomed():
-                self._has_joined, self.no_contact = True, ""
-                self._has_lost_store, self.store_rejection = False, ""
+                self._has_joined, self.no_contact, self._has_lost_store = True, "", False
                 if self._unheard.record_success():
                     log.warning("a replica takes this host now", host=name, replica=self.connection.address)
             case Stopped(reason, returns=True):
@@ -344,8 +341,6 @@ class HostRunner:
         except StatusError as error:
             # A host that has lost its store stays up, not ready, so that `take-store` alone brings it back.
             awaits_store = self._has_lost_store and error.code is Code.FAILED_PRECONDITION
-            if awaits_store:
-                self.store_rejection = error.text
             return Disconnected(dial.connection, error.text, error.code in FINAL and not awaits_store, error.sent)
         finally:
             self._outgoing = None
