@@ -30,6 +30,7 @@ from callboard.host import (
     Actor,
     ActorKey,
     CallSettings,
+    Commit,
     Host,
     HostRefusedError,
     HostSettings,
@@ -126,9 +127,9 @@ class TracedStore(StateStore):
         self._record_lease_check(key, fence, "load")
         return await super().load(key, fence)  # type: ignore[safe-super]
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        self._record_lease_check(key, fence, "save")
-        return await super().save(key, value, expected_version=expected_version, fence=fence)  # type: ignore[safe-super]
+    async def commit(self, commit: Commit) -> int:
+        self._record_lease_check(commit.key, commit.fence, "save")
+        return await super().commit(commit)  # type: ignore[safe-super]
 
     def _record_lease_check(self, key: ActorKey, fence: int, access: str) -> None:
         """An access has passed the host's gate, which was asked after `asked_ns`."""

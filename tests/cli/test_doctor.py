@@ -581,14 +581,14 @@ async def test_a_database_that_is_down_while_nobody_calls(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Database(MemoryStore):
-        may_fail_over, is_down = True, False
+        is_down = False
 
         async def get_ownership(self, namespace: str) -> StoreOwnership:
             if self.is_down:
                 raise ConnectionError("no connection")
             return await super().get_ownership(namespace)
 
-    monkeypatch.setattr("callboard.host.runtime.driver.FAILOVER_CHECK_S", 0.01)
+    monkeypatch.setattr("callboard.host.runtime.driver.POLLS_PER_LEASE", 600)
     store = Database()
     async with serving() as replica, host_of(replica, "h", Cart, store=store):
         store.is_down = True
@@ -598,7 +598,18 @@ async def test_a_database_that_is_down_while_nobody_calls(
     assert (caplog.text.count("host does not answer"), caplog.text.count("answers now")) == (1, 1)
 
 
-async def test_a_store_that_another_cluster_has_taken() -> None:
+async def test_a_host_that_has_seen_another_store_owner() -> None:
+    store = MemoryStore()
+    async with serving() as replica, host_of(replica, "h", Cart, store=store):
+        ours = await store.get_ownership("default")
+        await store.set_ownership("default", StoreOwnership("another", ours.fence + 2**32), replaces=ours.owner)
+        problem = "belongs to another placement cluster .* callboard namespace take-store default"
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem, "has no host")
+
+
+async def test_a_store_that_another_cluster_has_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before the host's next poll, only the failed calls show it."""
+    monkeypatch.setattr("callboard.host.runtime.driver.POLLS_PER_LEASE", 0.01)
     store = MemoryStore()
     async with serving() as replica, host_of(replica, "h", Cart, store=store) as host:
         cart = host.client.actor(Cart, "a")

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from callboard.host import Actor, ActorFailedError, ActorKey, HostSettings, MemoryStore, method
+from callboard.host import Actor, ActorFailedError, ActorKey, Commit, HostSettings, MemoryStore, method
 from callboard.host.actor.state import MARK
 from callboard.host.common.errors import BusyError
 from callboard.host.common.limits import shorten_for_drift
@@ -19,7 +19,7 @@ from callboard.host.health import RECENT_MS, SAMPLE_MS
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.timers import Timers
 from callboard.host.serialization import type_checks
-from callboard.host.serialization.round_trip import describe_encoding_error
+from callboard.host.serialization.round_trip import Codec, describe_encoding_error
 from callboard.host.serialization.unknown_fields import find_unknown_fields
 from callboard.host.stores import ownership, postgres
 from callboard.testing.virtual_time import advance, settle
@@ -72,12 +72,9 @@ class Pair(msgspec.Struct, array_like=True):
 
 
 def test_an_array_with_more_fields_than_its_class_is_refused() -> None:
-    assert (
-        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), msgspec.msgpack.decode, is_state=True)
-        is None
-    )
+    assert find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), Codec(list[Pair])) is None
     with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
-        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), msgspec.msgpack.decode, is_state=True)
+        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), Codec(list[Pair]))
 
 
 class Plain(Actor):
@@ -90,7 +87,9 @@ class Plain(Actor):
 
 async def test_an_actor_that_keeps_bytes_does_not_get_those_of_a_persistent_attribute() -> None:
     store = MemoryStore()
-    await store.save(ActorKey(NAMESPACE, "Plain", "a"), MARK + b"of a newer release", expected_version=0, fence=0)
+    await store.commit(
+        Commit(ActorKey(NAMESPACE, "Plain", "a"), MARK + b"of a newer release", expected_version=0, fence=0)
+    )
     host = LoneHost(Plain, store=store)
     host.give()
     with pytest.raises(ActorFailedError, match="only a newer release can use it"):
@@ -110,7 +109,7 @@ def test_the_path_to_what_cannot_be_encoded_is_cut() -> None:
 
 
 async def test_an_actor_has_a_bounded_number_of_timers() -> None:
-    timers, activation = Timers(Mock(), 2), Mock(timers={}, closing=None)
+    timers, activation = Timers(Mock(), 2), Mock(timers={}, closing=None, loop=asyncio.get_running_loop())
     for name in "aba":
         timers.start(activation, name, Mock(), 1000, None)
     with pytest.raises(ValueError, match="has 2 timers, the most allowed"):

@@ -60,10 +60,19 @@ TRACED = {
 LIVENESS = {"EventuallyServed", "Convergence"}
 """What never happens shows in no finite trace."""
 OWN_TESTS = {
+    "rejected_watch_keeps_its_permit": "tests/properties/races/test_streams.py",
+    "shared_dial_is_not_shielded": "tests/properties/races/test_adapters.py",
+    "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
+    "delete_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
+    "forget_deleted_removes_live_actors": "tests/host/stores/test_stores.py",
+    "reminders_commit_separately": "tests/properties/reference/test_atomic_turns.py",
+    "lost_responses_count_as_rollbacks": "tests/properties/reference/test_atomic_turns.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",
     "models_are_read_by_aliases": "tests/testing/test_property_checks.py",
     "unknown_fields_are_dropped": "tests/testing/test_property_checks.py",
+    "hosts_ignore_the_store_owner": "tests/host/test_cluster_identity.py",
+    "any_replica_replaces_the_cluster": "tests/host/test_cluster_identity.py",
     "sizes_are_estimated": "tests/core/test_entry_sizes.py",
     "services_admit_everybody": "tests/transport/test_contract.py",
     "callers_compare_addresses": "tests/transport/test_contract.py",

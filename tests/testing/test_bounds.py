@@ -20,6 +20,7 @@ from callboard.host import (
     ActorKey,
     CallError,
     CallSettings,
+    Commit,
     MemoryStore,
     OutcomeUnknownError,
     Stored,
@@ -55,6 +56,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 from tests.host.lone_host import LoneHost
 from tests.server.support import ending, report_of, streamed
 from tests.support.cart import Cart
+from tests.support.leaks import track_permits
 
 pytestmark = pytest.mark.virtual_time
 
@@ -118,7 +120,7 @@ async def test_a_host_remembers_the_newest_actors_whose_saves_may_still_arrive()
         for name in "abc":
             tickets = cluster.client.actor(Tickets, name)
             await tickets.take(1)
-            with patch.object(cluster.store, "save", side_effect=StoreUnavailableError("no answer")):
+            with patch.object(cluster.store, "commit", side_effect=StoreUnavailableError("no answer")):
                 with pytest.raises(CallError, match="no answer"):
                     await tickets.take(1)
                 await settle()
@@ -144,8 +146,31 @@ async def test_the_end_of_a_stream_saves_no_further_change_ahead_of_its_reader()
         assert await anext(stream) == 1
         await cluster.advance(1000)
         await stream.aclose()  # type: ignore[attr-defined]
-        assert [each async for each in tickets.up_to(3)] == [2, 3]
+        assert [each async for each in tickets.up_to(3)] == [1, 2, 3]
         assert await tickets.take(0) == 3
+
+
+async def test_a_stream_that_clears_what_it_yielded_loses_nothing_when_its_reader_leaves() -> None:
+    class Inbox(Actor):
+        messages = persistent(list[int])
+
+        @method
+        async def fill(self) -> None:
+            self.messages = [1, 2, 3]
+
+        @method
+        async def drain(self) -> AsyncIterator[int]:
+            for message in self.messages:
+                yield message
+            self.messages.clear()
+
+    async with ActorTestCluster([Inbox], hosts=1) as cluster:
+        inbox = cluster.client.actor(Inbox, "a")
+        await inbox.fill()
+        async for _ in inbox.drain():
+            await cluster.advance(1000)
+            break
+        assert [[each async for each in inbox.drain()] for _ in range(2)] == [[1, 2, 3], []]
 
 
 async def test_early_calls_are_bounded_and_give_their_place_back_however_they_end() -> None:
@@ -160,13 +185,17 @@ async def test_early_calls_are_bounded_and_give_their_place_back_however_they_en
         if end == "grant":
             host.grant()
         results = await asyncio.gather(*calls, return_exceptions=True)
-        assert host.runtime.early.count == 0
+        assert host.runtime.early.permits.held == 0
     assert results == [1, 1]
     await host.runtime.close()
 
 
 async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
-    with inject_bug(BUGS["cancelled_early_calls_leak"]), pytest.raises(AssertionError, match="assert 2 == 0"):
+    with (
+        track_permits(),
+        inject_bug(BUGS["cancelled_early_calls_leak"]),
+        pytest.raises(AssertionError, match="assert 2 == 0"),
+    ):
         await test_early_calls_are_bounded_and_give_their_place_back_however_they_end()
 
 
@@ -258,6 +287,7 @@ async def test_a_relay_gathers_messages_briefly_and_ends_when_too_many_wait(monk
         writer.post(relays_pb2.Part())
         await settle()
     assert ended.result().code is Code.UNAVAILABLE
+    writer.close()
 
 
 async def test_a_relay_gathers_unchanged_renewals_for_a_part_of_the_tick() -> None:
@@ -379,10 +409,10 @@ class SlowStore(MemoryStore):
             await asyncio.sleep(0.05)
         return await super().load(key, fence)
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
+    async def commit(self, commit: Commit) -> int:
         async with self._queue:
             await asyncio.sleep(0.05)
-        return await super().save(key, value, expected_version=expected_version, fence=fence)
+        return await super().commit(commit)
 
 
 class Tally(Actor):

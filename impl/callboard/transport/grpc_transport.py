@@ -13,7 +13,7 @@ from typing import Any, NoReturn, TypeAlias, TypeVar, cast
 
 import grpc
 import grpc.aio
-from attrs import define
+from attrs import define, field
 
 from callboard.transport import (
     Code,
@@ -45,6 +45,7 @@ from callboard.transport.tunnels import Tunnels
 from callboard.util.addresses import join_host_port, parse_host_port
 from callboard.util.forks import mark_grpc_used
 from callboard.util.futures import TimeLimit, await_shielded
+from callboard.util.permits import Permits
 
 log = logging.getLogger(__name__)
 
@@ -238,13 +239,13 @@ async def _run(service: Service, call: _ServerCall, method: Callable[[], Awaitab
     except StatusError as error:
         status = error.status
     except asyncio.CancelledError:
-        if _task_is_cancelled():
+        if is_task_cancelled():
             raise
         status = METHOD_CANCELLED
     return await call.end(status)
 
 
-def _task_is_cancelled() -> bool:
+def is_task_cancelled() -> bool:
     """Whether the running task itself is cancelled, and not only something that it awaits."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
@@ -313,19 +314,19 @@ class _Connection:
 
     dialled: asyncio.Future[grpc.aio.Channel]
     certificates: Certificates | None
-    streams: int = 0
+    streams: Permits = field(factory=lambda: Permits("gRPC streams", STREAMS_PER_CONNECTION))
 
     def can_serve(self, certificates: Certificates | None) -> bool:
         """Whether it takes another call that needs these certificates. With TLS a lost connection is not made again:
         somebody else may serve there now."""
-        if self.streams >= STREAMS_PER_CONNECTION or self.certificates is not certificates:
+        if self.streams.exhausted or self.certificates is not certificates:
             return False
         if certificates is None or not self.dialled.done():
             return True
         if self.dialled.exception() is not None:
             return False
         state = self.dialled.result().get_state()
-        return state in CONNECTED or (state is grpc.ChannelConnectivity.IDLE and self.streams > 0)
+        return state in CONNECTED or (state is grpc.ChannelConnectivity.IDLE and self.streams.held > 0)
 
 
 class GrpcChannel:
@@ -371,7 +372,7 @@ class GrpcChannel:
         except grpc.aio.AioRpcError as error:
             raise _to_status_error(error) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
             raise StatusError(Code.CANCELLED, "the call was given up while it ran") from None
         finally:
@@ -394,7 +395,7 @@ class GrpcChannel:
         except TimeoutError:
             raise StatusError(Code.UNAVAILABLE, NO_CONNECTION, sent=False, failure=ConnectFailure.TIMEOUT) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
         raise StatusError(Code.CANCELLED, "the call was given up before it was sent", sent=False)
 
@@ -410,14 +411,14 @@ class GrpcChannel:
             if connection.can_serve(current):
                 break
         else:
-            for idle in [each for each in self._open if each.streams == 0]:
+            for idle in [each for each in self._open if each.streams.held == 0]:
                 self._drop(idle)
             if len(self._open) >= CONNECTIONS_MAX:
-                count = sum(each.streams for each in self._open)
+                count = sum(each.streams.held for each in self._open)
                 raise StatusError(Code.RESOURCE_EXHAUSTED, f"{count} calls or streams are open already", sent=False)
             connection = _Connection(self._dial(current), current)
             self._open.append(connection)
-        connection.streams += 1
+        connection.streams.take()
         return connection
 
     def _dial(self, certificates: Certificates | None) -> asyncio.Future[grpc.aio.Channel]:
@@ -482,14 +483,17 @@ class GrpcChannel:
     def release(self, connection: _Connection) -> None:
         """The call is over. Of the connections without calls only the newest stays, and only if it can take a call:
         gRPC would dial a failed one again for ever, with certificates that may have been renewed since."""
-        connection.streams -= 1
-        if connection.streams > 0 or connection not in self._open:
+        if connection not in self._open:
+            return
+        connection.streams.release()
+        if connection.streams.held > 0:
             return
         if connection is not self._open[-1] or not connection.can_serve(connection.certificates):
             self._drop(connection)
 
     def _drop(self, connection: _Connection, grace_ms: int = 0) -> None:
         self._open.remove(connection)
+        connection.streams.release(connection.streams.held)  # closing the connection ends its calls
         dialled = connection.dialled
         closing: asyncio.Future[Any]
         if not dialled.done():
@@ -527,6 +531,7 @@ class _StreamCall:
         if self._call is None:
             stream: grpc.aio.StreamStreamMultiCallable[Any, Any] = grpc_channel.stream_stream(self._method)
             self._call = stream()
+            self._call.add_done_callback(wake_writers)
         return self._call
 
     async def _wait_started(self) -> grpc.aio.StreamStreamCall[Any, Any]:
@@ -537,7 +542,7 @@ class _StreamCall:
             try:
                 grpc_channel = await await_shielded(self._connection.dialled)
             except asyncio.CancelledError:
-                if _task_is_cancelled():
+                if is_task_cancelled():
                     raise
             else:
                 if self._connection is not None:
@@ -555,7 +560,7 @@ class _StreamCall:
         except grpc.aio.AioRpcError as error:
             raise _to_status_error(error) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
             raise await _read_error(call) from None
 
@@ -566,7 +571,7 @@ class _StreamCall:
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
             raise await _read_error(call) from None
         except asyncio.CancelledError:
-            if _task_is_cancelled():
+            if is_task_cancelled():
                 raise
             raise await _read_error(call) from None
 
@@ -581,6 +586,11 @@ class _StreamCall:
         if self._connection is not None:
             self._channel.release(self._connection)
             self._connection = None
+
+
+def wake_writers(call: Any) -> None:
+    """Done callback of a client stream. If a call is cancelled while it connects, grpc.aio never wakes its writers."""
+    call._metadata_sent.set()  # noqa: SLF001
 
 
 async def _read_error(call: grpc.aio.StreamStreamCall[Any, Any]) -> StatusError:

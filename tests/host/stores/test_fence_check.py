@@ -14,10 +14,12 @@ import pytest
 
 from callboard.host import (
     ActorKey,
+    Commit,
     PostgresStore,
     SqliteStore,
     StaleFenceError,
     Stored,
+    StoreError,
     StoreOwnership,
     StoreTakenError,
     StoreUnavailableError,
@@ -57,7 +59,9 @@ async def test_in_postgres(database_server: PostgresServer) -> None:
     await store.load(context(6).key, 6)
     with pytest.raises(asyncpg.RaiseError, match=f"fence 5 is older than 6: {NEWER}"):
         await pay(10, context(5))
-    await pay(100, context(0))
+    with pytest.raises(StoreError, match="needs policy `exclusive`"):
+        await pay(100, context(0))
+    await pay(100, context(6))
     await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
     with pytest.raises(asyncpg.RaiseError, match=NEWER):
         await pay(1000, context(6))
@@ -74,7 +78,7 @@ async def test_who_waited_for_the_lock_of_an_actor_sees_the_newest_floor(databas
     dsn, actor = database_server.new_database(), context(5)
     store = PostgresStore(dsn)
     await store.open()
-    await store.save(actor.key, b"old", expected_version=0, fence=5)
+    await store.commit(Commit(actor.key, b"old", expected_version=0, fence=5))
     successor, application, watcher = [await asyncpg.connect(dsn) for _ in range(3)]
     using = successor.transaction()
     await using.start()
@@ -82,8 +86,8 @@ async def test_who_waited_for_the_lock_of_an_actor_sees_the_newest_floor(databas
     late = [
         asyncio.ensure_future(access)
         for access in (
-            store.save(actor.key, b"late", expected_version=1, fence=5),
-            store.save(actor.key, b"late", expected_version=1, fence=6),
+            store.commit(Commit(actor.key, b"late", expected_version=1, fence=5)),
+            store.commit(Commit(actor.key, b"late", expected_version=1, fence=6)),
             store.load(actor.key, 6),
             application.execute(PostgresStore.fence_check(actor)),
         )
@@ -161,7 +165,9 @@ async def test_in_sqlite(tmp_path: Path) -> None:
         await store.load(context(6).key, 6)
         with pytest.raises(sqlite3.IntegrityError, match=NEWER):
             pay(10, context(5))
-        pay(100, context(0))
+        with pytest.raises(StoreError, match="needs policy `exclusive`"):
+            pay(100, context(0))
+        pay(100, context(6))
         await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
         for actor in (context(6), context(6, "somebody else")):
             with pytest.raises(sqlite3.IntegrityError, match=NEWER):
@@ -180,7 +186,7 @@ async def test_a_pooler_that_ignores_settings_is_noticed(database_server: Postgr
         async def count(actor_id: str) -> int:
             key, version = ActorKey("shop", "Cart", actor_id), 0
             for _ in range(5):
-                version = await store.save(key, b"v", expected_version=version, fence=1)
+                version = await store.commit(Commit(key, b"v", expected_version=version, fence=1))
             return (await store.load(key, 1)).version
 
         assert await asyncio.gather(*(count(str(number)) for number in range(20))) == [5] * 20

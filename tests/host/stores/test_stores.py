@@ -7,16 +7,19 @@ import sqlite3
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from callboard.host import (
     ActorKey,
+    Commit,
     Host,
     MemoryStore,
     PostgresStore,
     Reminder,
+    ReminderChange,
     SqliteStore,
     StaleFenceError,
     StateStore,
@@ -32,6 +35,7 @@ from harness import seeded_bugs
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
 from harness.seeded_bugs import inject_bug
+from tests.host.stores.reuse import WRITES, check_reuse
 from tests.host.stores.store_scenarios import BOB, KEY, SCENARIOS, Connect, StoreScenario
 from tests.support.cart import Cart
 
@@ -79,15 +83,34 @@ def connect(
 @pytest.mark.parametrize("kind", KINDS)
 async def test_conformance(kind: str, scenario: StoreScenario, connect: Connect) -> None:
     await scenario(connect)
+    await check_reuse(await connect(), KEY, ("delete", "save"))
+
+
+@pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
+async def test_an_id_can_be_reused_after_any_writes(connect: Connect) -> None:
+    store = await connect()
+    for first, second in product(product(WRITES, repeat=2), WRITES):
+        key = ActorKey("shop", "Cart", "-".join((*first, second)))
+        await check_reuse(store, key, first)
+        await check_reuse(store, key, [second])
+
+
+@pytest.mark.parametrize("kind", ["postgres"])
+async def test_the_bug_forget_deleted_removes_live_actors_is_caught(kind: str, connect: Connect) -> None:
+    with (
+        inject_bug(seeded_bugs.BUGS["forget_deleted_removes_live_actors"]),
+        pytest.raises(AssertionError, match="lost data"),
+    ):
+        await test_conformance(kind, SCENARIOS[0], connect)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_deleted_actors_are_forgotten_after_a_while(connect: Connect) -> None:
     store = await connect()
     assert isinstance(store, SqliteStore | PostgresStore)
-    await store.save(BOB, b"v", expected_version=0, fence=7)
-    await store.save(KEY, b"v", expected_version=0, fence=7)
-    await store.delete(KEY, fence=7)
+    await store.commit(Commit(BOB, b"v", expected_version=0, fence=7))
+    await store.commit(Commit(KEY, b"v", expected_version=0, fence=7))
+    await store.commit(Commit(KEY, expected_version=1, fence=7, delete=True))
     assert await store.forget_deleted("shop") == 0
     with pytest.raises(StaleFenceError):
         await store.load(KEY, 6)
@@ -99,8 +122,8 @@ async def test_deleted_actors_are_forgotten_after_a_while(connect: Connect) -> N
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_few_accesses_wait_for_a_store(kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = await connect()
     monkeypatch.setattr(f"callboard.host.stores.{kind}.WAITING_MAX", 2)
+    store = await connect()
     for _ in range(2):
         loaded = await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)), return_exceptions=True)
         assert [type(each) for each in loaded] == [Stored, Stored, StoreUnavailableError]
@@ -124,9 +147,9 @@ async def test_the_next_release_leaves_a_store_to_this_one(
         key, ownership = ActorKey(f"shop{number}", "Cart", "a"), StoreOwnership("ours", 0, 1)
         assert await store.set_ownership(key.namespace, ownership, replaces="")
         assert await store.save_reminder(Reminder(key, "r", 1, None, b"", "t"), fence=1)
-        await store.save(key, b"v", expected_version=0, fence=1)
+        await store.commit(Commit(key, b"v", expected_version=0, fence=1))
         assert await store.load(key, 2) == Stored(b"v", 1)
-        await store.delete(key, fence=2)
+        await store.commit(Commit(key, expected_version=1, fence=2, delete=True))
 
 
 # -- seeded bugs -----------------------------------------------------------------------------------------
@@ -135,8 +158,9 @@ async def test_the_next_release_leaves_a_store_to_this_one(
 class TwoSteps(MemoryStore):
     """Compares, and writes a moment later."""
 
-    async def save(self, key: ActorKey, value: bytes, *, expected_version: int, fence: int) -> int:
-        self._check(key, fence)
+    async def commit(self, commit: Commit) -> int:
+        key, value, expected_version = commit.key, commit.value, commit.expected_version
+        self._check(key, commit.fence)
         present = (await self.load(key, 0)).version
         await asyncio.sleep(0)
         if present != expected_version:
@@ -233,13 +257,13 @@ async def test_sqlite_that_is_locked_or_damaged(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     store = SqliteStore(path, timeout_ms=20)
     await store.open()
-    await store.save(KEY, bytes(100_000), expected_version=0, fence=1)
+    await store.commit(Commit(KEY, bytes(100_000), expected_version=0, fence=1))
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(StoreUnavailableError, match=f"store {path}: database is locked"):
-            await store.save(KEY, b"v", expected_version=1, fence=1)
+            await store.commit(Commit(KEY, b"v", expected_version=1, fence=1))
         other.execute("ROLLBACK")
-    assert await store.save(KEY, bytes(100_000), expected_version=1, fence=1) == 2, "it goes on afterwards"
+    assert await store.commit(Commit(KEY, bytes(100_000), expected_version=1, fence=1)) == 2, "it goes on afterwards"
     await store.close()
     with pytest.raises(StoreUnavailableError, match="is not open"):
         await store.load(KEY, 0)
@@ -257,13 +281,13 @@ async def test_sqlite_stores_nothing_in_a_file_that_somebody_has_deleted(
     store = SqliteStore(Path("state.db"))
     await store.open()
     monkeypatch.chdir("/")
-    await store.save(KEY, b"1", expected_version=0, fence=1)
+    await store.commit(Commit(KEY, b"1", expected_version=0, fence=1))
     for replaced in (False, True):
         (tmp_path / "state.db").unlink(missing_ok=True)
         if replaced:
             (tmp_path / "state.db").touch()
         with pytest.raises(StoreUnavailableError, match=r"state\.db was deleted or replaced while hosts use it"):
-            await store.save(KEY, b"2", expected_version=1, fence=1)
+            await store.commit(Commit(KEY, b"2", expected_version=1, fence=1))
     await store.close()
 
 
@@ -327,13 +351,13 @@ async def test_postgres_rows_that_are_locked(database_server: PostgresServer) ->
     store, other = PostgresStore(dsn, timeout_ms=2000), PostgresStore(dsn)
     await other.open()  # it makes the tables, which may take longer than `store` waits
     await store.open()
-    await other.save(KEY, b"v", expected_version=0, fence=1)
+    await other.commit(Commit(KEY, b"v", expected_version=0, fence=1))
     async with other._open_transaction() as connection:
         await other._check_fence(connection, KEY, 1)
         with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not answer a statement"):
-            await store.save(KEY, b"w", expected_version=1, fence=1)
+            await store.commit(Commit(KEY, b"w", expected_version=1, fence=1))
         assert await store.load(KEY, 1) == Stored(b"v", 1), "reads wait for nobody"
-    assert await store.save(KEY, b"w", expected_version=1, fence=1) == 2
+    assert await store.commit(Commit(KEY, b"w", expected_version=1, fence=1)) == 2
     await store.close()
     await other.close()
 
@@ -341,7 +365,7 @@ async def test_postgres_rows_that_are_locked(database_server: PostgresServer) ->
 async def test_postgres_goes_on_after_its_server_was_gone(database_server: PostgresServer) -> None:
     store = PostgresStore(database_server.new_database(), timeout_ms=60_000)
     await store.open()
-    await store.save(KEY, b"v", expected_version=0, fence=1)
+    await store.commit(Commit(KEY, b"v", expected_version=0, fence=1))
     database_server.stop()
     with pytest.raises(StoreUnavailableError, match=r"store postgresql://127\.0\.0\.1:\d+/state_"):
         await store.load(KEY, 1)
@@ -383,3 +407,42 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
         await store.open()
         async with store._open_transaction() as connection:
             assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"
+
+
+@pytest.mark.parametrize("kind", ["postgres"])
+async def test_a_takeover_between_two_statements_fails_the_commit(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ours, theirs = await connect(), await connect()
+    assert isinstance(ours, PostgresStore)
+    assert await ours.set_ownership("shop", StoreOwnership("old", 1 << 32), replaces="")
+    check_fence = ours._check_fence
+
+    async def check_then_take(connection: postgres._Session, key: ActorKey, fence: int) -> int:
+        version = await check_fence(connection, key, fence)
+        assert await theirs.set_ownership("shop", StoreOwnership("new", 2 << 32), replaces="old")
+        return version
+
+    monkeypatch.setattr(ours, "_check_fence", check_then_take)
+    with pytest.raises(StaleFenceError):
+        await ours.commit(Commit(KEY, b"v", expected_version=0, fence=(1 << 32) + 1))
+    assert await theirs.load(KEY, (2 << 32) + 1) == Stored(None, 0)
+
+
+@pytest.mark.parametrize("table", ["callboard_actor", "callboard_reminder"])
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_a_write_that_affects_no_row_fails_the_commit(connect: Connect, table: str) -> None:
+    store = await connect()
+    await store.load(KEY, 1)
+    if isinstance(store, SqliteStore):
+        with closing(sqlite3.connect(store.path)) as file:
+            file.execute(f"CREATE TRIGGER skip BEFORE INSERT ON {table} BEGIN SELECT RAISE(IGNORE); END")
+    elif isinstance(store, PostgresStore):
+        await store._pool.execute(
+            "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
+            f"CREATE TRIGGER skip BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION skip()"
+        )
+    change = ReminderChange("r", Reminder(KEY, "r", 1, None, b"", "t"))
+    with pytest.raises(StoreUnavailableError, match="affected 0 rows"):
+        await store.commit(Commit(KEY, b"v", expected_version=0, fence=1, reminders=(change,)))
+    assert (await store.load(KEY, 1), await store.load_reminder(KEY, "r", fence=1)) == (Stored(None, 0), None)

@@ -12,6 +12,7 @@ from attrs import define, field
 
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.common.invocation import NO_CHAIN, NO_OPTIONS, CallOptions, Chain
+from callboard.host.serialization.round_trip import Codec
 from callboard.host.serialization.unknown_fields import UnknownFields, find_unknown_fields
 from callboard.host.stores.base import ActorKey
 
@@ -60,6 +61,8 @@ class Turn:
     """The host has cancelled all turns, because its lease is about to end or it stops."""
     over: bool = False
     """The turn has ended, or its caller gave up before the method began: then the method must not begin."""
+    is_saving: bool = False
+    """The method has returned, and the turn only commits its changes."""
     handled: bool = False
     """`on_reminder` or a method that streams has returned, and the turn only stores the outcome."""
     timer: asyncio.TimerHandle | None = None
@@ -83,11 +86,6 @@ class Turn:
         """Whether the turn runs the callback of a timer."""
         return self.method == "timer" and bool(self.which)
 
-    @property
-    def is_saving(self) -> bool:
-        """Whether the method has returned, and the turn only saves its change."""
-        return self.began and self.attribute is not None and self.task in self.attribute.ending
-
     def extend_chain(self, token: Callable[[], str]) -> Chain:
         """The chain to which the calls of this turn belong. `token` names a new one."""
         if not self.chain.chain_id:
@@ -95,10 +93,10 @@ class Turn:
         path = (*self.chain.path, f"{self.key.actor_type}/{self.key.actor_id}")
         return Chain(self.chain.chain_id, self.chain.depth + 1, path)
 
-    def receive(self, value: Any, payload: bytes, decode: Callable[[bytes], Any]) -> None:
+    def receive(self, value: Any, payload: bytes, codec: Codec) -> None:
         """Remember the unknown fields in arguments or in a result: the turn may store them or pass them on."""
         with suppress(ValueError):  # of a Struct that is sent as an array, what is unknown has no name
-            unknown = find_unknown_fields(value, payload, decode, is_state=False)
+            unknown = find_unknown_fields(value, payload, codec)
             if unknown is not None:
                 self.received.append(unknown)
                 del self.received[:-RECEIVED_MAX]

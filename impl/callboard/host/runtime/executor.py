@@ -23,6 +23,7 @@ from callboard.host.client import tracing
 from callboard.host.common.errors import (
     ActivationFailedError,
     ActorFailedError,
+    GrantLostError,
     NotOwnerError,
     NotServedError,
     OutcomeUnknownError,
@@ -36,6 +37,7 @@ from callboard.host.runtime.stalls import list_recent_stalls, monitor_stalls
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
 from callboard.util.futures import TimeLimit, fail
+from callboard.util.permits import Permits
 
 log = get_logger(__name__)
 
@@ -74,7 +76,7 @@ class TurnExecutor:
         self._failures = failures
         self._warnings = warnings
         self._call_timeout_ms = call_timeout_ms
-        self._loading = asyncio.Semaphore(LOADS_MAX)
+        self._loading = Permits("state loads", LOADS_MAX)
         self._traced = tracing.is_enabled()
         self.is_leaving = False
 
@@ -128,11 +130,11 @@ class TurnExecutor:
         if call.clock_error_ms:
             turn.extend(call.deadline_ms + call.clock_error_ms)
         if called.takes_objects:
-            turn.receive(arguments, call.arguments, called.decode_arguments)
+            called.record_unknown_fields(turn, arguments, call.arguments)
         if call.results is None:
             turn.result = called.encode_result(await work, call.result_bytes_max)
             return
-        attribute, results = activation.attribute, call.results
+        transaction, results = activation.transaction, call.results
 
         def renew_deadline() -> bool:
             return turn.extend(self._clock.now_ms() + results.wait_ms)
@@ -146,22 +148,21 @@ class TurnExecutor:
                 result = called.encode_result(item, call.result_bytes_max)
                 if not renew_deadline():
                     await end_unread()
-                changed = attribute is not None and attribute.has_changed()
-                if attribute is not None and changed:
-                    undone = attribute.undone
-                    if not called.interleaves:  # else save at once: the change may be another turn's, which may undo it
-                        await results.wait_until_change_read(renew_deadline)
-                    await attribute.save()
-                    if attribute.undone != undone:
+                if transaction.has_changes():
+                    rollbacks = transaction.rollbacks
+                    if not called.interleaves:  # else commit now: the change may be another turn's, which may undo it
+                        await results.wait_until_read(renew_deadline)
+                    await transaction.commit()
+                    if transaction.rollbacks != rollbacks:
                         raise OutcomeUnknownError(f"a turn of {activation.key} failed, and its changes were undone")
                 self._admission.check_lease(activation, self._clock.now_ms())
-                await results.put(result, changed=changed)
+                await results.put(result)
                 renew_deadline()
         turn.handled = True
-        if attribute is not None and not called.interleaves and attribute.has_changed():
-            if results.to_change > 0 and turn.reply.done():  # the method has caught its cancellation
+        if not called.interleaves and transaction.has_changes():
+            if results.ahead and turn.reply.done():  # the method has caught its cancellation
                 await end_unread()
-            await results.wait_until_change_read(renew_deadline)  # the turn's end saves a change too
+            await results.wait_until_read(renew_deadline)  # the turn's end saves a change too
 
     def _start(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> None:
         """Begin a turn, in a task that has the context variables of the activation, and none of the caller."""
@@ -211,6 +212,9 @@ class TurnExecutor:
         if not activation.activated:
             await self._activate(activation, turn)
             began_ms = self._clock.now_ms()
+        if activation.activated and activation.transaction.is_stale:
+            await self._synchronize(activation, turn)
+            began_ms = self._clock.now_ms()
         if turn.over or (
             turn.deadline_ms is not None and began_ms >= turn.deadline_ms and not self._extend_after_breakpoint(turn)
         ):
@@ -223,7 +227,7 @@ class TurnExecutor:
         failed = None
         try:
             await monitor_stalls(
-                activation.wrap_with_save(turn, body()), turn, began_ms, self._clock, self._arm_deadline
+                activation.transaction.run(turn, body), turn, began_ms, self._clock, self._arm_deadline
             )
         except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the turn was ended from outside
             failed = self._failures.convert(ActorFailedError, turn, error)
@@ -232,6 +236,19 @@ class TurnExecutor:
         self._admission.check_lease(activation, turn.stepped_ms)
         if failed is not None:
             raise failed
+
+    async def _synchronize(self, activation: Activation, turn: Turn) -> None:
+        """Resolve a commit in doubt before the method begins. A failure is definite, like that of the first load."""
+        self._arm_deadline(turn)
+        try:
+            await activation.transaction.synchronize()
+        except GrantLostError:
+            raise self._make_moved_error(turn) from None
+        except BaseException as error:  # noqa: BLE001  # as above
+            failed = self._failures.convert(ActivationFailedError, turn, error)
+        else:
+            return
+        raise failed
 
     def _arm_deadline(self, turn: Turn) -> None:
         """Start the timer for the call's deadline, as the turn waits for something. Most turns never do. The turn of an
@@ -276,13 +293,13 @@ class TurnExecutor:
         failed, before = None, copy_context()
         try:
             if activation.attribute is not None:
-                async with self._loading:
+                async with self._loading.reserve():
                     if turn.over and not activation.waiting:  # every caller has given up, so skip the load
                         self.begin_closing(activation, DeactivationReason.IDLE)
                         return
-                    await activation.attribute.load(rewrite=self._table.has_late_write(activation.key))
+                    activation.attribute.load(await activation.transaction.load())
             await self._run_hook(
-                turn, "on_activate", activation.wrap_with_save(turn, activation.actor.on_activate()), HOOK_MS
+                turn, "on_activate", activation.transaction.run(turn, activation.actor.on_activate), HOOK_MS
             )
         except BaseException as error:  # noqa: BLE001  # as above
             self.begin_closing(activation, DeactivationReason.IDLE)
@@ -296,7 +313,6 @@ class TurnExecutor:
         for variable, value in copy_context().items():  # without those of this turn, such as its span
             if variable not in before or before[variable] is not value:
                 activation.variables.run(variable.set, value)
-        self._table.clear_late_write(activation.key)
         activation.activated = True
         activation.ready.set()
 
@@ -350,11 +366,12 @@ class TurnExecutor:
 
     def begin_closing(self, activation: Activation, reason: DeactivationReason) -> None:
         """Begin no more turns of this activation, and end it after the one that runs."""
+        was_closing = activation.closing is not None
+        activation.mark_closing(activation.closing or reason)
         if reason not in STAYING:
             self._table.reject_waiting(activation)
-        if activation.closing is not None:
+        if was_closing:
             return
-        activation.closing = reason
         activation.cancel_timers()
         if activation.running is None:
             self._finish(activation)
@@ -374,7 +391,17 @@ class TurnExecutor:
         self._start(activation, turn, do_nothing)
 
     async def _deactivate(self, activation: Activation, turn: Turn) -> None:
-        """Run `on_deactivate`, if the actor was activated and its host still has the right."""
+        """End the background tasks. Then run `on_deactivate`, if the actor was activated and the grant is valid."""
+        if activation.tasks:
+            activation.cancel_tasks()
+            await asyncio.wait(activation.tasks, timeout=OVERDUE_MS / 1000)
+            for task in activation.tasks:
+                self._warnings.warn("a background task ignores its cancellation", task=task.get_name(), ms=OVERDUE_MS)
+        if activation.activated and activation.transaction.is_stale:
+            try:
+                await self._synchronize(activation, turn)
+            except (ActivationFailedError, NotOwnerError):
+                activation.outdated = True  # `on_deactivate` must still get to release its resources
         if (
             not activation.activated
             or activation.closing is None
@@ -383,8 +410,10 @@ class TurnExecutor:
             return
         ends_ms = activation.last_turn_ends_ms
         try:
-            last = activation.wrap_with_save(turn, activation.actor.on_deactivate(activation.closing))
-            await self._run_hook(turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - turn.since_ms)
+            last = activation.transaction.run(turn, partial(activation.actor.on_deactivate, activation.closing))
+            await self._run_hook(
+                turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - self._clock.now_ms()
+            )
         except BaseException as error:  # noqa: BLE001  # an actor does not end its host
             self._failures.record(turn, error)
 
@@ -404,9 +433,10 @@ class TurnExecutor:
 
     async def close(self) -> None:
         """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
-        tasks = []
+        tasks: list[asyncio.Task[Any]] = []
         for activation in list(self._table):
-            activation.closing = activation.closing or DeactivationReason.LEAVING
+            activation.mark_closing(activation.closing or DeactivationReason.LEAVING)
+            tasks += activation.tasks
             tasks += [turn.task for turn in (*activation.turns, *activation.beside) if turn.task is not None]
             self._table.remove(activation)
             activation.cancel()

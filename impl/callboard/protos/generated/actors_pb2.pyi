@@ -70,6 +70,7 @@ class HostHealth(_message.Message):
     STORE_ERROR_FIELD_NUMBER: _builtins.int
     UNREACHED_FIELD_NUMBER: _builtins.int
     STORE_TAKEN_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     name: _builtins.str
     wall_ms: _builtins.int
@@ -84,6 +85,8 @@ class HostHealth(_message.Message):
     """why an access to the state store failed within the last minute"""
     store_taken: _builtins.bool
     """the reason for `store_error` is that another cluster owns the store"""
+    cluster_id: _builtins.str
+    """empty until the host has reached a cluster"""
     @_builtins.property
     def certificate_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """each a sentence that names the file"""
@@ -113,10 +116,11 @@ class HostHealth(_message.Message):
         store_error: _builtins.str = ...,
         unreached: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         store_taken: _builtins.bool = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_error", b"store_error", "store_taken", b"store_taken", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "cluster_id", b"cluster_id", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_error", b"store_error", "store_taken", b"store_taken", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -193,13 +197,18 @@ Global___FailedCalls: _TypeAlias = FailedCalls  # noqa: Y015
 class CallerMessage(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     PAYLOAD_BYTES_MAX_FIELD_NUMBER: _builtins.int
     CALLS_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """in the first message, like the next three fields"""
     namespace: _builtins.str
-    """in the first message, as the next field"""
+    host: _builtins.str
+    """the name of the intended host"""
     payload_bytes_max: _builtins.int
     """of a result that the caller accepts"""
     @_builtins.property
@@ -217,7 +226,9 @@ class CallerMessage(_message.Message):
     def __init__(
         self,
         *,
+        cluster_id: _builtins.str = ...,
         namespace: _builtins.str = ...,
+        host: _builtins.str = ...,
         payload_bytes_max: _builtins.int = ...,
         calls: _abc.Iterable[_builtins.bytes] | None = ...,
         given_up: _abc.Iterable[_builtins.int] | None = ...,
@@ -225,7 +236,7 @@ class CallerMessage(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "given_up", b"given_up", "namespace", b"namespace", "payload_bytes_max", b"payload_bytes_max", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cluster_id", b"cluster_id", "given_up", b"given_up", "host", b"host", "namespace", b"namespace", "payload_bytes_max", b"payload_bytes_max", "taken", b"taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -302,7 +313,7 @@ class InvokeRequest(_message.Message):
     actor_id: _builtins.str
     method: _builtins.str
     arguments: _builtins.bytes
-    """msgpack: a map from parameter to value"""
+    """msgpack: a map from parameter to value; "-unset" lists unset fields of pydantic models"""
     chain_id: _builtins.str
     """empty: the call begins a chain"""
     depth: _builtins.int
@@ -350,15 +361,12 @@ class InvokeReply(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     STREAMED_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
-    CHANGED_FIELD_NUMBER: _builtins.int
     result: _builtins.bytes
     """msgpack"""
     streamed: _builtins.bytes
     """one of several results; an empty `result` follows the last one"""
     number: _builtins.int
     """of the call"""
-    changed: _builtins.bool
-    """The actor's state has changed since the last streamed result: the caller reports at once when it has taken this one."""
     @_builtins.property
     def failure(self) -> Global___Failure: ...
     def __init__(
@@ -368,11 +376,10 @@ class InvokeReply(_message.Message):
         failure: Global___Failure | None = ...,
         streamed: _builtins.bytes = ...,
         number: _builtins.int = ...,
-        changed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "outcome", b"outcome", "result", b"result", "streamed", b"streamed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "failure", b"failure", "number", b"number", "outcome", b"outcome", "result", b"result", "streamed", b"streamed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "number", b"number", "outcome", b"outcome", "result", b"result", "streamed", b"streamed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["result", "failure", "streamed"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
