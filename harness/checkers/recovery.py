@@ -20,7 +20,7 @@ class Failover:
     """A long, isolated fault. `problem` is empty if service resumed in time.
 
     `took_ms` is, for a host, the time until another host was granted its slots; for replicas or etcd members, the
-    longest time without an acknowledged write.
+    longest time without an acknowledged write, or the pause that exceeded the bound.
     """
 
     fault: Fault
@@ -113,7 +113,7 @@ def find_lost_minorities(history: History) -> Iterator[Failover]:
         # The resets of a leader's links can hit each of its requests without deposing it.
         if not (fault.effect and long and hit <= members and 0 < 2 * len(hit) < len(members)) or fault.kind == "resets":
             continue
-        problem = ""
+        problem, took_ms = "", max(_longest_gap_ms(changes, *span) for span in long)
         for (what, operations), (alone_ns, end_ns) in product(demanded.items(), long):
             answered = (each.returned_ns or 0 for each in operations)
             times_ns = sorted(at_ns for at_ns in answered if alone_ns < at_ns < end_ns)
@@ -121,12 +121,13 @@ def find_lost_minorities(history: History) -> Iterator[Failover]:
                 waited_ms = (until_ns - since_ns) // MS
                 if waited_ms > bound_ms and waited_ms - _stalled_ms(history, since_ns, until_ns) > bound_ms:
                     problem = f"{what} for {waited_ms} ms (the bound is {bound_ms} ms) without {fault.target}"
+                    took_ms = max(took_ms, waited_ms)
         gone_ns, back_ns = _silence_ns(history, fault)  # success shows a failover only if the minority stayed away
         stayed_away = fault.kind not in {"restart", "tail_loss"} and any(
             (min(end_ns, back_ns) - max(alone_ns, gone_ns)) // MS > bound_ms for alone_ns, end_ns in long
         )
         if problem or stayed_away:
-            yield Failover(fault, problem, max(_longest_gap_ms(changes, *span) for span in long))
+            yield Failover(fault, problem, took_ms)
 
 
 def find_host_failovers(history: History) -> Iterator[Failover]:

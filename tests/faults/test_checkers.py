@@ -351,7 +351,9 @@ def test_failovers_are_timed() -> None:
         Fault("kill", "a", 30 * S * MS, 50 * S * MS, effect="gone"),
     )
     writes = tuple(operation("write", at_s * S * MS, at_s * S * MS) for at_s in (11, *range(34, 50)))
-    assert measure_recovery(History(writes, faults, notes)) == {
+    assert measure_recovery(History(writes, faults, notes))["replica failover"] == [20], "no actor answered"
+    call = operation("read", 40 * S * MS, 40 * S * MS, key="list/k1")
+    assert measure_recovery(History((*writes, call), faults, notes)) == {
         "replica failover": [4],
         "host failover": [3],
         "convergence": [],

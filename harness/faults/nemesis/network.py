@@ -80,11 +80,11 @@ async def measure_slowest(
     links: Iterable[Link], probe: Callable[[Link], Awaitable[float | None]], least_s: float
 ) -> float:
     """Probe links until one takes longer than `least_s`, and return its time. Raises TimeoutError."""
-    slowest_s = 0.0
+    asked, slowest_s = [link for link in links if not link.target.endswith(RAFT)], 0.0
 
     async def is_slow() -> bool:
         nonlocal slowest_s
-        slowest_s = max(filter(None, await asyncio.gather(*map(probe, links))), default=0.0)
+        slowest_s = max(filter(None, await asyncio.gather(*map(probe, asked))), default=0.0)
         return slowest_s > least_s
 
     await wait_until(is_slow, deadline_s=REPLY_DEADLINE_S, what=f"a round trip of {least_s:.2f} s or more")
@@ -158,8 +158,8 @@ async def one_way(spec: FaultSpec, world: World) -> Course:
     """Everything that the targets send, or everything that they should receive, is dropped."""
     hit = await pick_targets(spec, world)
     links, outbound = find_links(hit, world), spec.parameters["drop"] == "outbound"
+    await measure_slowest(links, Link.ping, 0)
     asked = await wait_responsive(links)
-    await measure_slowest(asked, Link.ping, 0)
     yield ",".join(hit)
     async with cut_links(
         links, lambda link: link.silence([UPSTREAM if (link.source in hit) == outbound else DOWNSTREAM]), world
@@ -234,10 +234,10 @@ async def bandwidth(spec: FaultSpec, world: World) -> Course:
     """Each connection carries at most `rate_kb_s` kilobytes a second in each direction."""
     hit, rate_kb_s = await pick_targets(spec, world), int(spec.parameters["rate_kb_s"])
     links, size = find_links(hit, world), min(500 * rate_kb_s, 16_000)
-    asked = await wait_responsive(links)
+    await wait_responsive(links)
     yield ",".join(hit)
     async with degrade(links, lambda link: link.throttle(rate_kb_s)):
-        took_s = await measure_slowest(asked, lambda link: link.ping(size), size / rate_kb_s / 1000)
+        took_s = await measure_slowest(links, lambda link: link.ping(size), size / rate_kb_s / 1000)
         yield f"sending {size} bytes took {1000 * took_s:.0f} ms"
 
 
@@ -251,11 +251,11 @@ async def slicer(spec: FaultSpec, world: World) -> Course:
     """Data arrives in pieces of at most `size_bytes`, so that readers see partial frames."""
     hit, size_bytes, pieces = await pick_targets(spec, world), int(spec.parameters["size_bytes"]), 64
     links = find_links(hit, world)
-    asked = await wait_responsive(links)
+    await wait_responsive(links)
     yield ",".join(hit)
     async with degrade(links, lambda link: link.slice(size_bytes)):
         took_s = await measure_slowest(
-            asked, lambda link: link.ping(pieces * size_bytes), pieces * SLICE_PAUSE_MS / 1000
+            links, lambda link: link.ping(pieces * size_bytes), pieces * SLICE_PAUSE_MS / 1000
         )
         yield f"sending {pieces * size_bytes} bytes in pieces took {1000 * took_s:.0f} ms"
 
