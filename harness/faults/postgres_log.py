@@ -13,7 +13,7 @@ CREATE TABLE access (number BIGSERIAL PRIMARY KEY, entry JSON NOT NULL);
 CREATE FUNCTION log_access() RETURNS TRIGGER LANGUAGE plpgsql AS $$
 DECLARE saved JSON;
 BEGIN
-    IF NEW.version IS DISTINCT FROM OLD.version THEN
+    IF NEW.value IS DISTINCT FROM OLD.value THEN -- after an unknown outcome, a host commits only a new version
         saved := convert_from(NEW.value, 'UTF8');
     END IF;
     IF saved IS NOT NULL OR NEW.fence <> coalesce(OLD.fence, 0) THEN
