@@ -285,10 +285,10 @@ async def test_a_store_that_is_down_is_logged_once_and_no_actor_is_blamed(
         with monkeypatch.context() as patched:
             patched.setattr(cluster.store, "load", down)
             patched.setattr(cluster.store, "commit", down)
-            for number in (1, 0, 0):  # after a failed save even a read has to write
+            for number in (1, 0, 0):  # after a failed save no method begins until the outcome is known
                 with pytest.raises(ActorFailedError, match="StoreUnavailableError: no database") as failed:
                     await writer.add(number)
-                assert not failed.value.definite
+                assert failed.value.definite == (number == 0)
                 with pytest.raises(ActivationFailedError, match="StoreUnavailableError: no database"):
                     await new.add(1)
                 assert await reader.add(0) == 1

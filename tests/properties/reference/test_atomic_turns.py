@@ -225,7 +225,7 @@ def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
 @pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
 def test_turns_are_atomic(machine: type[TurnMachine], kind: str) -> None:
     examples = settings().max_examples // (1 if kind == "memory" else 4)
-    run_state_machine_as_test(machine, settings=settings(max_examples=examples, stateful_step_count=10))  # type: ignore[no-untyped-call]
+    run_state_machine_as_test(machine, settings=settings(max_examples=examples, stateful_step_count=10))
 
 
 @pytest.mark.parametrize("kind", ["memory"])
@@ -233,4 +233,4 @@ def test_turns_are_atomic(machine: type[TurnMachine], kind: str) -> None:
 def test_the_machine_catches_a_seeded_bug(machine: type[TurnMachine], bug: str) -> None:
     search = settings(max_examples=500, stateful_step_count=10, phases=[Phase.generate], report_multiple_bugs=False)
     with inject_bug(BUGS[bug]), pytest.raises(AssertionError, match="TurnsAreAtomic"):
-        run_state_machine_as_test(seed(1)(partial(machine)), settings=search)  # type: ignore[no-untyped-call]
+        run_state_machine_as_test(seed(1)(partial(machine)), settings=search)  # type: ignore[arg-type]
