@@ -79,10 +79,11 @@ class Cart(Actor):
         raise ValueError("no")
 
     @method
-    async def delete(self) -> None:
+    async def delete(self, then_add: bool = False) -> None:
         self.cart.items["late"] = 1
         await self.context.delete()
-        self.cart.items["later"] = 1
+        if then_add:
+            self.cart.items["later"] = 1
 
     @method
     async def leave(self) -> None:
@@ -221,6 +222,16 @@ async def test_a_deleted_actor_begins_anew() -> None:
         assert await cart.peek() == {}
         await cart.leave()
         assert await cart.peek() == {"ended: requested": 1}, "what on_deactivate changes is saved"
+
+
+async def test_a_change_after_delete_fails_the_turn() -> None:
+    async with ActorTestCluster(actors=[Cart]) as cluster:
+        cart = cluster.client.actor(Cart, "a")
+        await cart.add("tea")
+        with pytest.raises(ActorFailedError, match="changed after `delete`"):
+            await cart.delete(then_add=True)
+        assert await cart.peek() == {"tea": 1}
+        assert (await stored(cluster)).version == 1, "and the defaults needed no write of their own"
 
 
 async def test_an_interleaving_call_after_a_delete_finds_the_new_actor() -> None:

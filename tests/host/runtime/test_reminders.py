@@ -611,12 +611,10 @@ async def test_former_times_of_a_reminder_do_not_pile_up(hosts: Hosts) -> None:
     [
         ({"due_ms": 60 * MINUTE_MS, "period_ms": 60 * MINUTE_MS}, 5),
         ({"schedule": "0 * * * * UTC"}, 5),
-        ({"due_ms": 60 * MINUTE_MS}, 0),
+        ({"due_ms": 60 * MINUTE_MS}, 1),
     ],
 )
-async def test_reminders_that_on_activate_sets_come_or_are_missed_loudly(
-    times: dict[str, Any], runs: int, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_reminders_that_on_activate_sets_are_delivered(times: dict[str, Any], runs: int) -> None:
     woken = Counter[str]()
 
     class Feed(Actor):
@@ -634,7 +632,65 @@ async def test_reminders_that_on_activate_sets_come_or_are_missed_loudly(
         await cluster.client.actor(Feed, "a").start()
         await cluster.advance(5 * 60 * MINUTE_MS + 1000)
     assert (woken["first"], woken["second"]) == (runs, runs)
-    assert ("on_activate has replaced a reminder that was due" in caplog.text) == (runs == 0)
+
+
+async def test_on_activate_can_change_a_reminder_without_losing_the_due_run() -> None:
+    payloads, woken = iter([b"old", b"new"]), []
+
+    class Feed(Actor):
+        async def on_activate(self) -> None:
+            await self.context.remind("poll", due_ms=MINUTE_MS, period_ms=MINUTE_MS, payload=next(payloads))
+
+        @method
+        async def start(self) -> None:
+            self.context.deactivate()
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            woken.append(payload)
+
+    async with ActorTestCluster(actors=[Feed]) as cluster:
+        await cluster.client.actor(Feed, "a").start()
+        await cluster.advance(2 * MINUTE_MS + 1000)
+    assert woken == [b"new", b"new"]
+
+
+async def test_setting_the_same_schedule_again_keeps_an_overdue_run() -> None:
+    woken = []
+
+    class Report(Actor):
+        @method
+        async def plan(self, after_s: int) -> None:
+            await asyncio.sleep(after_s)
+            await self.context.remind("write", schedule="* * * * * UTC")
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            woken.append(name)
+
+    async with ActorTestCluster(actors=[Report]) as cluster:
+        report = cluster.client.actor(Report, "a", timeout_ms=2 * MINUTE_MS)
+        await report.plan(0)
+        await report.plan(61)
+        await cluster.advance(100)
+    assert woken == ["write"]
+
+
+async def test_consecutive_runs_have_different_due_times() -> None:
+    dues: list[object] = []
+
+    class Batch(Actor):
+        @method
+        async def start(self) -> None:
+            await self.context.remind("page", due_ms=0)
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            dues.append(self.context.due)
+            if len(dues) < 3:
+                await self.start()
+
+    async with ActorTestCluster(actors=[Batch]) as cluster:
+        await cluster.client.actor(Batch, "a").start()
+        await cluster.advance(1000)
+    assert len(set(dues)) == 3
 
 
 async def test_the_reminder_of_a_deleted_actor_does_not_activate_it() -> None:

@@ -167,7 +167,7 @@ class ActorContext(ABC):
     async def delete(self) -> None:
         """Delete the stored state and all reminders when the turn commits. Raises StoreError, OutcomeUnknownError.
 
-        The activation then ends, and stores nothing more. The next call finds a new actor.
+        The next call finds a new actor. The turn fails if it changes the persistent attribute after this call.
         Raises RuntimeError in `on_activate`: the method of the first call would run, and its change would be lost.
         """
 
@@ -203,9 +203,9 @@ class ActorContext(ABC):
         Either in `due_ms` from now, and then every `period_ms`. Or at each time of `schedule`, for example
         "0 9 * * MON-FRI Europe/Berlin": the five fields of cron, and a time zone.
 
-        The reminder is stored when the turn commits, and replaces one of the same name, even one that is overdue.
-        The commit fails if the actor would have more than 100 reminders. In `on_activate`, a repeating reminder keeps
-        its next time if its period or schedule and its payload are unchanged. A reminder is delivered at least once:
+        The reminder is stored when the turn commits, and replaces one of the same name. Setting the same `schedule`
+        and payload again changes nothing. `on_activate` never postpones a run that is due, or an unchanged repeating
+        reminder. The commit fails if the actor would have more than 100 reminders. Delivery is at least once:
         module `callboard.host.runtime.reminders` says when. Raises ValueError for an impossible `due_ms` or `schedule`;
         StoreError, also for a `period_ms` or `payload` that no store takes; OutcomeUnknownError; TypeError if the actor
         has no `on_reminder`.

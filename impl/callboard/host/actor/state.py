@@ -141,10 +141,10 @@ class Persistent:
         else:  # no host has loaded this instance
             vars(instance)[self.attribute] = value
 
-    def encode(self, value: Any) -> bytes:
-        """Raises an exception if the value cannot be encoded."""
-        payload = encode(value)  # first, because it rejects cycles
-        return self._begin + (encode(value) if pin_defaults(value, self.codec.shape) else payload)
+    def encode(self, value: Any, former: bytes = b"") -> bytes:
+        """Encode all fields of a value, or raise. `former`: an earlier result, which saves work if nothing changed."""
+        encoded = self._begin + encode(value)  # first, because it rejects cycles
+        return self._begin + encode(value) if encoded != former and pin_defaults(value, self.codec.shape) else encoded
 
     def has_current_version(self, stored: bytes | None) -> TypeGuard[bytes]:
         """Whether there is a stored value, and this version has stored it."""
@@ -290,7 +290,7 @@ class PersistentAttribute:
 
     def prepare(self) -> tuple[bytes | None, bytes]:
         """Return what to store (None if nothing changed), and the encoding for `mark_saved`. Raises StateError."""
-        encoded = self._encode()
+        encoded = self.encode()
         return self._prepare_write(encoded), encoded
 
     def mark_saved(self, stored: bytes | None, encoded: bytes) -> None:
@@ -306,22 +306,23 @@ class PersistentAttribute:
 
     def has_changed(self) -> bool:
         """Whether a commit may have to write the attribute. Raises StateError for a value that cannot be encoded."""
-        return any(self.received.values()) or self._encode() != self._unchanged
+        return any(self.received.values()) or self.encode() != self._unchanged
 
     def find_unsaved_unknown(self) -> UnknownFields | None:
         """The unknown fields that the next save gives to the present objects."""
         with suppress(Exception):  # the save reports a state that cannot be stored
             if self.unknown is not None:
-                encoded = self._encode()
+                encoded = self.encode()
                 value = self._cell.value
                 found: UnknownFields | None = self.declared.restore_fields([self.unknown], value, encoded)[1]
                 return found
         return None
 
-    def _encode(self) -> bytes:
+    def encode(self) -> bytes:
+        """Encode the present value, without unknown fields. Raises StateError."""
         value = self._cell.value
         try:
-            encoded: bytes = self.declared.encode(value)
+            encoded: bytes = self.declared.encode(value, self._unchanged)
         except Exception as error:
             raise self._make_save_error(describe_encoding_error(value, error)) from error
         if problem := find_stray_attribute(value, self.declared.codec.shape):

@@ -16,7 +16,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
 
-from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.base import Actor, DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.turn import Turn, enter_turn
 from callboard.host.client import tracing
@@ -298,9 +298,11 @@ class TurnExecutor:
                         self.begin_closing(activation, DeactivationReason.IDLE)
                         return
                     activation.attribute.load(await activation.transaction.load())
-            await self._run_hook(
-                turn, "on_activate", activation.transaction.run(turn, activation.actor.on_activate), HOOK_MS
-            )
+            # Without a hook, defaults and upgrades are saved with the first turn, in one write instead of two.
+            if activation.attribute is None or type(activation.actor).on_activate is not Actor.on_activate:
+                await self._run_hook(
+                    turn, "on_activate", activation.transaction.run(turn, activation.actor.on_activate), HOOK_MS
+                )
         except BaseException as error:  # noqa: BLE001  # as above
             self.begin_closing(activation, DeactivationReason.IDLE)
             failed = self._failures.convert(ActivationFailedError, turn, error)

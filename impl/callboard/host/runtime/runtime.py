@@ -105,7 +105,6 @@ class Runtime:
             dispatcher=self.dispatcher,
             executor=self.executor,
             access=self._access,
-            warnings=self._warnings,
         )
         self.handoff = Handoff(
             clock=clock,

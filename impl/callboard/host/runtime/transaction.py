@@ -65,6 +65,8 @@ class ActivationTransaction:
         self._unread = False
         """The store has a state that the actor has not loaded, which `save` must not replace."""
         self._save_failed = False
+        self._state_at_delete: bytes | None = None
+        """The encoded attribute when a turn called `delete`, for as long as no other turn can have changed it."""
         self.rollbacks = 0
 
     @property
@@ -82,6 +84,7 @@ class ActivationTransaction:
         activation, scope = self._activation, Scope(self._activation.key)
         attribute = turn.attribute = activation.attribute
         enter_scope(scope)
+        self._state_at_delete = None
         if attribute is not None:
             attribute.received[scope] = turn.received
         try:
@@ -168,9 +171,19 @@ class ActivationTransaction:
         """Delete the actor when the calling turn commits, or immediately outside a turn."""
         self._get_store()
         if (scope := check_scope(self._activation.key)) is not None:
+            if self._activation.attribute is not None and not self._activation.has_other_turns():
+                self._state_at_delete = self._activation.attribute.encode()
             scope.deletes = True
         else:
             await self._commit(Scope(self._activation.key, deletes=True))
+
+    def _check_unchanged_since_delete(self, scope: Scope | None) -> None:
+        attribute, before = self._activation.attribute, self._state_at_delete
+        if before and attribute and scope and scope.deletes and attribute.encode() != before:
+            raise StateError(
+                f"{attribute.declared.name} of {attribute.key} changed after `delete`, and the change would be lost: "
+                "to start over, assign a new value instead of deleting"
+            )
 
     def _check_writable(self) -> Scope | None:
         key = self._activation.key
@@ -222,6 +235,7 @@ class ActivationTransaction:
     ) -> None:
         """Commit what is pending. With `only`, commit just these changes and `value`, and nothing of a running turn."""
         activation = self._activation
+        self._check_unchanged_since_delete(scope)
         may_write = activation.attribute is not None or value is not None or only or (scope and scope.deletes)
         while may_write or self.get_reminder_changes(scope):
             async with self._lock:

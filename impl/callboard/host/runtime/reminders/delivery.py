@@ -26,7 +26,7 @@ from callboard.host.common.errors import (
     StoreUnavailableError,
 )
 from callboard.host.common.limits import ReminderSettings
-from callboard.host.common.logs import TurnWarnings, get_logger
+from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import Activation, ActivationEndedError, Delivery
 from callboard.host.runtime.admission import iter_slots
 from callboard.host.runtime.dispatcher import Dispatcher
@@ -65,7 +65,6 @@ class ReminderDelivery:
         dispatcher: Dispatcher,
         executor: TurnExecutor,
         access: StoreAccess,
-        warnings: TurnWarnings,
     ) -> None:
         self._system = system
         self._store = store
@@ -75,7 +74,6 @@ class ReminderDelivery:
         self._dispatcher = dispatcher
         self._executor = executor
         self._access = access
-        self._warnings = warnings
         self._deliveries: dict[asyncio.Task[None], QueueEntry] = {}
         self._places: dict[QueueEntry, None] = {}
         """Those of the `_deliveries` that neither wait for other turns of their actors nor have run for long, the
@@ -199,9 +197,6 @@ class ReminderDelivery:
                         await activation.transaction.synchronize()  # `finish` needs the version
             except StoreUnavailableError as error:
                 return error  # the runtime would log it as the actor's
-            if begun and not waited and isinstance(found, int):
-                text = "on_activate has replaced a reminder that was due: on_reminder is not called"
-                self._warnings.warn(text, reminder=str(entry))
             return await self._run_attempt(activation, entry, found) if isinstance(found, Reminder) else found
 
         while True:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from operator import attrgetter
 
+from attrs import evolve
+
 from callboard.host.actor.scope import check_scope
 from callboard.host.common.limits import ReminderSettings
-from callboard.host.common.logs import TurnWarnings
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Placement
 from callboard.host.runtime.dispatcher import Dispatcher
@@ -45,7 +46,6 @@ class Reminders:
         dispatcher: Dispatcher,
         executor: TurnExecutor,
         access: StoreAccess,
-        warnings: TurnWarnings,
     ) -> None:
         self._types = types
         self._system = system
@@ -62,7 +62,6 @@ class Reminders:
             dispatcher=dispatcher,
             executor=executor,
             access=access,
-            warnings=warnings,
         )
         self.scanner = ReminderScanner(
             namespace=namespace,
@@ -97,16 +96,34 @@ class Reminders:
             key, name, due_ms, times.period_ms, payload, self._system.generate_token(), times.schedule, set_ms=now_ms
         )
         check_reminder(reminder)
-        if not await self._is_already_scheduled(activation, reminder):
-            await activation.transaction.change_reminder(ReminderChange(name, reminder))
+        if (changed := await self._preserve_runs(activation, reminder)) is not None:
+            await activation.transaction.change_reminder(ReminderChange(name, changed))
 
-    async def _is_already_scheduled(self, activation: Activation, reminder: Reminder) -> bool:
-        """Whether `on_activate` sets a repeating reminder that the store has already. To replace that reminder would
-        put it off at each activation, also at the activation for its own delivery."""
-        if activation.activated or (reminder.period_ms is None and reminder.schedule is None):
-            return False
+    async def _preserve_runs(self, activation: Activation, reminder: Reminder) -> Reminder | None:
+        """Return what to store so that setting a reminder again loses no run, or None to keep the stored one."""
+        delivery = activation.delivery
+        if delivery is not None and delivery.reminder.name == reminder.name:
+            if reminder.due_at_ms == delivery.reminder.due_at_ms:  # `context.due` must tell the two runs apart
+                return evolve(reminder, due_at_ms=reminder.due_at_ms + 1)
+            if delivery.change is not None or delivery.scope is check_scope(activation.key):
+                return reminder
+        if activation.activated and (reminder.schedule is None or activation.transaction.in_doubt):
+            return reminder
         stored, plan = await self._find(activation, reminder.name), attrgetter("period_ms", "schedule", "payload")
-        return stored is not None and plan(stored) == plan(reminder)
+        if stored is None:
+            return reminder
+        is_due = stored.due_at_ms <= reminder.set_ms
+        if plan(stored) == plan(reminder) and (is_due or stored.period_ms or stored.schedule):
+            return None
+        if is_due and not activation.activated:  # this run may be why the actor is being activated
+            return evolve(
+                reminder,
+                due_at_ms=stored.due_at_ms,
+                set_ms=stored.set_ms,
+                attempts=stored.attempts,
+                unfinished=stored.unfinished,
+            )
+        return reminder
 
     async def _find(self, activation: Activation, name: str) -> Reminder | None:
         """Return a reminder as the calling turn sees it."""
