@@ -10,7 +10,6 @@ import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
-from importlib import import_module
 from pathlib import Path
 
 from starlette.applications import Starlette
@@ -34,8 +33,10 @@ async def lifespan(_app: Starlette) -> AsyncIterator[None]:
     Path(options.workers, str(os.getpid())).touch()  # noqa: ASYNC240
     with ExitStack() as broken:
         if options.bug:
-            bugs = import_module("harness.seeded_bugs")  # which imports all of callboard: only controls wait for that
-            broken.enter_context(bugs.put_in(bugs.BUGS[options.bug]))
+            # Imports all of callboard, so only runs with a seeded bug pay for it.
+            from harness.seeded_bugs import BUGS, inject_bug
+
+            broken.enter_context(inject_bug(BUGS[options.bug]))
         async with make_host(options):
             yield
 
