@@ -2,7 +2,7 @@
 
 The hosts run the real protocol (`HostRunner`), each with a connection of its own, but serve no calls. They share two
 processes, and replicas and hosts share the processors of this computer. So hosts do without gRPC's library (module
-`lean_wire`), and compute a new table once for all of their process. They join in groups. Every second `--churn` hosts
+`load_client`), and compute a new table once for all of their process. They join in groups. Every second `--churn` hosts
 are replaced by others: in turns one dies without a word, and one leaves in order. A death moves its slots after the
 failure timeout.
 

@@ -34,7 +34,7 @@ LOOKS, PAUSE_S = 100, 0.037
 """Timers, reminders and renewals go on without calls. What one of them has taken is given back at some later look."""
 IDLE_CHECK_MS = 1000
 """Of simulated hosts: see `RuntimeLimits`."""
-FOLLOWED = ("callboard.host.", "callboard.server.", "callboard.server.dapr.service", "callboard.server.dapr.runner")
+FOLLOWED = ("callboard.host.", "callboard.server.")
 """The modules whose objects' references the check follows."""
 
 

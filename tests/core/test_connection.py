@@ -57,7 +57,7 @@ Effect = TypeVar("Effect")
 class Driver:
     """A connection, its clock, and the effects of the last event."""
 
-    def __init__(self, *, cut: float = 0, build_deregistration: Hello | None = None) -> None:
+    def __init__(self, *, cut: float = 0, departed_hello: Hello | None = None) -> None:
         tokens = map(str, count(1))
         addresses = ReplicaAddresses(REPLICAS, 0)
         self.connection = Connection(
@@ -67,7 +67,7 @@ class Driver:
             addresses,
             lambda: next(tokens),
             lambda: cut,
-            build_deregistration=build_deregistration,
+            departed_hello=departed_hello,
         )
         self.now_ms = 10_000
         self.effects: list[ConnectionEffect] = []
@@ -535,7 +535,7 @@ def test_the_farewell_of_a_dead_host_needs_only_its_last_hello() -> None:
     driver = Driver()
     driver.join()
     (welcomed,) = driver.of(Welcomed)
-    speaker = Driver(build_deregistration=welcomed.hello)
+    speaker = Driver(departed_hello=welcomed.hello)
     speaker.event(LeaveRequested("the process is dead"))
     assert speaker.effects == [Stopped("the process is dead"), Dial(2, "r1:1")]
     hello = speaker.connect()

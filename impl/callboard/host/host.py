@@ -41,7 +41,7 @@ from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport.identity import HostIdentity
 from callboard.transport.listener import AddressError
-from callboard.transport.tls import CertificateReloader, TlsFileError, find_log_problems
+from callboard.transport.tls import CertificateReloader, TlsFileError, log_problems
 from callboard.util.addresses import parse_host_port
 from callboard.util.log_throttle import LogThrottle, NotYetError
 from callboard.util.signals import cancel_on_signals, on_signal
@@ -239,7 +239,7 @@ class Host:
             self._health.bind_loop()
             await self._service.start()
             if self._tls is not None:
-                watching = find_log_problems(lambda: self._health.inspect_certificate()[1], log.warning)
+                watching = log_problems(lambda: self._health.inspect_certificate()[1], log.warning)
                 self._watching_certificate = asyncio.ensure_future(watching)
             description = host_pb2.HostDescription(
                 address=self.address,

@@ -320,7 +320,7 @@ def check_certificate_dates(certificate: Path, now_s: float) -> tuple[int, list[
     return facts.not_after_s, facts.find_date_problems(now_s)
 
 
-async def find_log_problems(problems: Callable[[], list[str]], warn: Callable[[str], None]) -> None:
+async def log_problems(problems: Callable[[], list[str]], warn: Callable[[str], None]) -> None:
     """Log each problem of a process's own certificates or files when it begins, and once a day as long as it lasts."""
     logged_s: dict[str, float] = {}
     while True:

@@ -127,7 +127,7 @@ class Connection:
     """See the module's description.
 
     `record`: describes the host; each incarnation has its own `process`, from `new_token`. `random`: returns numbers
-    from 0 to 1. `build_deregistration`: the last hello of an incarnation that still owes its farewell.
+    from 0 to 1. `departed_hello`: the last hello of an incarnation that still owes its farewell.
     """
 
     namespace: str
@@ -137,7 +137,7 @@ class Connection:
     new_token: Callable[[], str]
     random: Callable[[], float]
     trace: TraceSink | None = None
-    build_deregistration: Hello | None = None
+    departed_hello: Hello | None = None
     host: HostProtocol = field(init=False)
     address: str = field(init=False, default="")
     """Of the replica that was dialled last."""
@@ -158,8 +158,8 @@ class Connection:
 
     def __attrs_post_init__(self) -> None:
         self.host = self._create_incarnation()
-        if self.build_deregistration is not None:
-            self.streams_ended = self.build_deregistration.connection
+        if self.departed_hello is not None:
+            self.streams_ended = self.departed_hello.connection
 
     def _create_incarnation(self) -> HostProtocol:
         return HostProtocol(self.namespace, self.policy, evolve(self.record, process=self.new_token()), self.trace)
@@ -172,7 +172,7 @@ class Connection:
     @property
     def has_left(self) -> bool:
         """Whether the host is out for good, and owes no farewell."""
-        return self.over is not None and self.build_deregistration is None
+        return self.over is not None and self.departed_hello is None
 
     @property
     def is_rejected(self) -> bool:
@@ -203,8 +203,8 @@ class Connection:
                 self._stop(Stopped(reason), now_ms)
             case _ if stream is None or event.connection != stream.connection:
                 pass
-            case Connected(connection) if self.over is not None and self.build_deregistration is not None:
-                self._send(SendHello(connection, evolve(self.build_deregistration, connection=connection)), now_ms)
+            case Connected(connection) if self.over is not None and self.departed_hello is not None:
+                self._send(SendHello(connection, evolve(self.departed_hello, connection=connection)), now_ms)
             case Connected():
                 self._forward_to_host(event, now_ms)
             case Disconnected():
@@ -243,7 +243,7 @@ class Connection:
     def _on_incarnation_ended(self, stopped: Stopped, now_ms: int) -> None:
         """Begin the next incarnation, or end the host if it has left or another process took its name."""
         if self.host.incarnation != NO_INCARNATION:
-            self.build_deregistration = self.host.build_hello()
+            self.departed_hello = self.host.build_hello()
         if stopped.returns and not stopped.replaced:
             self.host = self._create_incarnation()
             self._effects += [stopped, EndStream(stopped.reason)]
@@ -259,7 +259,7 @@ class Connection:
         self._effects.append(stopped)
         if self._stream is None:
             self._dial_ms = now_ms
-        elif self.build_deregistration is not None and not self._stream.has_deregistration:
+        elif self.departed_hello is not None and not self._stream.has_deregistration:
             self._pause_ms = 0
             self._effects.append(EndStream("the host says farewell on another one"))
 
@@ -279,7 +279,7 @@ class Connection:
                 stream.is_welcomed, self._unwelcome = True, []
                 self._deregister(stream, now_ms)
                 if self.over is None:
-                    self.build_deregistration = None  # sent once: a host that joins again waits for no confirmation
+                    self.departed_hello = None  # sent once: a host that joins again waits for no confirmation
             case GoneReceived(_, gone):
                 self._on_gone(gone, stream, now_ms)
         self._forward_to_host(message, now_ms)
@@ -291,20 +291,14 @@ class Connection:
                 self._effects.append(LeaseRenewed())
 
     def _deregister(self, stream: Stream, now_ms: int) -> None:
-        if self.build_deregistration is not None:
-            deregistration = Deregistration(
-                self.build_deregistration.incarnation, self.build_deregistration.host.process
-            )
+        if self.departed_hello is not None:
+            deregistration = Deregistration(self.departed_hello.incarnation, self.departed_hello.host.process)
             self._send(SendDeregistration(stream.connection, deregistration), now_ms)
 
     def _on_gone(self, gone: Gone, stream: Stream, now_ms: int) -> None:
         """A leader sends GONE to a former member. A host that is out for good then repeats its farewell if this leader
         still awaits it (it may have been lost between two leaders); otherwise the host has left."""
-        if (
-            self.over is None
-            or self.build_deregistration is None
-            or self.build_deregistration.incarnation != gone.incarnation
-        ):
+        if self.over is None or self.departed_hello is None or self.departed_hello.incarnation != gone.incarnation:
             return
         if gone.awaits_deregistration:
             self._deregister(stream, now_ms)
@@ -312,7 +306,7 @@ class Connection:
             self._leave(is_heard=True)
 
     def _leave(self, *, is_heard: bool) -> None:
-        self.build_deregistration = None
+        self.departed_hello = None
         self._effects.append(Left(is_heard))
 
     def _reply_deadline_ms(self, stream: Stream) -> int:

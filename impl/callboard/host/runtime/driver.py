@@ -99,10 +99,10 @@ class HostRunner:
         certificates: CertificateReloader | None = None,
         system: System | None = None,
         trace: TraceSink | None = None,
-        build_deregistration: Hello | None = None,
+        departed_hello: Hello | None = None,
     ) -> None:
         """`apply_effect` gets all effects except those on streams, in their order; it may call `handle` with new
-        events. `load` returns the host's load, which replicas show to operators. `build_deregistration`: see
+        events. `load` returns the host's load, which replicas show to operators. `departed_hello`: see
         `Connection`."""
         self._carry_out_in_host = apply_effect
         self._load = load
@@ -112,7 +112,7 @@ class HostRunner:
         # Hosts begin at different replicas, so that one that is frozen takes a share of them at most.
         replicas = ReplicaAddresses(cluster, zlib.crc32(record.name.encode("utf-8", "surrogatepass")))
         token, random = self._system.generate_token, self._system.random.random
-        self.connection = Connection(namespace, policy, record, replicas, token, random, trace, build_deregistration)
+        self.connection = Connection(namespace, policy, record, replicas, token, random, trace, departed_hello)
         self.deregistration_confirmed = False
         """Whether a leader has confirmed that this host is no member any more."""
         self.for_development = False
@@ -122,7 +122,7 @@ class HostRunner:
         self._changes = ChangeNotifier()
         self._timer = TickTimer(self._tick)
         self._late_timers = StallDetector(self._system)
-        self._speaks_for_dead = build_deregistration is not None
+        self._speaks_for_dead = departed_hello is not None
         self.no_contact = ""
         """Why the last stream ended, as long as no replica has welcomed this host since."""
         self.store_error = ""
@@ -431,7 +431,7 @@ async def deregister(
         record=hello.host,
         apply_effect=lambda _effect: None,
         certificates=certificates,
-        build_deregistration=hello,
+        departed_hello=hello,
     )
     runner.handle(LeaveRequested("the process is dead"))
     await runner.deregister(timeout_ms)

@@ -230,7 +230,7 @@ function ago(time_s) {
 function lostHost(host) {
   const losses = host.departures.filter((each) => each.is_loss);
   const last = losses.at(-1);
-  const flaps = losses.filter((each) => each.ago_s < 600).length >= 3; // as RECENT_S and FLAPS in core/log/host_history.py
+  const flaps = losses.filter((each) => each.ago_s < 600).length >= 3; // as RECENT_S and FLAPS in core/state/host_history.py
   const now = host.has_vanished ? "has vanished" : !host.is_member ? "is gone" : flaps ? "comes and goes" : "is back";
   return element("li", {}, element("strong", {}, `${host.name} ${now}`), element("br"),
     element("small", {}, `lost ${count(losses.length, "time")}, last ${ago(last.ago_s)}: ${last.reason}`));
