@@ -82,11 +82,11 @@ def compute_medians(efforts: Iterable[tuple[str, Effort]]) -> Medians:
     }
 
 
-def effort_rows(effort: Medians, beside: Medians | None = None) -> Iterator[list[str]]:
+def effort_rows(effort: Medians, beside: Medians) -> Iterator[list[str]]:
     """Yield a row for each kind of fault: its name, and its medians in the order of `SLACK`, each with that of another
     campaign in brackets."""
     for kind, own in effort.items():
-        other = (beside or {}).get(kind, {})
+        other = beside.get(kind, {})
         cells = (
             (f"{own[each][0]:,}" if each in own else "-") + (f" ({other[each][0]:,})" if each in other else "")
             for each in SLACK

@@ -462,16 +462,6 @@ def FenceMonotonic(before: Mapping[SlotName, int], after: Mapping[SlotName, int]
     return all(after.get(name, -1) >= fence for name, fence in before.items())
 
 
-def PendingCoversGrants(server: Server, hosts: Iterable[Host]) -> bool:
-    """Whoever holds a right to a slot is its owner or pending: the reason for SingleActivation. Gates that are shut for
-    ever do not count."""
-    return all(
-        host.incarnation in {server.slots[name].owner, *server.slots[name].pending}
-        for host in hosts
-        for name in host.grants
-    )
-
-
 def EventuallyServed(server: Server, hosts: Iterable[tuple[Host, int]]) -> list[SlotName]:
     """Slots that have an owner and are not served by it: none, once everything is at rest."""
     by_incarnation = {host.incarnation: (host, now) for host, now in hosts}

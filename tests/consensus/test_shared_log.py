@@ -15,6 +15,7 @@ from callboard.consensus.interface import Engine, Leadership, LeadershipObserver
 from callboard.testing import shared_log
 from callboard.testing.links import Links
 from callboard.testing.shared_log import CoverageGoal, LogTimes, SharedLog
+from callboard.util.futures import resolve
 from tests.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance, settled
 from tests.consensus.processes import ProcessCluster, Walk
 from tests.consensus.state_machine import ListMachine
@@ -233,7 +234,7 @@ def read_what_is_there(patched: pytest.MonkeyPatch) -> None:
 
     def confirm(self: Any) -> None:
         for read in self._reads:
-            shared_log._resolve(read, self.applied)
+            resolve(read, self.applied)
         self._reads.clear()
 
     patched.setattr(shared_log._Engine, "_confirm", confirm)

@@ -54,6 +54,7 @@ from callboard.consensus.interface import (
     ReadFailed,
     StateMachine,
 )
+from callboard.util.futures import resolve
 
 Reachable: TypeAlias = Callable[[str, str], bool]
 """Whether a message of the first replica gets to the second one now. False if one of the two is frozen."""
@@ -571,7 +572,7 @@ class _Engine:
         loop = asyncio.get_running_loop()
         entry = _Entry(command, self, loop.create_future())
         error = OutcomeUnknown(f"not committed within {timeout_ms} ms")
-        timer = loop.call_later(timeout_ms / 1000, _resolve, entry.reply, error)
+        timer = loop.call_later(timeout_ms / 1000, resolve, entry.reply, error)
         self._proposed[entry] = None
         self._log.replicate(entry)
         try:
@@ -594,7 +595,7 @@ class _Engine:
             loop.call_later(self._log.reply_time_s(self.replica), self._confirm, context=self.context)
         self._reads.append(read)
         error = ReadFailed(f"not confirmed within {timeout_ms} ms")
-        timer = loop.call_later(timeout_ms / 1000, _resolve, read, error)
+        timer = loop.call_later(timeout_ms / 1000, resolve, read, error)
         try:
             outcome = await read
         finally:
@@ -672,7 +673,7 @@ class _Engine:
 
     def _fail_all(self, reason: str) -> None:
         for entry in self._proposed:
-            _resolve(entry.reply, OutcomeUnknown(reason))
+            resolve(entry.reply, OutcomeUnknown(reason))
 
     def _confirm(self) -> None:
         self._reads = [read for read in self._reads if not read.done()]
@@ -682,7 +683,7 @@ class _Engine:
             self.apply_upto(self._log.last)
             reads, self._reads = self._reads, []
             for read in reads:
-                _resolve(read, self.applied)
+                resolve(read, self.applied)
         else:
             retry_s = self._log.times.heartbeat_ms / 1000
             asyncio.get_running_loop().call_later(retry_s, self._confirm, context=self.context)
@@ -691,10 +692,5 @@ class _Engine:
         self._log.leave(self)
         self._fail_all(reason)
         for read in self._reads:
-            _resolve(read, ReadFailed(reason))
+            resolve(read, ReadFailed(reason))
         self._feed.publish(Leadership(None, self._feed.current.term, is_local=False))
-
-
-def _resolve(future: asyncio.Future[Any], outcome: object) -> None:
-    if not future.done():
-        future.set_result(outcome)

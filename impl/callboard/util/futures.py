@@ -11,6 +11,12 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
+def resolve(future: asyncio.Future[Any], result: object) -> None:
+    """Set the result of a future, unless it has ended."""
+    if not future.done():
+        future.set_result(result)
+
+
 def fail(future: asyncio.Future[Any], error: Exception) -> None:
     """End a future with an error, unless it has ended. asyncio then logs nothing if its callers are gone."""
     if not future.done():

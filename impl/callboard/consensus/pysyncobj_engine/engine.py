@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Any
 
 from callboard.consensus.common import LeadershipFeed
 from callboard.consensus.disk import Disk
@@ -32,7 +31,7 @@ from callboard.consensus.pysyncobj_engine.journal import JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
-from callboard.util.futures import TimeLimit, await_shielded
+from callboard.util.futures import TimeLimit, await_shielded, resolve
 
 logger = logging.getLogger(__name__)
 
@@ -155,7 +154,7 @@ class PysyncobjEngine:
         if core is None or self._stopped:
             raise NotApplied("the engine is not running, or its group has not met yet")
         future: asyncio.Future[ApplyResult | ProposalError] = asyncio.get_running_loop().create_future()
-        proposal = core.propose(command, lambda outcome: _resolve(future, outcome))
+        proposal = core.propose(command, lambda outcome: resolve(future, outcome))
         self._wake.set()
         try:
             async with TimeLimit(timeout_ms / 1000):
@@ -176,7 +175,7 @@ class PysyncobjEngine:
         if core is None or self._stopped:
             raise ReadFailed("the engine is not running, or its group has not met yet")
         future: asyncio.Future[int | ReadFailed] = asyncio.get_running_loop().create_future()
-        ticket = core.read_barrier(lambda outcome: _resolve(future, outcome))
+        ticket = core.read_barrier(lambda outcome: resolve(future, outcome))
         self._wake.set()
         try:
             async with TimeLimit(timeout_ms / 1000):
@@ -356,8 +355,3 @@ class PysyncobjEngine:
 
 def _tick(core: Core) -> None:
     core.tick()
-
-
-def _resolve(future: asyncio.Future[Any], outcome: object) -> None:
-    if not future.done():
-        future.set_result(outcome)
