@@ -33,6 +33,8 @@ def main(*, names: Sequence[str], detectors: Sequence[str], examples: int, seeds
     wrong: list[str] = []
     with multiprocessing.get_context("spawn").Pool(jobs, exit_with_parent, (os.getpid(),)) as pool:
         for name, row in pool.imap_unordered(search, names or BUGS):
+            bug = BUGS[name]
+            click.echo(f"{name}: {bug.what}{bug.origin and f' (inspired by {bug.origin})'}")
             for detector, result in row.items():
                 if result != "-":
                     click.echo(f"{name}: {detector}: {result}")

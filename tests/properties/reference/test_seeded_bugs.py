@@ -23,6 +23,7 @@ def test_what_a_bug_replaces_is_there(name: str) -> None:
 def test_the_command_finds_a_bug() -> None:
     ran = CliRunner().invoke(main, ["any_epoch_may_write", "--detector", "machines", "--detector", "TLC"])
     assert (ran.exit_code, ran.output.endswith("examples: LinearizableMembership\n")) == (0, True)
+    assert BUGS["any_epoch_may_write"].what in ran.output
 
 
 def test_a_finder_that_has_become_weaker_and_a_bug_that_nobody_finds_are_errors() -> None:
