@@ -281,7 +281,7 @@ SLOW = {
     "stores_compare_only_versions",
     "the_store_reads_from_a_lagging_copy",
 }
-"""Bugs that take seconds to find. Another bug shows the same property at each commit."""
+"""Bugs that take seconds to find. Another bug shows the same property in `make test`."""
 
 
 def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
@@ -305,7 +305,7 @@ def test_a_seeded_bug_is_found(bug: str) -> None:
     seed_of(bug)
 
 
-def test_each_property_has_a_bug_that_is_found_at_each_commit() -> None:
+def test_each_property_has_a_bug_that_is_not_marked_slow() -> None:
     shown = {bug: wanted.partition(":")[0] for bug, (wanted, _) in CASES.items()}
     assert {shown[bug] for bug in SLOW} <= {shown[bug] for bug in CASES.keys() - SLOW}
 

@@ -1,4 +1,4 @@
-"""The etcd engine keeps the contract on etcd clusters of one and of three members."""
+"""The etcd engine keeps the contract on an etcd cluster of three members."""
 
 from __future__ import annotations
 
