@@ -366,7 +366,7 @@ class Module:
 
     def _function(self, node: Node, scope: Scope) -> Function:
         name, domain = self._read_declaration(node.declaration, scope)
-        return Function(domain, lambda value: self.evaluate(node.evaluate, scope.with_names({name: value})))
+        return Function(domain, lambda value: self.evaluate(node.value, scope.with_names({name: value})))
 
     def _function_application(self, node: Node, scope: Scope) -> Value:
         function, places = self.evaluate(node.function, scope), [self.evaluate(each, scope) for each in node.arguments]

@@ -395,7 +395,7 @@ async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> 
     ):
         await two_hosts(replica)
         commands = {
-            "operate": ("backup",),
+            "backup": ("backup",),
             "resize": ("resize", "--yes", f"--to=127.0.0.1:{new.grpc_port}"),
             "replace_replica": ("replica", "replace", "r2"),
         }

@@ -668,6 +668,6 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
 async def test_the_bound_of_a_whole_cluster_includes_the_election_after_the_heal(tmp_path: Path) -> None:
     cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
     cluster.group.wait_ready.side_effect = TimeoutError
-    with patch.multiple(_Run, _run_for=AsyncMock(), _faults=AsyncMock()), pytest.raises(UnsettledError):
+    with patch.multiple(_Run, _run_for=AsyncMock(), _run_faults=AsyncMock()), pytest.raises(UnsettledError):
         await _Run(tmp_path, draw(1), recorder, print)._run_phases(cluster, Mock(), AsyncMock())
     assert [call.args for call in recorder.note.call_args_list].count(("whole",)) == 2

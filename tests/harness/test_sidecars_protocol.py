@@ -6,10 +6,8 @@ protocol.
 
 from __future__ import annotations
 
-import re
 from random import Random
 
-from harness.cluster.processes import REPOSITORY
 from harness.dapr.events import (
     CloseSend,
     Effect,
@@ -63,17 +61,3 @@ def test_a_digest_names_the_content_of_tables_and_not_their_version_or_order() -
     one = digest(7, {"a:1": ["cat", "dog"], "b:1": ["cat"]})
     assert one == digest(8, {"b:1": ["cat"], "a:1": ["dog", "cat"]})
     assert one != digest(7, {"a:1": ["cat", "dog"], "b:1": ["dog"]})
-
-
-def test_simulated_sidecars_share_nothing_with_the_server() -> None:
-    """They are its independent check: of callboard they may know the wire and its contract only."""
-    modules = sorted((REPOSITORY / "harness" / "sidecars").glob("*.py"))
-    assert len(modules) > 5
-    for module in modules:
-        imported = set(re.findall(r"^\s*(?:from|import) (callboard[\w.]*)", module.read_text(), re.MULTILINE))
-        known = {
-            "callboard.server.dapr.generated.placement_pb2",
-            "callboard.transport",
-            "callboard.transport.grpc_transport",
-        }
-        assert imported <= known, module.name

@@ -212,7 +212,7 @@ async def test_replicas_carry_what_they_do_not_know_of_a_host(replica: Replica) 
     ("messages", "text"),
     [
         ([b"\xff\xff"], "malformed message: 2 bytes are no HostMessage"),
-        ([host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=1))], "no hello but farewell"),
+        ([host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=1))], "no hello but deregistration"),
         ([hello(protocol_version=7)], "protocol_version 7"),
         ([hello(address="")], "'' is not host:port"),
         ([hello(address="unix:/run/socket")], "'unix:/run/socket' is not host:port"),

@@ -160,9 +160,9 @@ def test_a_program_takes_the_course_that_it_takes_on_asyncios_loop(debug: bool) 
 
 
 async def test_sockets_and_subprocesses_are_refused_with_what_to_use_instead() -> None:
-    with pytest.raises(NotImplementedError, match=r"callboard\.wire\.in_memory"):
+    with pytest.raises(NotImplementedError, match=r"callboard\.testing\.network"):
         await asyncio.open_connection("localhost", 80)
-    with pytest.raises(NotImplementedError, match=r"callboard\.wire\.in_memory"):
+    with pytest.raises(NotImplementedError, match=r"callboard\.testing\.network"):
         await asyncio.create_subprocess_exec("true")
 
 
