@@ -342,7 +342,7 @@ def visiting_the_leader(replicas: list[Replica], visit: Visit) -> Callable[[str]
                 follower = next(each for each in replicas if not each.leads())
                 with (
                     suppress(StatusError, TimeoutError),
-                    patch.object(follower, "leader_address", return_value=address),
+                    patch.object(follower.group, "leader_address", return_value=address),
                 ):
                     async with asyncio.timeout(5):
                         await visit(follower)

@@ -250,13 +250,9 @@ class WithoutOwnership:
 
 
 async def test_mistakes_are_named() -> None:
-    with pytest.raises(
-        TypeError, match=r"state store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"
-    ):
+    with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"):
         ActorTestCluster(actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
-    with pytest.raises(
-        TypeError, match=r"state store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"
-    ):
+    with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"):
         Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="actors is empty"):
         ActorTestCluster(actors=[])
