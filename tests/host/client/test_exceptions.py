@@ -9,9 +9,11 @@ import sys
 import traceback
 import types
 from dataclasses import dataclass
+from datetime import datetime
 from email.message import Message
 from http import HTTPStatus
 from urllib.error import HTTPError
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -233,3 +235,10 @@ def test_a_console_script_does_not_hide_the_module_of_its_name(monkeypatch: pyte
     script.__file__ = "/usr/bin/queue"
     monkeypatch.setitem(sys.modules, "__main__", script)
     assert isinstance(serialize_exception(queue.Full(), "").to_exception(), queue.Full)
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+def test_times_in_an_exception_keep_their_named_zone(fold: int) -> None:
+    repeated = datetime(2024, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=fold)
+    error = ValueError(repeated, [repeated.timetz()])
+    assert repr(serialize_exception(error, "").to_exception()) == repr(error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -50,3 +51,25 @@ def test_times_follow_the_clock_on_the_wall(schedule: str, after: str, expected:
 def test_what_is_no_schedule_is_named(schedule: str, text: str) -> None:
     with pytest.raises(ValueError, match=f"^schedule '{re.escape(schedule)}': {text}"):
         compute_next_time_ms(schedule, 0)
+
+
+@pytest.mark.parametrize(
+    ("zone", "day"),
+    [
+        ("Australia/Lord_Howe", "2024-04-06"),
+        ("Australia/Lord_Howe", "2024-10-05"),
+        ("America/Santiago", "2024-04-06"),
+        ("America/Santiago", "2024-09-07"),
+        ("Europe/Berlin", "2024-03-30"),
+        ("Europe/Berlin", "2024-10-26"),
+    ],
+)
+def test_a_wildcard_schedule_comes_whenever_the_clock_matches(zone: str, day: str) -> None:
+    start = round(datetime.fromisoformat(f"{day}T00:00Z").timestamp())
+    clock = {1000 * at: datetime.fromtimestamp(at, ZoneInfo(zone)) for at in range(start, start + 10 * 86_400, 900)}
+    for hour in (0, 1, 2, 3, 12, 23):
+        for days in ("*", "SUN"):
+            now_ms = 1000 * start - 1
+            for at_ms, local in clock.items():
+                if local.hour == hour and (days == "*" or local.isoweekday() == 7):
+                    assert (now_ms := compute_next_time_ms(f"*/15 {hour} * * {days} {zone}", now_ms)) == at_ms, local

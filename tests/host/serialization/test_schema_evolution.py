@@ -8,28 +8,33 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+import weakref
 from collections.abc import AsyncIterator, Callable
 from dataclasses import astuple, dataclass, field, make_dataclass, replace
 from datetime import date
 from http import HTTPStatus
 from itertools import count
-from types import SimpleNamespace
-from typing import Annotated, Any, Literal, TypedDict, cast
+from typing import Annotated, Any, Literal, TypedDict
 from uuid import uuid4
 from zoneinfo import ZoneInfo
 
+import attrs
 import msgspec
 import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.host import Actor, ActorFailedError, BadCallError, MemoryStore, method, persistent
+from callboard.host import Actor, ActorFailedError, ActorKey, BadCallError, Commit, MemoryStore, method, persistent
 from callboard.host.actor.state import Persistent
-from callboard.host.actor.turn import Turn
 from callboard.host.serialization.encoding import decode_plain, encode
 from callboard.host.serialization.round_trip import Codec
-from callboard.host.serialization.unknown_fields import TRIALS_MAX, find_unknown_fields, merge_unknown_fields
+from callboard.host.serialization.unknown_fields import (
+    TRIALS_MAX,
+    RetainedFields,
+    find_unknown_fields,
+    merge_unknown_fields,
+)
 from callboard.testing import ActorTestCluster
 
 
@@ -174,12 +179,99 @@ async def test_newer_fields_pass_through_an_older_host() -> None:
         assert await desk.everybody() == [NewerPerson("Ann", "new@example.com")], "not those of the replaced object"
 
 
-def test_a_turn_remembers_the_unknown_fields_of_its_last_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.host.actor.turn.RECEIVED_MAX", 2)
-    turn = cast("Turn", SimpleNamespace(received=[]))
-    for _ in range(3):
-        Turn.receive(turn, Person(ANN.name), msgspec.msgpack.encode(ANN), Codec(Person))
-    assert len(turn.received) == 2
+def test_retained_objects_are_released_and_bounded(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("callboard.host.serialization.unknown_fields.RETAINED_MAX", 2)
+    retained, codec, payload = RetainedFields(), Codec(list[list[Person]]), encode([[ANN] * 3])
+    people = codec.decode(payload)
+    retained.add(find_unknown_fields(people, payload, codec))
+    retained.prune(None)
+    (merged,) = merge_unknown_fields(people, encode(people), [retained], codec)
+    assert ["email" in each for each in merged] == [False, True, True]
+    assert "more than 2 objects" in caplog.text
+    last = weakref.ref(people[0][-1])
+    del people
+    retained.prune(None)
+    assert last() is None
+
+
+class Inbox(Desk):
+    """Handles people after the turn that received them."""
+
+    type_name = "Desk"
+
+    @method
+    async def add(self, person: Person) -> None:
+        self.context.start_timer("add", lambda: self.people.found.append(person), due_ms=100)
+
+    @method
+    async def archive_later(self) -> None:
+        self.context.start_task(self.archive())
+
+    @method
+    async def fetch(self) -> None:
+        self.context.start_task(super().fetch())
+
+
+async def test_timers_and_background_tasks_keep_unknown_fields() -> None:
+    async with ActorTestCluster([Inbox, Archive]) as cluster:
+        desk = cluster.client.actor(DeskOfNewerRelease, "a")
+        await desk.add(ANN)
+        assert await desk.everybody() == []
+        for step in (desk.archive_later, desk.fetch, desk.everybody):
+            await cluster.advance(1000)
+            await step()
+        stored = await cluster.store.load(ActorKey("test", "Desk", "a"), 0)
+        assert encode([ANN, ANN]) in (stored.value or b"")
+
+
+class PersonDict(TypedDict):
+    name: str
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        Person,
+        PersonDict,
+        attrs.make_class("Person", {"name": attrs.field(type=str)}, slots=True),
+        msgspec.defstruct("Person", [("name", str)]),
+        pydantic.create_model("Person", name=(str, ...)),
+    ],
+)
+async def test_the_store_follows_objects_that_differ_only_in_unknown_fields(kind: Any) -> None:
+    class Queue(Actor):
+        people: Any = persistent(list.__class_getitem__(kind))  # type: ignore[arg-type]
+
+        @method
+        async def apply(self, step: str) -> None:
+            if step == "reverse":
+                self.people.reverse()
+            elif step == "remove":
+                self.removed = self.people.pop()
+            elif step == "put back":
+                self.people.insert(0, self.removed)
+            elif step == "replace":
+                self.people = [*self.people[1:], kind(name="Ann")]
+
+    store, key, raw = MemoryStore(), ActorKey("test", "Queue", "a"), Persistent(list[Any], 1, None)
+    await store.commit(
+        Commit(key, raw.encode([{"pin": pin, "name": "Ann"} for pin in (1, 2)]), expected_version=0, fence=0)
+    )
+    async with ActorTestCluster([Queue], store=store) as cluster:
+        for step, pins, version in [
+            ("read", [1, 2], 1),
+            ("reverse", [2, 1], 2),
+            ("remove", [2], 3),
+            ("read", [2], 3),
+            ("put back", [1, 2], 4),
+            ("replace", [2, None], 5),
+            ("replace", [None, None], 6),
+        ]:
+            await cluster.client.actor(Queue, "a").apply(step)
+            stored = await store.load(key, 0)
+            assert ([each.get("pin") for each in raw.decode(stored.value)], stored.version) == (pins, version), step
 
 
 class Shop(Actor):

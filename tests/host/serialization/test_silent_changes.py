@@ -91,6 +91,11 @@ class Product(Actor):
         self.state = state
 
     @method
+    async def delete_and_set(self, cents: int) -> None:
+        await self.context.delete()
+        self.state.price.cents = cents
+
+    @method
     async def misspell(self) -> None:
         self.state.price.cnets = 1  # type: ignore[attr-defined]
 
@@ -103,6 +108,16 @@ async def test_unset_fields_of_an_argument_stay_unset_and_keep_their_values() ->
             offer.model_dump(exclude_unset=True),
             offer.tags,
         )
+
+
+async def test_a_deleted_state_may_only_be_reset() -> None:
+    async with ActorTestCluster([Product]) as cluster:
+        product = cluster.client.actor(Product, "a")
+        await product.put(Validated(Price(1)))
+        with pytest.raises(ActorFailedError, match="changed after `delete`"):
+            await product.delete_and_set(2)
+        await product.delete_and_set(0)
+        assert (await cluster.store.load(ActorKey("test", "Product", "a"), 0)).value is None
 
 
 async def test_an_undeclared_key_in_a_dict_argument_is_rejected() -> None:

@@ -167,7 +167,7 @@ class ActorContext(ABC):
     async def delete(self) -> None:
         """Delete the stored state and all reminders when the turn commits. Raises StoreError, OutcomeUnknownError.
 
-        The next call finds a new actor. The turn fails if it changes the persistent attribute after this call.
+        The next call finds a new actor. The turn fails if it then changes the state, except to reset it.
         Raises RuntimeError in `on_activate`: the method of the first call would run, and its change would be lost.
         """
 

@@ -12,8 +12,8 @@ import msgspec
 from attrs import define, field, frozen
 
 from callboard.host.actor.base import HOOKS, Actor
+from callboard.host.actor.forwarding import forward_unknown_fields, retain_unknown_fields
 from callboard.host.actor.state import Persistent
-from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import BadCallError, ResultError
 from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
 from callboard.host.common.validation import find_name_problem, find_number_problem
@@ -29,7 +29,6 @@ from callboard.host.serialization.type_hints import (
     substitute,
     unwrap_annotation,
 )
-from callboard.host.serialization.unknown_fields import merge_unknown_fields
 
 _decode_parts = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 """Takes encoded arguments apart."""
@@ -143,7 +142,7 @@ class Method:
         parts: dict[str, Any] = _decode_parts(payload)
         for name, value in values.items():
             if self.codecs[name].has_objects:
-                parts[name] = msgspec.Raw(_forward_unknown_fields(value, bytes(parts[name]), self.codecs[name]))
+                parts[name] = msgspec.Raw(forward_unknown_fields(value, bytes(parts[name]), self.codecs[name]))
         for path, model in self._walk_models(values):
             if unset := [name for name in model.__pydantic_fields__ if name not in model.model_fields_set]:
                 parts.setdefault(_UNSET, {})[path] = unset
@@ -152,11 +151,11 @@ class Method:
     def _walk_models(self, values: dict[str, Any]) -> Iterable[tuple[Path, Any]]:
         return walk_models({name: value for name, value in values.items() if name in self.with_models})
 
-    def record_unknown_fields(self, turn: Turn, arguments: dict[str, Any], payload: bytes) -> None:
-        """Let a turn remember the unknown fields of its arguments, which were decoded from `payload`."""
+    def record_unknown_fields(self, arguments: dict[str, Any], payload: bytes) -> None:
+        """Remember the unknown fields of arguments, which were decoded from `payload`."""
         parts = _decode_parts(payload)
         for name, value in arguments.items():
-            turn.receive(value, bytes(parts[name]), self.codecs[name])
+            retain_unknown_fields(value, bytes(parts[name]), self.codecs[name])
 
     def _make_argument_error(self, name: str | None, error: BaseException | str) -> BadCallError:
         """The error of a call whose argument `name`, or all of whose arguments together, do not fit."""
@@ -203,7 +202,7 @@ class Method:
             raise self._make_result_error(describe_encoding_error(result, error)) from error
         try:
             if self.result.has_objects:
-                payload = _forward_unknown_fields(result, own, self.result)
+                payload = forward_unknown_fields(result, own, self.result)
             if len(payload) > bytes_max:
                 raise ValueError(f"{len(payload)} bytes; the limit is {bytes_max}")
             if self.result.needs_check:
@@ -381,17 +380,3 @@ def build_actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorTy
             names = " and ".join(f"{each.__module__}.{each.__qualname__}" for each in (other, actor_class))
             raise TypeError(f"two actor classes are named {kind.name}: {names}; give one a `type_name`")
     return kinds
-
-
-def _forward_unknown_fields(value: Any, payload: bytes, codec: Codec) -> bytes:
-    """Return `payload`, the encoding of a value that a turn sends, with the unknown fields that came with its objects
-    from a newer release."""
-    turn = get_current_turn()
-    if turn is None:
-        return payload
-    found = turn.received
-    if turn.attribute is not None and (stored := turn.attribute.unknown) is not None:
-        found = [*found, stored]
-        if stored.may_inherit(value, payload, codec) and (unsaved := turn.attribute.find_unsaved_unknown()):
-            found.append(unsaved)
-    return encode(merge_unknown_fields(value, payload, found, codec)) if found else payload

@@ -21,20 +21,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from operator import is_not
 from threading import get_ident
 from typing import Any, TypeGuard, TypeVar, cast
 
 import msgspec
 from attrs import define, field
 
-from callboard.host.actor.scope import Scope, check_scope
+from callboard.host.actor.scope import check_scope
 from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import decode_plain, encode, format_error
-from callboard.host.serialization.inspection import count_keys, find_stray_attribute, pin_defaults
+from callboard.host.serialization.inspection import count_keys, find_stray_attribute, list_objects, pin_defaults
 from callboard.host.serialization.round_trip import describe_encoding_error
 from callboard.host.serialization.type_checks import build_codec
 from callboard.host.serialization.type_hints import substitute
-from callboard.host.serialization.unknown_fields import UnknownFields, find_unknown_fields, merge_unknown_fields
+from callboard.host.serialization.unknown_fields import (
+    RetainedFields,
+    UnknownFields,
+    find_unknown_fields,
+    merge_unknown_fields,
+)
 from callboard.host.stores.base import ActorKey
 
 log = get_logger(__name__)
@@ -261,8 +267,10 @@ class PersistentAttribute:
     """The encoded attribute, as long as nobody has changed it."""
     unknown: UnknownFields | None = field(init=False, default=None)
     """Fields that only other releases of the actor's class have."""
-    received: dict[Scope, Collection[UnknownFields]] = field(init=False, factory=dict)
-    """Such fields in what turns that run have received, which may become a part of the attribute."""
+    retained: RetainedFields = field(init=False, factory=RetainedFields)
+    """Such fields of objects that are not part of the attribute, but may become so."""
+    _objects: list[Any] = field(init=False, factory=list)
+    """The objects that the value had when `unknown` was set."""
 
     def load(self, stored: bytes | None) -> None:
         """Give the attribute its first value. Raises StateError."""
@@ -280,7 +288,7 @@ class PersistentAttribute:
         try:
             value = self.declared.decode(self._saved)
             self._unchanged = self.declared.encode_baseline(value, self._saved)
-            self.unknown = self.declared.find_unknown_fields(value, self._saved)
+            self._set_unknown(value, self.declared.find_unknown_fields(value, self._saved))
         except Exception as error:
             text = _collapse_whitespace(format_error(self.declared.name, error))
             if self.declared.has_current_version(self._saved):
@@ -306,7 +314,19 @@ class PersistentAttribute:
 
     def has_changed(self) -> bool:
         """Whether a commit may have to write the attribute. Raises StateError for a value that cannot be encoded."""
-        return any(self.received.values()) or self.encode() != self._unchanged
+        return self.encode() != self._unchanged or self._has_other_objects()
+
+    def _has_other_objects(self) -> bool:
+        """Whether objects were replaced or reordered. Equal objects can differ in their unknown fields."""
+        if not self.unknown and not self.retained:
+            return False
+        objects = list_objects(self._cell.value, self.declared.codec.shape)
+        return len(objects) != len(self._objects) or any(map(is_not, objects, self._objects))
+
+    def _set_unknown(self, value: Any, unknown: UnknownFields | None) -> None:
+        self.retained.add(self.unknown, unknown)
+        self.unknown = unknown
+        self._objects = list_objects(value, self.declared.codec.shape) if unknown or self.retained else []
 
     def find_unsaved_unknown(self) -> UnknownFields | None:
         """The unknown fields that the next save gives to the present objects."""
@@ -333,21 +353,23 @@ class PersistentAttribute:
         """What is to be stored; None if the store has it already. Raises StateError."""
         if encoded != self._unchanged:
             return self._validate_and_merge(encoded)
-        if not any(self.received.values()):
+        if not self._has_other_objects():
             return None
-        stored = self._validate_and_merge(encoded)  # a received object may differ only in fields of a newer release
-        return None if stored in (self._saved, encoded) else stored
+        had_unknown, stored = self.unknown is not None, self._validate_and_merge(encoded)
+        if stored == self._saved or (stored == encoded and not had_unknown):
+            return None
+        self._unchanged = b""  # still a change if this commit fails
+        return stored
 
     def _validate_and_merge(self, encoded: bytes) -> bytes:
         """Add the unknown fields to the encoded attribute. Raises StateError if it would not be loaded as it is."""
         value = self._cell.value
         try:
             self.declared.check(value, encoded, self._unchanged)
-            found = [each for received in self.received.values() for each in received]
-            if self.unknown is not None:
-                found.append(self.unknown)  # last: a received object keeps its own fields, whichever one it replaces
-            if found:
-                encoded, self.unknown = self.declared.restore_fields(found, value, encoded)
+            # In this order, an object keeps its own fields, whichever one it replaces.
+            found = [each for each in (self.retained, self.unknown) if each]
+            encoded, unknown = self.declared.restore_fields(found, value, encoded) if found else (encoded, None)
+            self._set_unknown(value, unknown)
         except Exception as error:  # noqa: BLE001
             cause = None if "`$" in str(error) else error  # a text with the path of the field says all
             raise self._make_save_error(error) from cause

@@ -5,19 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from attrs import define, field
 
-from callboard.host.actor.state import PersistentAttribute
 from callboard.host.common.invocation import NO_CHAIN, NO_OPTIONS, CallOptions, Chain
-from callboard.host.serialization.round_trip import Codec
-from callboard.host.serialization.unknown_fields import UnknownFields, find_unknown_fields
 from callboard.host.stores.base import ActorKey
 
-RECEIVED_MAX = 1_000
-"""Arguments and results with unknown fields that a turn remembers, the last ones."""
 SAVE_GRACE_MS = 1_000
 """How long the save at the end of a turn goes on when its caller waits no more. A cancelled save makes the next one
 slower: under steady load each waiting call would then be cancelled in its save, for as long as the load lasts."""
@@ -67,9 +61,6 @@ class Turn:
     """`on_reminder` or a method that streams has returned, and the turn only stores the outcome."""
     timer: asyncio.TimerHandle | None = None
     """Ends the caller's wait at the deadline, or logs the long turn of an actor's timer."""
-    attribute: PersistentAttribute | None = None
-    received: list[UnknownFields] = field(factory=list)
-    """Fields that this release does not know, in the arguments and in results of calls."""
 
     @property
     def name(self) -> str:
@@ -92,14 +83,6 @@ class Turn:
             self.chain = Chain(token())
         path = (*self.chain.path, f"{self.key.actor_type}/{self.key.actor_id}")
         return Chain(self.chain.chain_id, self.chain.depth + 1, path)
-
-    def receive(self, value: Any, payload: bytes, codec: Codec) -> None:
-        """Remember the unknown fields in arguments or in a result: the turn may store them or pass them on."""
-        with suppress(ValueError):  # of a Struct that is sent as an array, what is unknown has no name
-            unknown = find_unknown_fields(value, payload, codec)
-            if unknown is not None:
-                self.received.append(unknown)
-                del self.received[:-RECEIVED_MAX]
 
     def cancel(self) -> None:
         """Cancel the turn. Calls by which it cleans up have deadlines of their own."""

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from callboard.host.actor.definition import ActorType, Method
-from callboard.host.actor.turn import get_current_turn
+from callboard.host.actor.forwarding import retain_unknown_fields
 from callboard.host.common.errors import ActorFailedError, ResultError
 from callboard.host.common.invocation import CallOptions
 from callboard.host.common.results import Results
@@ -104,6 +104,6 @@ def _decode_result(called: Method, result: bytes) -> Any:
         value = called.decode_result(result)
     except ResultError as error:
         raise ActorFailedError(type(error).__name__, str(error)) from error
-    if called.result.has_objects and (turn := get_current_turn()) is not None:
-        turn.receive(value, result, called.result)
+    if called.result.has_objects:
+        retain_unknown_fields(value, result, called.result)
     return value

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import MemberDescriptorType, ModuleType
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 from attrs import frozen
@@ -139,6 +140,8 @@ def _tag(value: Any, budget: Iterator[int]) -> Any:
     kind = next((each for each in _SCALARS + _CONTAINERS if isinstance(value, each)), type(value))
     if isinstance(value, Enum):
         kind, value = type(value), _tag(value.value, budget)
+    elif isinstance(value, datetime | time) and isinstance(value.tzinfo, ZoneInfo):
+        kind, value = ZoneInfo, [_tag(value.replace(tzinfo=None), budget), value.tzinfo.key, value.fold]
     elif isinstance(value, list):
         return [_tag(each, budget) for each in value]
     elif kind is dict and all(type(key) is str for key in value):
@@ -154,6 +157,9 @@ def _untag(_code: int, content: memoryview) -> Any:
     """Reverse `_tag`. A member of an enum arrives as its value if this program does not have the member."""
     name, value = _decode(content)
     kind: Any = _find_class(name)
+    if kind is ZoneInfo:
+        naive, zone, fold = value
+        return naive.replace(tzinfo=ZoneInfo(zone), fold=fold)
     if kind in _SCALARS:
         return msgspec.convert(value, kind)
     if kind in _CONTAINERS or isinstance(kind, EnumType):

@@ -6,7 +6,8 @@ once. Neither holds if the minute or the hour begins with `*`: such rules go by 
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 
 FIELDS = 5
 """Minute, hour, day of the month, month, day of the week."""
@@ -37,11 +38,28 @@ def compute_next_time_ms(schedule: str, after_ms: int) -> int:
     if len(cron.split()) != FIELDS:  # CronSim knows a sixth one, of seconds, which stands first
         raise ValueError(f"schedule {schedule!r}: {len(cron.split())} fields stand before the time zone, not {FIELDS}")
     try:
-        times = CronSim(cron, after)
+        times: Iterator[datetime] = CronSim(cron, after)
     except CronSimError as error:
         raise ValueError(f"schedule {schedule!r}: {error}") from None
+    if any(each.startswith("*") for each in cron.split()[:2]):
+        # CronSim's own handling of such rules assumes that clocks change by whole hours, and never at midnight.
+        tomorrow = (after.astimezone(UTC) + timedelta(days=1)).astimezone(after.tzinfo)
+        start = min(after, tomorrow - timedelta(days=1))  # earlier if the clocks are about to go back
+        times = _localize(CronSim(cron, start.replace(tzinfo=None)), after)
     for time in times:
         time_ms = round(time.timestamp() * 1000)
         if time_ms > after_ms:  # in an hour that comes for the second time, the iterator begins with the first one
             return time_ms
     raise ValueError(f"schedule {schedule!r} never comes")
+
+
+def _localize(times: Iterator[datetime], after: datetime) -> Iterator[datetime]:
+    """Return the instants at which the clocks of `after` show naive `times`, in order, including the first after it."""
+    found: list[datetime] = []
+    for time in times:
+        first, second = (time.replace(tzinfo=after.tzinfo, fold=fold).astimezone(UTC) for fold in (0, 1))
+        if first <= second:  # otherwise the clocks skip this time
+            found += first, second
+            if first > after:
+                break
+    return iter(sorted(found))

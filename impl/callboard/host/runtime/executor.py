@@ -130,7 +130,7 @@ class TurnExecutor:
         if call.clock_error_ms:
             turn.extend(call.deadline_ms + call.clock_error_ms)
         if called.takes_objects:
-            called.record_unknown_fields(turn, arguments, call.arguments)
+            called.record_unknown_fields(arguments, call.arguments)
         if call.results is None:
             turn.result = called.encode_result(await work, call.result_bytes_max)
             return

@@ -17,6 +17,7 @@ from contextlib import suppress
 from attrs import evolve
 
 from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.forwarding import set_field_sources
 from callboard.host.actor.scope import Scope, check_scope, enter_scope
 from callboard.host.actor.state import MARK, StateError
 from callboard.host.actor.turn import Turn
@@ -25,6 +26,7 @@ from callboard.host.runtime.activation import Activation, Delivery
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.store_access import StoreAccess
+from callboard.host.serialization.unknown_fields import RetainedFields
 from callboard.host.stores.base import (
     REMINDERS_PER_ACTOR_MAX,
     Commit,
@@ -67,6 +69,7 @@ class ActivationTransaction:
         self._save_failed = False
         self._state_at_delete: bytes | None = None
         """The encoded attribute when a turn called `delete`, for as long as no other turn can have changed it."""
+        self._retained = RetainedFields() if activation.attribute is None else activation.attribute.retained
         self.rollbacks = 0
 
     @property
@@ -82,11 +85,10 @@ class ActivationTransaction:
 
     async def run(self, turn: Turn, body: Callable[[], Awaitable[None]]) -> None:
         activation, scope = self._activation, Scope(self._activation.key)
-        attribute = turn.attribute = activation.attribute
+        attribute = activation.attribute
         enter_scope(scope)
         self._state_at_delete = None
-        if attribute is not None:
-            attribute.received[scope] = turn.received
+        set_field_sources((self._retained, attribute))
         try:
             await body()
             scope.is_open, turn.is_saving = False, turn.began
@@ -98,8 +100,9 @@ class ActivationTransaction:
             raise
         finally:
             turn.is_saving = False
-            if attribute is not None:
-                del attribute.received[scope]
+            if self._retained:
+                self._retained.prune(None if attribute is None else attribute.unknown)
+        set_field_sources(None)
         enter_scope(None)
 
     async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
@@ -179,7 +182,9 @@ class ActivationTransaction:
 
     def _check_unchanged_since_delete(self, scope: Scope | None) -> None:
         attribute, before = self._activation.attribute, self._state_at_delete
-        if before and attribute and scope and scope.deletes and attribute.encode() != before:
+        if not (before and attribute and scope and scope.deletes):
+            return
+        if attribute.encode() not in (before, attribute.declared.encode(attribute.declared.decode(None))):
             raise StateError(
                 f"{attribute.declared.name} of {attribute.key} changed after `delete`, and the change would be lost: "
                 "to start over, assign a new value instead of deleting"

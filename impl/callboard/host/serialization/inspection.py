@@ -11,7 +11,7 @@ from itertools import chain, repeat
 from operator import contains
 from typing import Any
 
-from callboard.host.serialization.type_hints import Shape, get_attributes, is_model
+from callboard.host.serialization.type_hints import Shape, get_attributes, is_model, is_subclass
 
 Path = tuple[Any, ...]
 
@@ -51,6 +51,15 @@ def _list_class_defaults(kind: Any) -> list[str]:
 @cache
 def _accepts_any_attribute(kind: Any) -> bool:
     return get_attributes(kind) is not None and not is_model(kind) and bool(kind.__dictoffset__)
+
+
+def list_objects(value: Any, shape: Shape) -> list[Any]:
+    """Return the objects and dicts within a value, in an order that depends only on their positions and classes."""
+    return list(chain.from_iterable(objects for _, _, objects in _collect([value], shape, _has_names, "")))
+
+
+def _has_names(kind: Any) -> bool:
+    return get_attributes(kind) is not None or is_subclass(kind, dict)
 
 
 def has_named_zone(value: Any) -> bool:

@@ -9,6 +9,7 @@ An unknown field is dropped if a validator would overwrite a known field with it
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
@@ -17,7 +18,7 @@ from functools import cache, lru_cache
 from itertools import chain, islice, repeat
 from typing import Any
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import decode_plain, encode, make_decoder
@@ -29,6 +30,8 @@ log = get_logger(__name__)
 
 TRIALS_MAX = 64
 """How many field names the host tests when unknown fields overwrite known fields. It drops the untested fields."""
+RETAINED_MAX = 100_000
+"""How many objects outside its state an activation tracks. Beyond that, the oldest lose their unknown fields."""
 
 _Path = tuple[Hashable, ...]
 _get_decoder = lru_cache(maxsize=1000)(make_decoder)
@@ -44,6 +47,7 @@ class _Node:
     path: _Path
     key: bytes | None
     children: list[_Node]
+    unknown: dict[str, Any]
 
 
 class UnknownFields:
@@ -53,21 +57,21 @@ class UnknownFields:
         top = _build_nodes(value, plain, codec.shape, (), is_decoded=is_decoded)
         self._top = top if codec.stored else []
         # A node keeps its object alive, so Python cannot reuse the address.
-        self._nodes = {id(node.value): node for node in _walk(top)}
-        self._fields = {node: fields for node in _walk(top) if (fields := _select_unknown(node))}
+        self.nodes = {id(node.value): node for node in _walk(top)}
+        self._owners = [node for node in _walk(top) if node.unknown]
         self._keys = {(node.kind, node.key) for node in _walk(top) if node.key or not node.path}
 
     def __bool__(self) -> bool:
-        return bool(self._fields)
+        return bool(self._owners)
 
     def list_names(self) -> list[tuple[type, str]]:
         """Return the class and name of each unknown field."""
-        return [(node.kind, name) for node, fields in self._fields.items() for name in fields]
+        return [(node.kind, name) for node in self._owners for name in node.unknown]
 
     def restore(self, top: list[_Node], *, is_state: bool) -> list[tuple[_Node, str]]:
         """Add the unknown fields to the encodings of their present owners. Return the nodes and names added."""
         nodes = list(_walk(top))
-        origins = {node: self._nodes[id(node.value)] for node in nodes if id(node.value) in self._nodes}
+        origins = {node: self.nodes[id(node.value)] for node in nodes if id(node.value) in self.nodes}
         claimed = set(origins.values())
         added: list[tuple[_Node, str]] = []
         if is_state and top and self._top:
@@ -78,21 +82,51 @@ class UnknownFields:
         for node in nodes:
             if (origin := origins.get(node)) is not None:
                 _match_keys(node.children, origin.children, origins, claimed)
-                fields = {name: each for name, each in self._fields.get(origin, {}).items() if name not in node.plain}
+                fields = {name: each for name, each in origin.unknown.items() if name not in node.plain}
                 node.plain.update(fields)
                 added += zip(repeat(node), fields)
-        if is_state:
+        if is_state and self._top:
             present = {id(node.value) for node in claimed}
-            new_kinds = {node.kind for node in nodes if node not in origins} if self._top else ()
-            for node, fields in self._fields.items():
+            new_kinds = {node.kind for node in nodes if node not in origins}
+            for node in self._owners:
                 if id(node.value) not in present and node.kind in new_kinds:
-                    _warn_of_drop(node.kind, tuple(fields), "their object was replaced by one without the same `id`")
+                    _warn_of_drop(node.kind, (*node.unknown,), "their object was replaced by one without the same `id`")
         return added
 
     def may_inherit(self, value: Any, payload: bytes, codec: Codec) -> bool:
         """Whether `value`, encoded as `payload`, has a new object that may replace the root or a keyed object."""
         nodes = _walk(_build_nodes(value, decode_plain(payload), codec.shape, (), is_decoded=False))
-        return any(id(node.value) not in self._nodes and (node.kind, node.key) in self._keys for node in nodes)
+        return any(id(node.value) not in self.nodes and (node.kind, node.key) in self._keys for node in nodes)
+
+
+class RetainedFields(UnknownFields):
+    """The unknown fields of objects outside an actor's state: those that it received, or removed from the state."""
+
+    def __init__(self) -> None:
+        self._top, self.nodes = [], {}
+        self._prune_at = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.nodes)
+
+    def add(self, found: UnknownFields | None, state: UnknownFields | None = None) -> None:
+        """Track the objects of `found`, except those that `state` tracks."""
+        if len(self.nodes) > self._prune_at:  # a background task may receive objects while no turn ends
+            self.prune(state)
+        for address, node in found.nodes.items() if found else ():
+            if (node.unknown or node.children) and not (state and address in state.nodes):
+                self.nodes[address] = evolve(node, path=())  # a path can refer to the list that holds the object
+
+    def prune(self, state: UnknownFields | None) -> None:
+        """Forget the objects that `state` tracks, and those that the application no longer refers to."""
+        for address in list(self.nodes):
+            # Structs, dicts and slotted classes have no weak references. The two are the node's and the argument.
+            if sys.getrefcount(self.nodes[address].value) <= 2 or (state and address in state.nodes):
+                del self.nodes[address]
+        for address in list(self.nodes)[:-RETAINED_MAX]:
+            if (node := self.nodes.pop(address)).unknown:
+                _warn_of_drop(node.kind, (*node.unknown,), f"more than {RETAINED_MAX} objects are outside the state")
+        self._prune_at = 2 * len(self.nodes)
 
 
 def find_unknown_fields(value: Any, payload: bytes, codec: Codec) -> UnknownFields | None:
@@ -235,7 +269,9 @@ def _build_nodes(
             # A collection within a list has no name, so ids count only within that Python object.
             scope = step or (() if part.find_member(item).has_fields and isinstance(each, dict) else (_Same(item),))
             children += _build_nodes(item, each, part, (*base, *scope), is_decoded=is_decoded, verify=defers)
-    return [_Node(value, shape.kind, plain, path, _read_key(value), children)] if is_object else children
+    if not is_object:
+        return children
+    return [_Node(value, shape.kind, plain, path, _read_key(value), children, _select_unknown(value, plain))]
 
 
 @frozen
@@ -286,11 +322,10 @@ def _find_decoded(items: list[Any], stored: list[Any], shape: Shape) -> Iterator
         yield from zip(found, (plain for _, plain in twins), strict=True) if len(found) == len(twins) else twins
 
 
-def _select_unknown(node: _Node) -> dict[str, Any]:
+def _select_unknown(value: Any, plain: Any) -> dict[str, Any]:
     """Return the encoded fields that the object's class does not declare."""
-    value = node.value
     if getattr(value, "__pydantic_extra__", None) is not None:
         return {}  # the model keeps them itself
     known = value if isinstance(value, Mapping) else (get_attributes(value.__class__) or {}).values()
     tag = value.__struct_config__.tag_field if hasattr(value, "__struct_config__") else None
-    return {name: part for name, part in node.plain.items() if name != tag and name not in known}
+    return {name: part for name, part in plain.items() if name != tag and name not in known}

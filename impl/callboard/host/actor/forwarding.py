@@ -1,0 +1,40 @@
+"""Carries unknown fields through the calls that an actor receives and makes, in its turns and in their tasks."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any
+
+from callboard.host.actor.state import PersistentAttribute
+from callboard.host.serialization.encoding import encode
+from callboard.host.serialization.round_trip import Codec
+from callboard.host.serialization.unknown_fields import (
+    RetainedFields,
+    UnknownFields,
+    find_unknown_fields,
+    merge_unknown_fields,
+)
+
+_sources: ContextVar[tuple[RetainedFields, PersistentAttribute | None] | None] = ContextVar(
+    "callboard_unknown_fields", default=None
+)
+set_field_sources = _sources.set
+
+
+def retain_unknown_fields(value: Any, payload: bytes, codec: Codec) -> None:
+    """Remember the unknown fields of an argument or result, which the current actor may store or pass on."""
+    if (sources := _sources.get()) is not None:
+        with suppress(ValueError):  # the extra fields of a Struct that is sent as an array have no names
+            sources[0].add(find_unknown_fields(value, payload, codec))
+
+
+def forward_unknown_fields(value: Any, payload: bytes, codec: Codec) -> bytes:
+    """Return `payload`, the encoding of a value that the current actor sends, with its objects' unknown fields."""
+    retained, attribute = _sources.get() or (None, None)
+    found: list[UnknownFields] = [retained] if retained else []
+    if attribute is not None and (stored := attribute.unknown) is not None:
+        found.append(stored)
+        if stored.may_inherit(value, payload, codec) and (unsaved := attribute.find_unsaved_unknown()):
+            found.append(unsaved)
+    return encode(merge_unknown_fields(value, payload, found, codec)) if found else payload
