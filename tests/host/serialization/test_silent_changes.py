@@ -92,8 +92,12 @@ class Product(Actor):
 
     @method
     async def delete_and_set(self, cents: int) -> None:
+        await self.context.remind("expiry", due_ms=1000)
         await self.context.delete()
+        assert not await self.context.cancel_reminder("expiry")
         self.state.price.cents = cents
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
 
     @method
     async def misspell(self) -> None:
@@ -110,7 +114,7 @@ async def test_unset_fields_of_an_argument_stay_unset_and_keep_their_values() ->
         )
 
 
-async def test_a_deleted_state_may_only_be_reset() -> None:
+async def test_a_turn_may_only_clean_up_after_delete() -> None:
     async with ActorTestCluster([Product]) as cluster:
         product = cluster.client.actor(Product, "a")
         await product.put(Validated(Price(1)))

@@ -142,6 +142,8 @@ class Reminders:
 
     async def cancel(self, activation: Activation, name: str) -> bool:
         check_reminder_name(name)
+        if (scope := check_scope(activation.key)) is not None and scope.deletes:
+            return False  # the deletion includes all reminders
         name, transaction = str.__str__(name), activation.transaction
         may_exist = transaction.in_doubt or name in transaction.get_reminder_changes(None)
         exists = await self._find(activation, name) is not None
