@@ -91,6 +91,15 @@ class Product(Actor):
         self.state = state
 
     @method
+    async def delete_and_set(self, cents: int) -> None:
+        await self.context.remind("expiry", due_ms=1000)
+        await self.context.delete()
+        assert not await self.context.cancel_reminder("expiry")
+        self.state.price.cents = cents
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+    @method
     async def misspell(self) -> None:
         self.state.price.cnets = 1  # type: ignore[attr-defined]
 
@@ -103,6 +112,16 @@ async def test_unset_fields_of_an_argument_stay_unset_and_keep_their_values() ->
             offer.model_dump(exclude_unset=True),
             offer.tags,
         )
+
+
+async def test_a_turn_may_only_clean_up_after_delete() -> None:
+    async with ActorTestCluster([Product]) as cluster:
+        product = cluster.client.actor(Product, "a")
+        await product.put(Validated(Price(1)))
+        with pytest.raises(ActorFailedError, match="changed after `delete`"):
+            await product.delete_and_set(2)
+        await product.delete_and_set(0)
+        assert (await cluster.store.load(ActorKey("test", "Product", "a"), 0)).value is None
 
 
 async def test_an_undeclared_key_in_a_dict_argument_is_rejected() -> None:

@@ -17,6 +17,7 @@ from contextlib import suppress
 from attrs import evolve
 
 from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.forwarding import set_field_sources
 from callboard.host.actor.scope import Scope, check_scope, enter_scope
 from callboard.host.actor.state import MARK, StateError
 from callboard.host.actor.turn import Turn
@@ -25,6 +26,7 @@ from callboard.host.runtime.activation import Activation, Delivery
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.store_access import StoreAccess
+from callboard.host.serialization.unknown_fields import RetainedFields
 from callboard.host.stores.base import (
     REMINDERS_PER_ACTOR_MAX,
     Commit,
@@ -65,6 +67,9 @@ class ActivationTransaction:
         self._unread = False
         """The store has a state that the actor has not loaded, which `save` must not replace."""
         self._save_failed = False
+        self._state_at_delete: bytes | None = None
+        """The encoded attribute when a turn called `delete`, for as long as no other turn can have changed it."""
+        self._retained = RetainedFields() if activation.attribute is None else activation.attribute.retained
         self.rollbacks = 0
 
     @property
@@ -80,10 +85,10 @@ class ActivationTransaction:
 
     async def run(self, turn: Turn, body: Callable[[], Awaitable[None]]) -> None:
         activation, scope = self._activation, Scope(self._activation.key)
-        attribute = turn.attribute = activation.attribute
+        attribute = activation.attribute
         enter_scope(scope)
-        if attribute is not None:
-            attribute.received[scope] = turn.received
+        self._state_at_delete = None
+        set_field_sources((self._retained, attribute))
         try:
             await body()
             scope.is_open, turn.is_saving = False, turn.began
@@ -95,8 +100,9 @@ class ActivationTransaction:
             raise
         finally:
             turn.is_saving = False
-            if attribute is not None:
-                del attribute.received[scope]
+            if self._retained:
+                self._retained.prune(None if attribute is None else attribute.unknown)
+        set_field_sources(None)
         enter_scope(None)
 
     async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
@@ -168,9 +174,21 @@ class ActivationTransaction:
         """Delete the actor when the calling turn commits, or immediately outside a turn."""
         self._get_store()
         if (scope := check_scope(self._activation.key)) is not None:
+            if self._activation.attribute is not None and not self._activation.has_other_turns():
+                self._state_at_delete = self._activation.attribute.encode()
             scope.deletes = True
         else:
             await self._commit(Scope(self._activation.key, deletes=True))
+
+    def _check_unchanged_since_delete(self, scope: Scope | None) -> None:
+        attribute, before = self._activation.attribute, self._state_at_delete
+        if not (before and attribute and scope and scope.deletes):
+            return
+        if attribute.encode() not in (before, attribute.declared.encode(attribute.declared.decode(None))):
+            raise StateError(
+                f"{attribute.declared.name} of {attribute.key} changed after `delete`, and the change would be lost: "
+                "to start over, assign a new value instead of deleting"
+            )
 
     def _check_writable(self) -> Scope | None:
         key = self._activation.key
@@ -222,6 +240,7 @@ class ActivationTransaction:
     ) -> None:
         """Commit what is pending. With `only`, commit just these changes and `value`, and nothing of a running turn."""
         activation = self._activation
+        self._check_unchanged_since_delete(scope)
         may_write = activation.attribute is not None or value is not None or only or (scope and scope.deletes)
         while may_write or self.get_reminder_changes(scope):
             async with self._lock:
