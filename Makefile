@@ -1,13 +1,15 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 
-.PHONY: help setup demo rehearsal drill serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
+.PHONY: help setup demo compare rehearsal drill serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
 
 define HELP
 Durations are estimates for two cores, after the first setup.
 
 Try it
   make demo                1 min  kill hosts and the leader under load
+  make compare             5 min  duplicate owners and downtime of each policy
+                                  DAPR_PLACEMENT=path adds Dapr's own service
   make rehearsal         minutes  upgrades, lost disks and restores
   make drill                      diagnose a random fault from alerts and logs
   make serve                      one server on 127.0.0.1:50005, until Ctrl-C
@@ -62,6 +64,9 @@ setup-%:
 
 demo: setup-product
 	@$(PYTHON) -m harness.demo.tour
+
+compare: setup-faults setup-model
+	@$(PYTHON) -m harness.compare
 
 rehearsal: setup-product setup-package setup-etcd setup-promtool
 	@$(PYTHON) -m harness.runbooks.rehearsal $(if $(EARLIER),--earlier $(EARLIER))

@@ -15,13 +15,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
-import aiohttp
 import click
 from attrs import frozen
 from rich.console import Console
 
-from harness.cluster.processes import HOST, Cluster, Ports, ProcessError, ServerProcess
+from harness.cluster.processes import Cluster, ProcessError
 from harness.dapr.fleet import Fleet
+from harness.dapr.placement import DaprCluster, placement_option
 from harness.tools.documents import make_terminal_table
 
 OURS, DAPRS = "ours", "Dapr"
@@ -30,48 +30,6 @@ DEADLINE_S = 60.0
 WITHIN_S = 3.0
 LAST_ACKNOWLEDGEMENTS_S = 0.2
 """After so long the servers have read what the last sidecar said."""
-
-
-class DaprPlacement(ServerProcess):
-    """A replica of Dapr's placement service, with the flags that both services have."""
-
-    def __init__(self, binary: Path, name: str, ports: Ports, directory: Path, peers: str) -> None:
-        super().__init__(name, ports, directory)
-        self.command = [
-            *(
-                str(binary),
-                "--id",
-                name,
-                "--initial-cluster",
-                peers,
-                "--listen-address",
-                HOST,
-                "--port",
-                str(ports.grpc),
-            ),
-            *("--healthz-port", str(ports.healthz), "--metrics-port", str(ports.metrics)),
-            *("--healthz-listen-address", HOST, "--metrics-listen-address", HOST),
-        ]
-
-    async def ready(self, _tls: object = None) -> bool:
-        """Whether it serves. Raises ProcessError if the process has ended."""
-        _ = self.pid
-        try:
-            return (await self.http_get("/healthz"))[0] == 200
-        except (aiohttp.ClientError, TimeoutError):
-            return False
-
-
-class DaprCluster(Cluster):
-    """Replicas of Dapr's placement service."""
-
-    def __init__(self, binary: Path) -> None:
-        super().__init__()
-        peers = ",".join(f"{server.name}={HOST}:{server.ports.consensus}" for server in self.servers)
-        self.servers = [
-            DaprPlacement(binary, server.name, server.ports, self.directory / server.name, peers)
-            for server in self.servers
-        ]
 
 
 @frozen
@@ -172,12 +130,7 @@ def show(results: Results, sides: Sequence[str]) -> None:
 @click.option("--sidecars", type=click.IntRange(2, 60_000), multiple=True, default=(100, 300, 1000), show_default=True)
 @click.option("--types", type=click.IntRange(1, len(ACTOR_TYPES)), multiple=True, default=(1, 10), show_default=True)
 @click.option("--runs", type=click.IntRange(1), default=3, show_default=True, help="Of each service, in turns.")
-@click.option(
-    "--placement",
-    envvar="DAPR_PLACEMENT",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A binary of Dapr's placement service.  [environment: DAPR_PLACEMENT]",
-)
+@placement_option
 def main(sidecars: tuple[int, ...], types: tuple[int, ...], runs: int, placement: Path | None) -> None:
     """Measure, and print the table."""
     binaries: dict[str, Path | None] = {OURS: None}
@@ -185,10 +138,8 @@ def main(sidecars: tuple[int, ...], types: tuple[int, ...], runs: int, placement
         click.echo(
             "Only callboard is measured. To compare: make bench-sidecars DAPR_PLACEMENT=path/to/placement", err=True
         )
-    elif not os.access(placement, os.X_OK):
-        raise click.BadParameter(f"{placement} is not executable", param_hint="--placement or DAPR_PLACEMENT")
     else:
-        binaries[DAPRS] = placement.resolve()
+        binaries[DAPRS] = placement
     results: Results = {}
     for count, each in [(count, each) for count in sidecars for each in types]:
         for run in range(runs):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from itertools import combinations, pairwise, takewhile
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import pairwise, takewhile
 from typing import Any
 
 from harness.checkers.history import History, Note
@@ -67,20 +68,30 @@ def check_convergence(history: History) -> CheckResult:
     return pass_if_exercised(checker, "changes", stats, "the table never changed")
 
 
-def measure_duplicates(history: History) -> tuple[int, float]:
-    """Return how many sampled actor ids had two processes ready to serve them, and for how many seconds in all."""
+def count_owners(samples: Iterable[Note]) -> Iterator[tuple[int, int, Counter[int]]]:
+    """Yield consecutive intervals (ns), each with the number of processes ready to serve each sampled actor id.
+
+    A process counts between two of its samples only if both say that it serves the id.
+    """
     events: list[tuple[int, bool, str, set[int]]] = []
-    for name, notes in group_samples(history.notes).items():
+    for name, notes in group_samples(samples).items():
         for before, after in pairwise(notes):
             if 0 < after.at_ns - before.at_ns < SAMPLE_GAP_NS:
                 served = set(before.fields["serves"]) & set(after.fields["serves"])
                 events += [(before.at_ns, True, name, served), (after.at_ns, False, name, set())]
     events.sort(key=lambda event: event[:2])
     serving: dict[str, set[int]] = {}
-    duplicated, total_ns = set[int](), 0
     for (at_ns, _, name, served), (next_ns, *_) in pairwise(events):
         serving[name] = served
-        if shared := {each for one, other in combinations(serving.values(), 2) for each in one & other}:
+        if next_ns > at_ns:
+            yield at_ns, next_ns, Counter(each for ids in serving.values() for each in ids)
+
+
+def measure_duplicates(history: History) -> tuple[int, float]:
+    """Return how many sampled actor ids had two processes ready to serve them, and for how many seconds in all."""
+    duplicated, total_ns = set[int](), 0
+    for start_ns, end_ns, owners in count_owners(history.notes):
+        if shared := {each for each, count in owners.items() if count > 1}:
             duplicated |= shared
-            total_ns += next_ns - at_ns
+            total_ns += end_ns - start_ns
     return len(duplicated), total_ns / 1e9

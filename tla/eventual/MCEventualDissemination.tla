@@ -47,6 +47,9 @@ NeverReturned ==
                        /\ \E v \in 2..version : history[v - 1][h] = 1 /\ history[v][h] = 0)
 \* A host that was removed still serves from its last table.
 NeverServesThoughRemoved == ~(\E h \in Hosts, k \in Keys : Runs(h, k) /\ members[h] = 0)
+\* ... while the newest table has given the same actor to another host.
+NeverRemovedDuplicate ==
+    ~(\E g, h \in Hosts, k \in Keys : Runs(g, k) /\ members[g] = 0 /\ Runs(h, k) /\ installed[h] = version)
 \* A report shows the leader that a host has the wrong content at the right version.
 NeverWrongDigest ==
     ~(\E m \in msgs : m.type = "report" /\ m.v # 0 /\ m.v = version /\ m.digest # Digest(members))

@@ -1,0 +1,1 @@
+"""`make compare`: the same faults against each policy and Dapr's placement service. See README.md."""
