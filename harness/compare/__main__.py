@@ -22,7 +22,7 @@ from harness.compare.results import Result
 from harness.compare.targets import list_targets
 from harness.dapr.placement import placement_option
 from harness.faults.nemesis.registry import NoEffectError
-from harness.modelcheck.explore.__main__ import TOURS, build_pages, write
+from harness.modelcheck.explore.__main__ import build_pages, write
 from harness.modelcheck.tools import TlaError
 from harness.tools.documents import write_section
 
@@ -43,7 +43,7 @@ def link_counterexamples(results: Sequence[Result]) -> None:
     anomalies, page = [each for each in results if each.duplicated_ids and each.counterexample], OUTPUT / "tlc.html"
     click.echo("\nFinding the same anomalies in the specification with TLC")
     try:
-        write(page, build_pages({each.counterexample: TOURS[each.counterexample] for each in anomalies}, {}))
+        write(page, build_pages([each.counterexample for each in anomalies], {}))
     except TlaError as error:
         raise click.ClickException(str(error)) from None
     click.echo("\nThe counterexamples, step by step:")

@@ -6,23 +6,33 @@ from pathlib import Path
 
 import pytest
 
-from harness.modelcheck.explore.__main__ import GRAPHS, TOURS, build_pages, write
+from harness.modelcheck.explore.__main__ import GRAPHS, REPOSITORY, build_pages, write
+from harness.modelcheck.explore.tours import TOURS
+from harness.modelcheck.manifest import load_suite
 from tests.support.browser import page_of
 
 DUPLICATE = "MCUpstreamBarrier_BadDoubleActivation"
 MOVE = "MCExclusiveHandoff_Small"
 
 
+def test_each_tour_names_a_model_that_yields_a_trace() -> None:
+    suite = load_suite(REPOSITORY / "tla")
+    mutants = {f"{each.module}.{each.name}" for each in suite.mutants}
+    assert TOURS.keys() <= {each.name for each in suite.configs if each.violates} | mutants
+
+
 @pytest.mark.slow
 async def test_a_tour_leads_to_its_end_and_a_model_goes_both_ways(tmp_path: Path) -> None:
     target = tmp_path / "explore.html"
-    content = build_pages({DUPLICATE: TOURS[DUPLICATE]}, {MOVE: GRAPHS[MOVE]})
+    content = build_pages([DUPLICATE], {MOVE: GRAPHS[MOVE]})
     write(target, content)
     async with page_of(target.as_uri()) as page:
         for _ in content[0]["steps"]:
             await page.click("#choices button")
         assert "SingleActivation does not hold here." in await page.inner_text("#choices")
+        assert TOURS[DUPLICATE].explanation in await page.inner_text("#story")
         await page.select_option("#page", MOVE)
+        assert await page.is_hidden("#story")
         await page.click("#choices button:has-text('Accept')")
         state, link = await page.inner_text("#state"), page.url
         assert "live yes" in state

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.modelcheck.explain import Step
+from harness.modelcheck.explore.tours import Tour
 from harness.modelcheck.graph import Graph
 from harness.modelcheck.modules import read_whole_text
 from harness.modelcheck.tlamodule import parse_module
@@ -29,12 +30,13 @@ def build_graph_page(name: str, title: str, module: Path, graph: Graph) -> dict[
     return _build_page(name, title, module, graph.states, steps, tour=False) | {"initial": graph.initial[0]}
 
 
-def build_tour_page(name: str, title: str, module: Path, steps: Sequence[Step], end: str) -> dict[str, Any]:
-    """One behaviour, from its beginning to its end. `end`: what the last state shows."""
+def build_tour_page(name: str, tour: Tour, module: Path, steps: Sequence[Step], violated: str) -> dict[str, Any]:
+    """One behaviour, from its beginning to its end. `violated`: the property that it breaks, if any."""
     moves = [(at - 1, specified_name(step.action), at) for at, step in enumerate(steps) if at]
-    return _build_page(name, title, module, [step.values for step in steps], moves, tour=True) | {
+    return _build_page(name, tour.title, module, [step.values for step in steps], moves, tour=True) | {
         "initial": 0,
-        "end": end,
+        "violated": violated,
+        "explanation": tour.explanation,
     }
 
 

@@ -1,0 +1,101 @@
+"""The behaviors that the page steps through. TLC finds their states; the explanations are written here."""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+
+@frozen
+class Tour:
+    """`explanation` says what went wrong in a counterexample, or why an allowed behavior is safe."""
+
+    title: str
+    explanation: str
+
+
+TOURS = {
+    "MCUpstreamBarrier_BadDoubleActivation": Tour(
+        "Dapr today: one actor runs in two hosts",
+        "A host misses a round's deadline, so the leader removes it and gives its actor to the other host. The "
+        "removed host never learns of this and has no lease that would stop it. Both hosts now run actor 0.",
+    ),
+    "MCUpstreamBarrier_BadLeaderForgets": Tour(
+        "Dapr today: a new leader knows nobody",
+        "Membership lives only in the leader's memory. The new leader starts empty and gives every actor to the first "
+        "host that connects, while the other host still uses the old leader's table. Both hosts now run actor 0.",
+    ),
+    "MCUpstreamBarrier_BadSameVersion": Tour(
+        "Dapr today: two tables with one number",
+        "Each leader counts versions from zero. Two leaders have published different tables under the same version, "
+        "so a host cannot tell from the version whether its table is current.",
+    ),
+    "MCRaftMembership_ReachFinishedByNextLeader": Tour(
+        "Membership: a join survives a leader change",
+        "One leader appends the join and is replaced before the client has a reply. The entry is in the next leader's "
+        "log, so it takes effect exactly once. This is why a request that times out has an unknown outcome and has "
+        "not necessarily failed.",
+    ),
+    "MCReplicatedLog_ReachTwoLeaders": Tour(
+        "Membership: two replicas believe that they lead",
+        "A majority has elected a new leader, and the old one has not heard of it. This is safe: that majority "
+        "rejects the old term, so the old leader cannot commit a new membership change.",
+    ),
+    "RaftMembership.read_without_barrier": Tour(
+        "Membership, with a seeded bug: a stale member list",
+        "The seeded bug lets a replica answer a read from whatever it has applied. The read began after a join was "
+        "acknowledged, but its reply lacks that host. The real protocol first confirms the commit index with a "
+        "quorum, and waits until the replica has applied it.",
+    ),
+    "MCEventualDissemination_BadDuplicate": Tour(
+        "Eventual: two owners while a table is on its way",
+        "A second host joins and installs table 2, which gives it an actor. The first host still holds table 1, in "
+        "which it owns every actor. Nothing makes the new owner wait, so both serve that actor until table 2 reaches "
+        "the first host. A paused leader prolongs this.",
+    ),
+    "MCEventualDissemination_BadRemovedHost": Tour(
+        "Eventual: a partitioned host keeps serving",
+        "The leader removes a host, and table 3 gives its actor to another host. No newer table reaches the removed "
+        "host, which still serves from table 1. Both serve the actor until the partition heals, unless the namespace "
+        "sets max_isolation_ms.",
+    ),
+    "MCEventualDissemination_ReachReturned": Tour(
+        "Eventual: a removed host rejoins and converges",
+        "A removed incarnation can never join again. The host returns as a new incarnation and receives a snapshot, "
+        "so it holds the newest table although it missed earlier versions.",
+    ),
+    "MCBarrierDissemination_BadDuplicate": Tour(
+        "Barrier: a partitioned sidecar keeps serving",
+        "The leader gives up on a silent sidecar and runs the next round without it. That sidecar is never locked, "
+        "and Dapr's protocol has no lease that would stop it. Both sidecars now run actor 0.",
+    ),
+    "MCBarrierDissemination_BadLeaderChange": Tour(
+        "Barrier: a sidecar joins under a new leader",
+        "One sidecar has not noticed that its leader is gone. The new leader keeps it in the table but cannot lock "
+        "it, and gives part of its actors to a joining sidecar. Both sidecars now run actor 0.",
+    ),
+    "MCExclusiveHandoff_ReachHandoffAcrossLeaderChange": Tour(
+        "Exclusive: a slot moves while the leader changes",
+        "The handoff is recorded in the replicated log, so the next leader completes it. The slot never has two "
+        "owners.",
+    ),
+    "MCExclusiveHandoff_ReachServedWithZombie": Tour(
+        "Exclusive: a restarted host serves while its old process lives",
+        "Grants belong to an incarnation, not to a host name. The old process still runs, but it cannot serve the "
+        "slot that its successor was granted.",
+    ),
+    "MCExclusiveHandoff_ReachGrantAfterLeaseRanOut": Tour(
+        "Exclusive: a silent host is removed, and its lease runs out",
+        "The leader grants the slot to another host only after the removed host's lease has expired. The slot is "
+        "unserved for a while, but never has two owners.",
+    ),
+    "MCRetainedActors_ReachServedDuringTurn": Tour(
+        "Exclusive: an actor finishes its turn while its slot moves",
+        "The old host retains the one busy actor, and the new host serves the rest of the slot. No actor runs in both.",
+    ),
+    "MCLeases_BadRoundedUp": Tour(
+        "Leases: a wait that is one unit too short",
+        "Clock readings are truncated to whole units, so the leader can overestimate how long it has waited. It "
+        "declares the host gone while the host's lease is still valid. The real wait adds one unit.",
+    ),
+}
+"""By the name of a config, or MODULE.MUTANT."""
