@@ -160,6 +160,16 @@ ensure_toxiproxy() { # the fault-injection suite puts every link through it
     rm -rf "$folder"
 }
 
+ensure_porcupine() { # optional: it rechecks the fault suite's histories
+    local source=harness/checkers/porcupine binary=$PWD/.tools/porcupine-recheck
+    if [ -x "$binary" ] && [ -z "$(find $source/*.go $source/go.* -newer "$binary")" ]; then return; fi
+    rm -f "$binary"
+    command -v go >/dev/null || { say "no Go: Porcupine will not recheck histories"; return; }
+    say "building the Porcupine checker"
+    CGO_ENABLED=0 twice go build -C $source -buildvcs=false -o "$binary" . ||
+        say "the build failed (it needs Go 1.22 or newer): Porcupine will not recheck histories"
+}
+
 main() {
     local need
     for need; do
@@ -171,7 +181,7 @@ main() {
             lint | pytest) packages callboard "$need" ;;
             faults)
                 ensure_venv
-                ensure_toxiproxy & # beside pip
+                { ensure_toxiproxy; ensure_porcupine; } & # beside pip
                 packages callboard pytest
                 wait $!
                 ;;
@@ -179,7 +189,7 @@ main() {
             promtool) ensure_promtool ;;
             test) # all that can be had
                 ensure_venv
-                ensure_toxiproxy & # these two run beside pip
+                { ensure_toxiproxy; ensure_porcupine; } & # these two run beside pip
                 { ensure_programs || true; ensure_promtool; } &
                 packages_for_tlc callboard lint pytest docs package proofs
                 wait

@@ -18,6 +18,7 @@ from typing import Any
 from attrs import evolve
 
 from callboard.core.durations import parse_duration_ms
+from harness.checkers import porcupine
 from harness.faults.generator import COVERING_SEEDS, DURATION_S, draw
 from harness.faults.report.run import PAGE, list_settings
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
@@ -97,7 +98,7 @@ def summarize(directory: Path) -> dict[str, Any]:
             name: dict(
                 Counter(one["verdict"] for each in runs.values() for one in each["results"] if one["checker"] == name)
             )
-            for name in HEADLINE
+            for name in (*HEADLINE, porcupine.CHECKER)
         },
         "runs": len(runs),
         "failed": {name: each["problems"] for name, each in runs.items() if not each["passed"]},

@@ -23,6 +23,7 @@ from typing import Any, Self
 from attrs import asdict, define, evolve
 
 from callboard.core.state.versions import Policy
+from harness.checkers import porcupine
 from harness.checkers.activations import group_turns
 from harness.checkers.history import NOBODY, Fault, History, Outcome, Phase, Recorder, load, save
 from harness.checkers.placement import check_convergence, measure_duplicates
@@ -43,7 +44,7 @@ from harness.faults.report.view import View
 from harness.faults.schedules import FaultSpec, Schedule, format_replay_command
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
-from harness.faults.verdicts import AVAILABILITY, FAULT_DEPENDENT, run_checkers
+from harness.faults.verdicts import AVAILABILITY, FAULT_DEPENDENT, SEARCH_LIMIT_S, run_checkers
 from harness.faults.world import World
 from harness.seeded_bugs import BUGS, inject_bug
 
@@ -73,11 +74,12 @@ class RunReport:
     def from_directory(cls, directory: Path) -> Self:
         """Check what a run has left in a directory. Raises ValueError."""
         schedule, history = load_schedule(directory / SCHEDULE), load(directory / HISTORY)
+        results, stale_reads = run_checkers(history, schedule.policy), schedule.policy is Policy.EVENTUAL
         return cls(
             directory,
             schedule,
             history,
-            run_checkers(history, schedule.policy),
+            [*results, porcupine.recheck(directory / HISTORY, results, SEARCH_LIMIT_S, stale_reads=stale_reads)],
             [*list_unexercised(history, schedule.policy), *find_gaps(history, schedule)],
         )
 
@@ -89,14 +91,17 @@ class RunReport:
     @property
     def problems(self) -> list[str]:
         """Everything that makes the run fail, one line each, what broke the run itself first; empty if it passed."""
-        if self.schedule.expect:  # a control: what else breaks with it does not matter
+        findings = [result.checker for result in self.results if self._is_finding(result)]
+        if self.schedule.expect:  # a control: its bug may break anything except the agreement of the checkers
+            disputed = [each for each in findings if each == porcupine.CHECKER]
             nothing = f"nothing found by {', '.join(self.schedule.expect)}"
             nothing += f" that says {self.schedule.finding!r}" if self.schedule.finding else ""
-            return [] if self.caught_by else [nothing, *self.failures]
-        findings = [result.checker for result in self.results if self._is_finding(result)]
+            return disputed if self.caught_by else [nothing, *disputed, *self.failures]
         return [*self.failures, *findings, *([] if self.failures else self.unexercised)]
 
     def _is_finding(self, result: CheckResult) -> bool:
+        if result.checker == porcupine.CHECKER:
+            return result.verdict is Verdict.INVALID
         if result.verdict is Verdict.NOT_EXERCISED:
             # An aborted run leaves many checkers with nothing to check.
             return not self.failures and result.checker not in FAULT_DEPENDENT.difference(self.schedule.require)

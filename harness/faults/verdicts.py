@@ -36,6 +36,7 @@ MEANING = {
     "processes": "no process exited unexpectedly",
     "recovery": "requests succeed after the heal",
     "failover": "service resumes in time during a long, isolated fault",
+    "porcupine": "an independent linearizability checker agrees",
 }
 """What holds if a checker says valid."""
 

@@ -8,6 +8,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+from harness.checkers import porcupine
 from harness.checkers.history import History
 from harness.faults.report.document import (
     Markup,
@@ -43,7 +44,7 @@ def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
     remarks = f"<p>{escape(' '.join(iter_remarks(results)))}</p>"
     parts = [
         ("guarantees", "Membership and placement", _render_verdicts(results, headline=True) + remarks),
-        ("findings", "What was found", _render_findings(view, results, found)),
+        ("findings", "What was found", _render_findings(view, results, found) + _link_porcupine(directory)),
         ("timeline", "Timeline", render_timeline(view)),
         ("versions", "Table versions", plot_versions(view)),
         ("latency", "Latency", plot_latencies(view)),
@@ -114,6 +115,9 @@ def iter_remarks(results: dict[str, Any]) -> Iterator[str]:
         yield f"Recovery times: {', '.join(times)}."
     if schedule["policy"] == "barrier":
         yield "The sidecars are simulated: they speak Dapr's protocol, but run no actors."
+    for each in results["results"]:
+        if each["checker"] == porcupine.CHECKER and each["verdict"] != "valid":
+            yield f"Porcupine: {'; '.join(each['explanation'])}."
     if stalls := stats["harness stalls"]:
         yield f"Harness stalls: {stalls}. Each extends the failover bounds."
 
@@ -161,6 +165,11 @@ def _render_findings(view: View, results: dict[str, Any], found: list[dict[str, 
         title = f"<h3>{render_badge(result['verdict'])} {result['checker']}</h3>"
         parts.append(title + render_preformatted(result["explanation"]) + render_excerpt(view, result))
     return "".join(parts)
+
+
+def _link_porcupine(directory: Path) -> str:
+    names = sorted(page.name for page in directory.glob(porcupine.PAGES))
+    return "".join(f'<p>The failing history in Porcupine: <a href="{name}">{name}</a></p>' for name in names)
 
 
 def _render_verdicts(results: dict[str, Any], *, headline: bool) -> str:
