@@ -29,6 +29,7 @@ from callboard.server.startup import start_when_possible
 from callboard.transport.listener import AddressError
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, PortLease
 from harness.demo.host import Echo
+from harness.tools.docs import extract_blocks
 from tests.server.support import LONG_TIMEOUTS, callboard, host_of, memory_settings, serving, until
 from tests.transport.worlds import Relay
 
@@ -123,6 +124,13 @@ async def main():
 run(main())
 """
 IN_A_TERMINAL = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
+
+
+def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
+    (directory := tmp_path / "cart").mkdir()
+    (directory / "cart.py").write_text(extract_blocks(REPOSITORY / "README.md")[0])
+    command = (sys.executable, "-m", "callboard", "dev", "--port=0", "--console-port=0", "--", sys.executable, "cart.py")
+    assert [finished(directory, *command).stdout for _ in range(2)] == ["2\n", "4\n"]
 
 
 def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.processes import REPOSITORY
+from harness.faults.verdicts import HEADLINE, MEANING
+from harness.modelcheck.manifest import load_suite
 from harness.seeded_bugs import BUGS
 from harness.tools.documents import format_markdown_table, write_section
 
@@ -49,7 +51,7 @@ def names_of_the_code() -> frozenset[str]:
 def unknown(text: str, directory: Path) -> list[str]:
     """What a document names although it does not exist: files, modules, targets of make, names in the code."""
     targets = re.findall(r"^([a-z-]+):", (REPOSITORY / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
-    code = CODE.findall(text)
+    code = CODE.findall(text) + re.findall(r"^(?: {4}|\$ )(make [a-z-]+)", text, re.MULTILINE)
     modules = [REPOSITORY / name.replace(".", "/") for name in re.findall(r"python -m ((?:harness|spec)[\w.]*)", text)]
     return [
         *(link for link in LINK.findall(text) if "://" not in link and not (directory / link).exists()),
@@ -64,6 +66,12 @@ def test_what_documents_for_developers_name_exists() -> None:
     assert len(documents) > 10
     found = {path: unknown(path.read_text(encoding="utf-8"), path.parent) for path in documents}
     assert {path: names for path, names in found.items() if names} == {}
+
+
+def test_the_output_in_the_readme_is_current() -> None:
+    readme, model = (REPOSITORY / "README.md").read_text(), load_suite(REPOSITORY / "tla").config("Placement")
+    assert f"{model.generated} states generated, {model.distinct} distinct states found" in readme
+    assert re.findall(r"^  valid +(\w+): (.*)", readme, re.MULTILINE) == [(name, MEANING[name]) for name in HEADLINE]
 
 
 def rows(document: str, headings: str) -> list[list[str]]:

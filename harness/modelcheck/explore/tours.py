@@ -29,11 +29,10 @@ TOURS = {
         "Each leader counts versions from zero. Two leaders have published different tables under the same version, "
         "so a host cannot tell from the version whether its table is current.",
     ),
-    "MCRaftMembership_ReachFinishedByNextLeader": Tour(
-        "Membership: a join survives a leader change",
-        "One leader appends the join and is replaced before the client has a reply. The entry is in the next leader's "
-        "log, so it takes effect exactly once. This is why a request that times out has an unknown outcome and has "
-        "not necessarily failed.",
+    "MCRaftMembership_ReachRepeated": Tour(
+        "Membership: a retried join takes effect once",
+        "A request without a reply has an unknown outcome, so it is sent again, and the log holds the join twice. "
+        "The replicated state remembers which commands it has applied, and rejects the second copy.",
     ),
     "MCReplicatedLog_ReachTwoLeaders": Tour(
         "Membership: two replicas believe that they lead",

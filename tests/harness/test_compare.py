@@ -1,0 +1,79 @@
+"""`make compare` measures what hosts report, and the README shows what it measured."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+import pytest
+from attrs import evolve
+
+from harness.checkers.history import Fault, Note
+from harness.cluster.processes import REPOSITORY
+from harness.compare.__main__ import PUBLISHED_CHART, PUBLISHED_RESULTS
+from harness.compare.experiment import run_experiment
+from harness.compare.report import draw_chart, format_markdown
+from harness.compare.results import Result, find_agreement, measure
+from harness.compare.targets import PARTITION, Target, list_targets
+from harness.faults.samples import SAMPLED_IDS
+from harness.modelcheck.explore.tours import TOURS
+from tests.faults.histories import MS, note
+
+ALL = range(len(SAMPLED_IDS))
+FEW, REST = ALL[:5], ALL[5:]
+FAULT = Fault(PARTITION, "target", 1000 * MS, 8000 * MS)
+
+
+def serve(host: str, ids: Iterable[int], first_s: int, last_s: int, owners: str = "same") -> list[Note]:
+    times_ms = range(1000 * first_s, 1000 * last_s + 1, 200)
+    return [note("placement", at_ms, process=host, serves=list(ids), owners=owners) for at_ms in times_ms]
+
+
+def measure_takeover(first_host: list[Note]) -> Result:
+    samples = [*first_host, *serve("h2", REST, 0, 5), *serve("h2", ALL, 5, 9), *serve("h2", REST, 9, 14)]
+    agreement = find_agreement(samples, ["h1", "h2"])
+    return measure(FAULT, samples, agreement[0] if agreement else None, "")
+
+
+def test_a_host_that_keeps_serving_is_a_duplicate_and_needs_a_counterexample() -> None:
+    result = measure_takeover(serve("h1", FEW, 0, 14))
+    assert (result.duplicated_ids, result.duplicated_s, result.unserved_s, result.converged_s) == (5, 4, 0, 1)
+    assert result.problem == "5 actor ids had two owners"
+    assert not evolve(result, counterexample="known").problem
+
+
+def test_a_host_that_stops_in_time_leaves_its_ids_unserved() -> None:
+    result = measure_takeover([*serve("h1", FEW, 0, 3), *serve("h1", FEW, 10, 14)])
+    assert (result.duplicated_ids, result.duplicated_s, result.unserved_s, result.converged_s) == (0, 0, 3, 2)
+    assert not result.problem
+
+
+@pytest.mark.parametrize(
+    "later",
+    [[], serve("h1", FEW, 10, 11), serve("h1", FEW, 10, 14, "other"), serve("h1", FEW[1:], 10, 14)],
+    ids=["stays away", "falls silent again", "names other owners", "omits an id"],
+)
+def test_a_lack_of_convergence_is_a_problem(later: list[Note]) -> None:
+    result = measure_takeover([*serve("h1", FEW, 0, 3), *later])
+    assert result.problem == "placement did not converge"
+    assert "unserved" in draw_chart([result])
+
+
+def test_each_allowed_anomaly_has_a_tour() -> None:
+    assert {name for each in list_targets(Path("placement")) for name in each.counterexamples.values()} <= TOURS.keys()
+
+
+def test_the_readme_shows_the_published_run() -> None:
+    results = msgspec.json.decode(PUBLISHED_RESULTS.read_bytes(), type=list[Result])
+    assert format_markdown(results) in (REPOSITORY / "README.md").read_text()
+    assert draw_chart(results) == PUBLISHED_CHART.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.parametrize("target", list_targets(None), ids=lambda target: target.name)
+async def test_only_exclusive_has_no_duplicates_on_real_replicas(target: Target, tmp_path: Path) -> None:
+    results = await run_experiment(target, tmp_path, print)
+    assert [each.problem for each in results] == ["", ""]
+    assert any(each.duplicated_ids for each in results) == (target.name != "exclusive")
