@@ -47,12 +47,11 @@ def format_markdown(results: Sequence[Result]) -> str:
     """Return the table for the top-level README, where each anomaly links to the description of its counterexample."""
     suite, rows = load_suite(REPOSITORY / "tla"), []
     for result, cells in _iter_rows(results):
-        link = ""
         if result.duplicated_ids and result.counterexample:
             page = suite.config(result.counterexample).source.with_name("README.md").relative_to(REPOSITORY)
-            link = f"[{result.counterexample.partition('_')[2]}]({page})"
-        rows.append([*cells, link])
-    return format_markdown_table((*HEADINGS, "TLC counterexample"), rows, words=2)
+            cells[2] = f'[{cells[2]}]({page} "{result.counterexample}")'
+        rows.append(cells)
+    return format_markdown_table(HEADINGS, rows, words=2)
 
 
 def _draw_text(x: float, y: float, text: str, style: str = f'fill="{SOFT}"') -> str:

@@ -129,7 +129,17 @@ IN_A_TERMINAL = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spa
 def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
     (directory := tmp_path / "cart").mkdir()
     (directory / "cart.py").write_text(extract_blocks(REPOSITORY / "README.md")[0])
-    command = (sys.executable, "-m", "callboard", "dev", "--port=0", "--console-port=0", "--", sys.executable, "cart.py")
+    command = (
+        sys.executable,
+        "-m",
+        "callboard",
+        "dev",
+        "--port=0",
+        "--console-port=0",
+        "--",
+        sys.executable,
+        "cart.py",
+    )
     assert [finished(directory, *command).stdout for _ in range(2)] == ["2\n", "4\n"]
 
 

@@ -36,7 +36,7 @@ GUIDE = REPOSITORY / "spec" / "guide"
 PAGES = [REPOSITORY / "README.md", *sorted(GUIDE.glob("*.md"))]
 CODE = re.compile(r"^```\n(.*?)^```$|((?:^ {4}.*\n)+)|`(callboard [^`\n]+)`", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^ *(callboard (?:[^#\n\\]|\\\n)*)", re.MULTILINE)
-LINK = re.compile(r"\]\(([^)#]+)[^)]*\)")
+LINK = re.compile(r"\]\(([^)# ]+)[^)]*\)")
 
 
 @pytest.fixture(scope="module")

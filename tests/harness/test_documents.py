@@ -18,7 +18,7 @@ DIRECTORIES = ("impl", "spec", "harness", "tests", "tla")
 DOCUMENTS = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "spec/*.md", "harness/**/*.md", "tla/**/*.md")
 SOURCES = {".py", ".tla", ".cfg", ".toml", ".proto", ".txt", ".sh", ""}
 EXAMPLES = {"MODULE_Variant"}
-LINK = re.compile(r"\]\(([^)#]+)[^)]*\)")
+LINK = re.compile(r"\]\(([^)# ]+)[^)]*\)")
 CODE = re.compile(r"`([^`\n]+)`")
 NAME = re.compile(r"(?<![\w*])(?:[a-z]+_\w*[a-z0-9]|[A-Z]\w*[a-z]\w*)(?![\w*])")
 """Names with an underscore, and those that begin with a capital letter. Other words may be none of the code's."""

@@ -12,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sort"
 	"strings"
 	"time"
 
@@ -65,15 +66,17 @@ func split(raw json.RawMessage) []string {
 }
 
 func groupByKey(h history, staleReads bool) map[string][]porcupine.Operation {
-	byKey, joined := map[string][]porcupine.Operation{}, map[string]int64{}
+	byKey, joined, deferred := map[string][]porcupine.Operation{}, map[string]int64{}, map[string]int{}
+	sort.SliceStable(h.Operations, func(a, b int) bool { return h.Operations[a].Called < h.Operations[b].Called })
 	for _, o := range h.Operations {
-		r := request{o.Function, strings.Join(split(o.Argument), ","), o.Replica, split(o.Result), o.Outcome == "info"}
+		r := request{o.Function, strings.Join(split(o.Argument), ","), o.Replica, split(o.Result), o.Outcome == "info", deferred[o.Key]}
 		isRead := o.Function == "read" || o.Function == "list"
 		if o.Outcome == "fail" || isRead && (r.unknown || staleReads && strings.HasPrefix(o.Key, "list/")) {
 			continue
 		}
 		if r.unknown {
 			o.Returned = o.Called // from here on it is pending: see state
+			deferred[o.Key]++
 		}
 		if o.Function == "join" {
 			joined[r.argument] = o.Called

@@ -12,6 +12,7 @@ type request struct {
 	function, argument, replica string
 	result                      []string // nil for JSON's null
 	unknown                     bool
+	position                    int // among the writes of unknown outcome to its key
 }
 
 // A state is the value of one object, and the writes of unknown outcome that
@@ -22,7 +23,10 @@ type request struct {
 // position, without doubling the search for each write.
 //
 // Porcupine keeps earlier states, so the slices are never modified in place.
-type state struct{ value, pending []string }
+type state struct {
+	value, pending []string
+	deferred       int // how many writes have ever been pending
+}
 
 func with(items []string, item string) []string {
 	at, _ := slices.BinarySearch(items, item)
@@ -115,7 +119,8 @@ func newModel(step func(*state, request) bool) porcupine.Model {
 		Step: func(before, input, _ any) (bool, any) {
 			s, r := before.(state), input.(request)
 			if r.unknown {
-				return true, state{s.value, with(s.pending, r.function+" "+r.argument)}
+				// These steps commute, so one order suffices for simultaneous calls.
+				return r.position == s.deferred, state{s.value, with(s.pending, r.function+" "+r.argument), s.deferred + 1}
 			}
 			ok := step(&s, r)
 			return ok, s

@@ -40,10 +40,10 @@ TOURS = {
         "rejects the old term, so the old leader cannot commit a new membership change.",
     ),
     "RaftMembership.read_without_barrier": Tour(
-        "Membership, with a seeded bug: a stale member list",
-        "The seeded bug lets a replica answer a read from whatever it has applied. The read began after a join was "
-        "acknowledged, but its reply lacks that host. The real protocol first confirms the commit index with a "
-        "quorum, and waits until the replica has applied it.",
+        "Membership, with a seeded bug: a stale read",
+        "The seeded bug lets a replica answer a read from whatever it has applied. After a crash, this replica "
+        "answers from log index 0, although index 1 was committed before the read began. Any join in the skipped "
+        "entries would be missing. The real protocol appends a barrier entry, and replies only after applying it.",
     ),
     "MCEventualDissemination_BadDuplicate": Tour(
         "Eventual: two owners while a table is on its way",
