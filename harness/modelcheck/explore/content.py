@@ -47,9 +47,13 @@ def _build_page(
     parsed, said = parse_module(text), _read_comments(text)
     variables = sorted(states[0], key=parsed.variables.index)
     values: dict[str, int] = {}  # as text: in Python TRUE equals 1
-    rows = [
-        [values.setdefault(json.dumps(_to_json(state[each])), len(values)) for each in variables] for state in states
-    ]
+
+    def encode(variable: str, value: Value) -> str:
+        if parsed.owners.get(variable) == "replica" and isinstance(value, Mapping):
+            value = tuple(value[each] for each in sorted(value, key=str))  # r1, r2, ...: one card for each
+        return json.dumps(_to_json(value))
+
+    rows = [[values.setdefault(encode(each, state[each]), len(values)) for each in variables] for state in states]
     actions: dict[str, int] = {}
     moves = [[source, actions.setdefault(action, len(actions)), target] for source, action, target in steps]
     return {
