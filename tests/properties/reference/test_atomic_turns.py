@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import pytest
 from hypothesis import Phase, seed, settings
@@ -49,6 +50,28 @@ NUMBERS = count(1)
 
 def build_record(state: int, reminders: tuple[Reminder, ...]) -> Record:
     return Record(state, frozenset((each.name, int(each.payload)) for each in reminders))
+
+
+class InstantStore:
+    """Runs a real store on another event loop and blocks the caller's, so a slow disk takes no virtual time."""
+
+    def __init__(self, store: StateStore) -> None:
+        self._store = store
+        self._thread = ThreadPoolExecutor(1)
+        self._runner = asyncio.Runner()
+
+    def __enter__(self) -> StateStore:
+        return cast("StateStore", self)
+
+    def __exit__(self, *_: object) -> None:
+        with self._thread:
+            self._thread.submit(self._runner.close).result()
+
+    def __getattr__(self, name: str) -> Any:
+        async def access(*arguments: Any, **named: Any) -> Any:
+            return self._thread.submit(self._runner.run, getattr(self._store, name)(*arguments, **named)).result()
+
+        return access
 
 
 class FaultyLink:
@@ -210,13 +233,12 @@ def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
         store = SqliteStore(tmp_path / "state.db")
     elif kind == "postgres":
         store = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
-    TurnMachine.link = FaultyLink(store)
 
     async def start() -> ActorTestCluster:
-        await store.open()  # on real time: creating the schema can be slow
         return await ActorTestCluster([Scripted], hosts=2, store=TurnMachine.link).__aenter__()
 
-    with asyncio.Runner() as TurnMachine.runner:
+    with nullcontext(store) if kind == "memory" else InstantStore(store) as store, asyncio.Runner() as runner:
+        TurnMachine.runner, TurnMachine.link = runner, FaultyLink(store)
         TurnMachine.cluster = TurnMachine.runner.run(start())
         yield TurnMachine
         TurnMachine.runner.run(TurnMachine.cluster.__aexit__(None, None, None))
