@@ -16,9 +16,10 @@ from attrs import evolve
 from callboard.core.state.commands import EndGroup, TakeStore
 from callboard.core.state.snapshot import encode_state
 from callboard.core.state.versions import Policy
-from callboard.host import Host, HostRefusedError, MemoryStore, NotServedError, Router
+from callboard.host import Host, HostRefusedError, HostSettings, MemoryStore, NotServedError, Router
 from callboard.host.client.client import Client
 from callboard.host.common.errors import NotOwnerError
+from callboard.host.common.limits import RuntimeLimits
 from callboard.protos.generated import console_pb2, relays_pb2
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
@@ -221,6 +222,25 @@ async def test_running_hosts_and_routers_follow_a_restore(take_store: bool) -> N
             await (await restored.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         assert await add_to_all(web) == {2}
         assert await add_to_all(host.client) == {3}
+
+
+async def test_a_call_that_waits_for_a_grant_is_rejected_when_its_host_changes_cluster() -> None:
+    async with open_datacenter() as center:
+        lost = await center.start_cluster("p")
+        settings = HostSettings(limits=RuntimeLimits(early_wait_ms=60_000))
+        host = await center.start_host("h1", "p", MemoryStore(), settings=settings)
+        web = await center.start_router("p q")  # one of two addresses is no majority, so it keeps the old cluster
+        assert await add_to_all(web) == {1}
+        center.kill("p")
+        await asyncio.sleep(10)
+        waiting = asyncio.ensure_future(web.actor(Cart, "0", timeout_ms=30_000).add())
+        await asyncio.sleep(1)
+        assert host.runtime.early.permits.held == 1
+        restored = await center.start_cluster("p", await_restore=True)
+        await restored.admin.restorer.restore(encode_state(lost.state), 0, take_store=True)
+        assert await center.processes["h1"].start(add_to_all(host.client)) == {2}
+        with pytest.raises(NotServedError):
+            await waiting
 
 
 async def test_three_servers_that_are_three_clusters_do_not_share_a_store() -> None:
