@@ -6,11 +6,20 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
+from contextvars import Context
 from typing import Any, ClassVar
 
 import pytest
 
-from callboard.host import Actor, ActorFailedError, DeactivationReason, ReminderQuery, method, persistent
+from callboard.host import (
+    Actor,
+    ActorFailedError,
+    DeactivationReason,
+    OutcomeUnknownError,
+    ReminderQuery,
+    method,
+    persistent,
+)
 from callboard.testing import ActorTestCluster
 
 
@@ -82,20 +91,26 @@ CHANGES: dict[str, Callable[[Booking], Any]] = {
 }
 
 
-@pytest.mark.parametrize("late", [False, True])
+@pytest.mark.parametrize("source", ["turn", "task", "child of a finished task", "empty context"])
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: str, late: bool) -> None:
+async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: str, source: str) -> None:
     tasks = []
 
     async def change_later(actor: Booking) -> None:
         await asyncio.sleep(0.1)
         await CHANGES[change](actor)
 
+    async def spawn(actor: Booking) -> None:
+        tasks.append(asyncio.create_task(change_later(actor), context=Context() if source == "empty context" else None))
+
+    async def leave_task(actor: Booking) -> None:
+        await (actor.context.start_task(spawn(actor)) if "child" in source else spawn(actor))
+
     await play(cluster, lambda actor: actor.context.remind("expire", due_ms=2000))
     await play(cluster, lambda actor: start_timer(actor, "tick", 1000))
-    if late:
-        await play(cluster, lambda actor: tasks.append(asyncio.create_task(change_later(actor))), fails=True)
-        with pytest.raises(RuntimeError, match="the turn that started this task or thread failed"):
+    if source != "turn":
+        await play(cluster, leave_task, fails=True)
+        with pytest.raises(RuntimeError, match="no turn of this actor" if source == "empty context" else "failed"):
             await tasks[0]
     else:
         await play(cluster, CHANGES[change], fails=True)
@@ -132,6 +147,39 @@ async def test_a_thread_cannot_overwrite_a_later_turn(cluster: ActorTestCluster,
     (outcome,) = await asyncio.gather(*threads, return_exceptions=True)
     assert await read(cluster) == ["acknowledged"]
     assert isinstance(outcome, RuntimeError)
+
+
+async def test_a_callback_from_outside_can_call_the_actor(cluster: ActorTestCluster) -> None:
+    actors = list[Booking]()
+    await play(cluster, actors.append)
+    with pytest.raises(RuntimeError, match="call a method"):
+        actors[0].events.append("wrong")
+    assert await actors[0].context.actor(Booking, "a").read() == []
+
+
+@pytest.mark.parametrize("end", ["returns", "raises", "awaits the task"])
+async def test_a_background_task_cannot_commit_half_a_turn(cluster: ActorTestCluster, end: str) -> None:
+    halfway, tasks = asyncio.Event(), list[asyncio.Task[None]]()
+
+    async def flush(actor: Booking) -> None:
+        await halfway.wait()
+        await actor.context.save_state()
+
+    async def transfer(actor: Booking) -> None:
+        actor.events.append("debit")
+        await actor.context.remind("receipt", due_ms=0)
+        halfway.set()
+        await (asyncio.wait(tasks) if end == "awaits the task" else asyncio.sleep(1))
+        if end == "raises":
+            raise ConnectionError("planned")
+        actor.events.append("credit")
+
+    await play(cluster, lambda actor: tasks.append(actor.context.start_task(flush(actor))))
+    await play(cluster, lambda actor: actor.context.start_timer("transfer", lambda: transfer(actor), due_ms=1))
+    await cluster.advance(12_000)
+    assert await read(cluster) == ([] if end == "raises" else ["debit", "credit", "receipt"])
+    with nullcontext() if end == "returns" else pytest.raises(OutcomeUnknownError):
+        tasks[0].result()
 
 
 async def test_a_thread_may_use_the_state_during_its_turn(cluster: ActorTestCluster) -> None:

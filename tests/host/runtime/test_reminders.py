@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 from collections import Counter
 from collections.abc import AsyncIterator
 from functools import partial
@@ -52,7 +51,7 @@ class Sleeper(Actor):
             await asyncio.sleep(1.5)
             await self.context.remind(name, due_ms=MINUTE_MS, payload=payload)
 
-        self.task = asyncio.create_task(later(), context=contextvars.Context())
+        self.task = self.context.start_task(later())
 
     @method
     async def plan(self, name: str, schedule: str) -> None:

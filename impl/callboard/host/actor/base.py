@@ -56,6 +56,7 @@ class ActorContext(ABC):
 
     Other threads may read its properties. Methods that load, store or change anything raise RuntimeError there.
     These methods, `actor` and `fence` also raise RuntimeError in a task or thread that a failed turn left behind.
+    Code that no turn of this actor started, such as a library's callback, must call the actor through `actor`.
 
     A turn's state change, reminder changes and deletion commit together when it ends, or not at all. Outside a turn,
     as in a background task, each change commits immediately.
@@ -159,6 +160,8 @@ class ActorContext(ABC):
     @abstractmethod
     async def save_state(self) -> None:
         """Commit the turn's changes so far: the persistent attribute, reminder changes and a deletion.
+
+        A background task first waits up to 10 s for a running turn to end.
 
         Raises StoreError, StateError, OutcomeUnknownError; TypeError if the class declares no persistent attribute.
         """

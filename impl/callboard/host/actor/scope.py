@@ -24,6 +24,8 @@ class Scope:
     parent: Scope | None = None
     """For a background task, the scope of the turn that started it."""
     failed: bool = False
+    merged: bool = False
+    """The background task ended before its parent committed, so whatever it left running belongs to the parent."""
     deletes: bool = False
     """The actor is deleted when this scope commits."""
     undo: dict[object, Callable[[], None]] = field(factory=dict)
@@ -46,6 +48,8 @@ def check_scope(key: ActorKey) -> Scope | None:
     scope = _current_scope.get()
     if scope is None or scope.key is not key:
         return None
+    if scope.merged and scope.parent is not None:
+        scope = scope.parent
     if scope.failed:
         raise RuntimeError(
             f"{key}: the turn that started this task or thread failed or was cancelled, "
@@ -53,3 +57,14 @@ def check_scope(key: ActorKey) -> Scope | None:
         )
     scope = scope.parent or scope
     return scope if scope.is_open else None
+
+
+def require_scope(key: ActorKey) -> Scope | None:
+    """Like `check_scope`, but also reject code of unknown origin, because a failed turn may have started it."""
+    scope = _current_scope.get()
+    if scope is None or scope.key is not key:
+        raise RuntimeError(
+            f"{key}: this task, thread or callback belongs to no turn of this actor, so it cannot use its state or "
+            "context: start it with context.start_task or asyncio.to_thread, or let it call a method of the actor"
+        )
+    return check_scope(key)

@@ -28,7 +28,7 @@ from typing import Any, TypeGuard, TypeVar, cast
 import msgspec
 from attrs import define, field
 
-from callboard.host.actor.scope import check_scope
+from callboard.host.actor.scope import require_scope
 from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import decode_plain, encode, format_error
 from callboard.host.serialization.inspection import count_keys, find_stray_attribute, list_objects, pin_defaults
@@ -247,7 +247,7 @@ class _Cell:
     loop_thread: int = field(factory=get_ident)
 
     def check_access(self, name: str) -> None:
-        if check_scope(self.key) is None and get_ident() != self.loop_thread:
+        if require_scope(self.key) is None and get_ident() != self.loop_thread:
             raise RuntimeError(
                 f"{self.key}: a thread can use {name} only during the turn that started it with asyncio.to_thread"
             )

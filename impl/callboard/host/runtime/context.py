@@ -10,7 +10,7 @@ from typing import Any, TypeVar, Unpack
 from attrs import frozen
 
 from callboard.host.actor.base import Actor, ActorContext, DeactivationReason
-from callboard.host.actor.scope import Scope, check_scope
+from callboard.host.actor.scope import Scope, check_scope, require_scope
 from callboard.host.actor.turn import get_current_turn
 from callboard.host.client.client import Client
 from callboard.host.common.invocation import CallOptions
@@ -78,7 +78,7 @@ class ActivationContext(ActorContext):
 
     def _check_caller(self) -> Scope | None:
         self._services.client.check_loop()
-        return check_scope(self._activation.key)
+        return require_scope(self._activation.key)
 
     def _require_delivery(self, what: str) -> Delivery:
         delivery = self._activation.delivery
@@ -87,7 +87,7 @@ class ActivationContext(ActorContext):
         return delivery
 
     def _begin_finish(self) -> Finish:
-        check_scope(self._activation.key)
+        require_scope(self._activation.key)
         return self._transaction.begin_finish(self._require_delivery("finish"))
 
     @property

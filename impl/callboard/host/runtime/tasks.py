@@ -39,7 +39,7 @@ def start_task(
     def forget(_task: object) -> None:
         del activation.tasks[task]
         if parent is not None:
-            parent.undo.pop(task, None)
+            scope.merged = parent.undo.pop(task, None) is not None
         if not task.cancelled() and (error := task.exception()) is not None:
             warnings.log_failure(name, error)
 

@@ -37,6 +37,10 @@ from callboard.host.stores.base import (
     check_commit,
     make_reminder_limit_error,
 )
+from callboard.util.futures import TimeLimit
+
+TURN_WAIT_MS = 10_000
+"""How long a background task's `save_state` waits for the running turn, which may itself be waiting for the task."""
 
 
 class ActivationTransaction:
@@ -70,6 +74,8 @@ class ActivationTransaction:
         self._state_at_delete: bytes | None = None
         """The encoded attribute when a turn called `delete`, for as long as no other turn can have changed it."""
         self._retained = RetainedFields() if activation.attribute is None else activation.attribute.retained
+        self._running: dict[Scope, asyncio.Event | None] = {}
+        """The running methods and hooks that do not interleave, each with an event if a task waits for its end."""
         self.rollbacks = 0
 
     @property
@@ -89,6 +95,8 @@ class ActivationTransaction:
         enter_scope(scope)
         self._state_at_delete = None
         set_field_sources((self._retained, attribute))
+        if turn not in activation.beside:
+            self._running[scope] = None
         try:
             await body()
             scope.is_open, turn.is_saving = False, turn.began
@@ -100,6 +108,8 @@ class ActivationTransaction:
             raise
         finally:
             turn.is_saving = False
+            if ended := self._running.pop(scope, None):
+                ended.set()
             if self._retained:
                 self._retained.prune(None if attribute is None else attribute.unknown)
         set_field_sources(None)
@@ -249,15 +259,29 @@ class ActivationTransaction:
                     if value is None:  # a shielded `save` keeps its place in the queue, ahead of later turns
                         check_scope(activation.key)
                     await self._synchronize()
-                    if not activation.deleted or value is not None or only:
-                        await self._write_changes(scope, value, only)
-                    break
-            if delivery.scope is scope:
+                    if scope is not None or only is not None or not self._running:
+                        if not activation.deleted or value is not None or only:
+                            await self._write_changes(scope, value, only)
+                        break
+            if delivery is None or not delivery.offers:
+                await self._wait_for_turn()
+            elif delivery.scope is scope:
                 await self._reminders.delivery.resolve_finish(activation, delivery)
             else:
                 await delivery.resolved.wait()
         if scope is not None:
             scope.undo.clear()
+
+    async def _wait_for_turn(self) -> None:
+        """Wait until the running turn has ended, so that a background task does not commit half of its changes."""
+        scope = next(iter(self._running))
+        ended = self._running[scope] = self._running[scope] or asyncio.Event()
+        try:
+            async with TimeLimit(TURN_WAIT_MS / 1000):
+                await ended.wait()
+        except TimeoutError:
+            text = f"save_state waited {TURN_WAIT_MS} ms for {self._activation.turn_name}"
+            raise OutcomeUnknownError(f"{text}, which will commit or undo the changes") from None
 
     async def _write_changes(
         self, scope: Scope | None, value: bytes | None, only: tuple[ReminderChange, ...] | None
