@@ -215,7 +215,13 @@ class Threaded(Actor):
         needed = [each for each in inspect.signature(used).parameters.values() if each.default is each.empty]
 
         async def use() -> None:
-            await used(**{each.name: "x" for each in needed if each.name != "self"})
+            await used(
+                **{
+                    each.name: asyncio.sleep(0) if each.name == "work" else "x"
+                    for each in needed
+                    if each.name != "self"
+                }
+            )
 
         with pytest.raises(RuntimeError) as raised:
             await asyncio.to_thread(lambda: asyncio.run(use()))
