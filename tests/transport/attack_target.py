@@ -33,7 +33,7 @@ from tests.support.cart import Cart
 FILES = 300
 """How many files the process may open."""
 ENDLESS_MS, SHORT_MS = 3_600_000, 300
-STORE = MemoryStore()
+PLAIN_STORE, TLS_STORE = MemoryStore(), MemoryStore()
 
 
 class Port(msgspec.Struct, frozen=True):
@@ -65,7 +65,7 @@ async def open_ports(
         server = await stack.enter_async_context(serving(settings))
         tls = None if ca is None else ca.write(directory / "host", HostIdentity("default", name))
         options = HostSettings(metrics="127.0.0.1:0", stop_grace_ms=0, linger_ms=0)
-        host = host_of(joins or server, name, Cart, store=STORE, tls=tls, settings=options)
+        host = host_of(joins or server, name, Cart, store=TLS_STORE if ca else PLAIN_STORE, tls=tls, settings=options)
         await stack.enter_async_context(host)
     (directory / "links").mkdir(parents=True)
     links = Group(directory / "links", tls=ca is not None)

@@ -161,7 +161,7 @@ def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Pa
     added = "\n\\* @actor: environment\nIdle == UNCHANGED vars\n\nNext ==\n    \\/ Idle"
     leases.write_text(leases.read_text().replace("\nNext ==", added))
     python = ".venv/bin/python -m harness"
-    for command in ("tla/check MCLeases_Renewed", f"{python}.proofs", f"{python}.checking.modelcheck"):
+    for command in ("tla/check MCLeases_Renewed", f"{python}.proof.theorems", f"{python}.modelcheck"):
         done = subprocess.run(command.split(), cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode
         assert "action Idle is not in" in done.stderr
