@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 
 from attrs import define, field, frozen
 
+from callboard.host.common.changes import ChangeNotifier
+from callboard.server.hosts.watches import Watch
 from harness.checkers.violation import PropertyViolation
 
 if TYPE_CHECKING:
@@ -22,7 +24,7 @@ TABLE_MS = 20
 """A new table is everywhere so long after its commit."""
 POLL_INTERVAL_S = 0.05
 """Between two looks at leases and at the counts of clients."""
-REGULAR_TIMEOUTS = frozenset({"Watch.wait", "Changes.wait"})
+REGULAR_TIMEOUTS = frozenset({Watch.wait.__qualname__, ChangeNotifier.wait.__qualname__})
 """Functions whose timeout is no waste of its own: the time until a replica's next sign of life to a router, and the
 pause before a call's next attempt, which counts as `Waste.RETRIED`."""
 
