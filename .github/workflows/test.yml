@@ -30,5 +30,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-go@v6 # for Porcupine; in CI, its tests fail without it
+        with:
+          go-version-file: harness/checkers/porcupine/go.mod
+          cache-dependency-path: harness/checkers/porcupine/go.sum
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: make test
