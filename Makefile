@@ -17,7 +17,7 @@ Try it
 
 Change it
   make test               10 min  everything that must pass before a merge
-  make test-slow           5 min  the tests that make test excludes
+  make test-slow           8 min  the tests that make test excludes
   make lint                1 min  style, types, layers, generated code
   make coverage           20 min  line and branch coverage: TESTS=
   make mutants           minutes  mutmut: MODULE=core.dapr.ring TESTS=
@@ -26,7 +26,7 @@ Change it
   make clean             seconds  delete .venv and build output
 
 Run the long checks
-  make verify                2 h  all in sequence; summary in .build/verify
+  make verify              2.5 h  all in sequence; summary in .build/verify
                                   ONLY="slow traces" selects; ONLY=list lists
                                   SIZE=smoke (7 min), SIZE=full (5 h), JOBS=2
   make model-check           2 h  every TLC model; not a part of make verify
@@ -39,10 +39,10 @@ Check the specification, and the code against it
 
 Look for bugs
   make simulate           35 min  clusters on virtual time: SEEDS=1-1000 JOBS=1
-  make faults              1 min  a real cluster under faults
+  make faults              1 min  check CP membership and convergence live
                                   ONLY=clock selects; ONLY=list lists
-  make faults TIME=10m    15 min  a campaign: JOBS=1 SEED= ONLY=
-  make fault-controls     25 min  seeded bugs under real faults: JOBS=1 ONLY=
+  make faults TIME=10m    15 min  all policies and stores: JOBS=1 SEED= ONLY=
+  make fault-controls     35 min  seeded bugs under real faults: JOBS=1 ONLY=
   make seeded-bugs           2 h  which checks find each seeded bug: JOBS=1
   make real-sidecars      12 min  Dapr sidecars under faults: DAPRD=path
 

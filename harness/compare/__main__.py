@@ -58,6 +58,9 @@ def main(*, placement: Path | None, publish: bool) -> None:
     """Measure each target, then report."""
     if placement is None:
         click.echo("To add Dapr's own service: make compare DAPR_PLACEMENT=path/to/placement")
+    else:
+        click.echo("Dapr 1.18.3 opens its health ports on every interface, whatever its flags say.")
+        click.echo("harness/compare/README.md shows how to confine them.")
     shutil.rmtree(OUTPUT, ignore_errors=True)
     results: list[Result] = []
     for target in list_targets(placement):

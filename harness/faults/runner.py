@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import aclosing, nullcontext
 from itertools import pairwise
 from pathlib import Path
+from textwrap import wrap
 from typing import Any, Self
 
 from attrs import asdict, define, evolve
@@ -228,11 +229,12 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
         process.find_libfaketime()
     save_schedule(schedule, directory / SCHEDULE)
     about = (
-        f"{schedule.name}: {describe_cluster(asdict(schedule))}",
-        schedule.about and f"the idea: {schedule.about}",
+        schedule.name,
+        *wrap(describe_cluster(asdict(schedule)), 78),
+        *wrap(schedule.about, 78),
         f"again: {format_replay_command(directory / SCHEDULE)}",
     )
-    say("\n  ".join(filter(None, about)))
+    say("\n  ".join(about))
     recorder, bug = Recorder(), BUGS.get(schedule.bug)
     # Faults can outlast the schedule's duration. At worst they run one after the other, from the latest `at_s` on.
     faults_s = max([0, *(each.at_s for each in schedule.faults)])

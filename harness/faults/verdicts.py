@@ -25,7 +25,7 @@ MEANING = {
     "one_turn": "a call runs at most once, and never if it was rejected",
     "exactly_one": "after the faults every actor runs, in one host",
     "single_activation": "no two hosts with leases run one actor at once",
-    "fence_monotonic": "the store rejects stale fencing tokens",
+    "fence_monotonic": "the store accepted no stale fencing token",
     "saves": "each change was stored before its reply",
     "grants": "no slot is granted to two hosts",
     "lease_check": "no host accesses the store without a lease",

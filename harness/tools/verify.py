@@ -88,12 +88,12 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.benchmarks.reminders", "--jobs 100"),
     ]
     return [
-        Part("slow", "the tests that make test excludes", 5, [slow]),
+        Part("slow", "the tests that make test excludes", 8, [slow]),
         Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
         Part("simulated", "simulated clusters", 17, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 8, [embedded]),
-        Part("faults", "real clusters under faults", 27, [faults]),
-        Part("controls", "seeded bugs that the fault suite must catch", 25, [controls]),
+        Part("faults", "real clusters of every policy under faults", 30, [faults]),
+        Part("controls", "seeded bugs that the fault suite must catch", 35, [controls]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 15, traces),
         Part("bugs", "every seeded bug is caught", 12, [bugs]),

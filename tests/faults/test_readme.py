@@ -24,7 +24,7 @@ def example() -> Iterator[Schedule]:
     with patch.dict(NEMESES), patch.dict(INJECTORS):
         NEMESES.pop("truncate", None)  # a reader may have added it
         exec(nemesis, {})  # noqa: S102
-        yield eval(scenario, vars(scenarios))[0]  # noqa: S307
+        yield eval(scenario, vars(scenarios))  # noqa: S307
 
 
 def test_the_example_nemesis_is_validated_and_generated(example: Schedule) -> None:

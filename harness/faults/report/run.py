@@ -148,7 +148,7 @@ def _render_head(results: dict[str, Any], history: History) -> str:
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
         *((str(stats[name]), name) for name in ("moves of actors", "new leader epochs", "stale accesses refused")),
     ]
-    about = f"<p>The idea of this run: {escape(schedule['about'])}</p>" if schedule["about"] else ""
+    about = f"<p>{escape(schedule['about'])}</p>" if schedule["about"] else ""
     cluster = describe_cluster(schedule)
     return f'<h1>{verdict}{schedule["name"]}</h1>{about}<p class="soft">{cluster}</p>{render_cards(entries)}'
 

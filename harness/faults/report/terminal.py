@@ -11,6 +11,7 @@ from typing import Any
 
 from harness.checkers.activations import TURN
 from harness.checkers.history import History, Outcome, load
+from harness.checkers.verdict import Verdict
 from harness.faults.report.charts import step_of
 from harness.faults.report.run import PAGE, describe_evidence, iter_remarks, longest_wait_s
 from harness.faults.report.timeline import collect_states
@@ -47,10 +48,12 @@ def describe_run(run: Path) -> Iterator[str]:
         yield from wrap(remark, WIDTH)
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
-    yield from ("", f"The page about all this: {run / PAGE}")
+    yield from ("", f"Report: {run / PAGE}")
 
 
 def _describe_verdict(result: dict[str, Any]) -> list[str]:
+    if result["verdict"] == Verdict.NOT_EXERCISED:  # the property would read as a claim that it held
+        return [f"  -       {result['checker']}: {result['verdict']}"]
     text = f"  {result['verdict']:7} {result['checker']}: {MEANING[result['checker']]}"
     return wrap(text, WIDTH, subsequent_indent=INDENT)
 
