@@ -27,8 +27,13 @@ def group_samples(notes: Iterable[Note]) -> dict[str, list[Note]]:
 def _describe_difference(held: Mapping[str, Any], newest: Mapping[str, Any]) -> str:
     if held["version"] != newest["version"]:
         return f"holds version {held['version']}; the newest is {newest['version']}"
-    if held["owners"] not in {None, newest["owners"]}:
+    if held["owners"] != newest["owners"]:
         return f"holds version {held['version']}, but disagrees with the leader on owners"
+    served, owned = set(held["serves"]), set(newest["owned"].get(held["process"], ()))
+    if served - owned:
+        return f"holds the newest table, but serves {len(served - owned)} sampled ids of other hosts"
+    if owned - served:
+        return f"holds the newest table, but does not serve {len(owned - served)} of its sampled ids"
     return ""
 
 
@@ -44,7 +49,8 @@ def find_laggards(samples: Mapping[str, list[Note]], newest: Mapping[str, Any]) 
 def check_convergence(history: History) -> CheckResult:
     """Within the bound after the heal, every live process holds the newest table and names the leader's owners.
 
-    The checker is exercised only if the table changed after the workload began.
+    Each host must also serve exactly the ids that it owns. The checker is exercised only if the table changed after
+    the workload began.
     """
     checker, end = "placement_converges", next(history.iter_notes("newest"), None)
     if end is None:

@@ -59,7 +59,7 @@ def check_failover(history: History) -> CheckResult:
     )
     if problems:
         return CheckResult("failover", Verdict.INVALID, problems, stats)
-    return pass_if_exercised("failover", "failovers", stats, "no fault outlasted its failover bound on its own")
+    return pass_if_exercised("failover", "failovers", stats, "no long, isolated fault showed a failover")
 
 
 def _list_acknowledged(history: History, *functions: str) -> list[Operation]:
@@ -126,7 +126,12 @@ def find_lost_minorities(history: History) -> Iterator[Failover]:
         stayed_away = fault.kind not in {"restart", "tail_loss"} and any(
             (min(end_ns, back_ns) - max(alone_ns, gone_ns)) // MS > bound_ms for alone_ns, end_ns in long
         )
-        if problem or stayed_away:
+        # Stalls can excuse an outage as long as the fault, which is no evidence of a failover.
+        resumed = all(
+            any(gone_ns < each.called_ns and (each.returned_ns or 0) < back_ns for each in operations)
+            for operations in demanded.values()
+        )
+        if problem or (stayed_away and resumed):
             yield Failover(fault, problem, took_ms)
 
 

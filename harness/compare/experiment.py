@@ -16,7 +16,7 @@ from harness.checkers.history import Fault, Note
 from harness.checkers.placement import PLACEMENT
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import Cluster, ProcessError, ServerProcess, kill_all
-from harness.compare.results import Result, find_agreement, measure
+from harness.compare.results import Result, find_agreement, has_takeover, measure
 from harness.compare.targets import PARTITION, PAUSE, Target
 from harness.faults.convergence import CONVERGENCE_S, POLL_S
 from harness.faults.links import Link, run_proxies
@@ -36,7 +36,7 @@ async def run_experiment(target: Target, directory: Path, say: Callable[[str], N
     Raises:
         ProcessError: The cluster did not start, or a host exited.
         TimeoutError: The replicas did not become ready or elect a leader.
-        NoEffectError: The partition let traffic through.
+        NoEffectError: The partition let traffic through, or no actor id moved during a fault.
     """
     say(f"{target.name}: starting three replicas and three hosts")
     async with target.make_cluster(directory) as cluster:
@@ -75,6 +75,8 @@ class _Experiment:
         async with injection as begun_ns:
             await asyncio.sleep(FAULT_S - (time.monotonic_ns() - begun_ns) / 1e9)
             fault = Fault(name, self.target.name, begun_ns, time.monotonic_ns())
+        if not has_takeover(fault, self._read_samples()):
+            raise NoEffectError(f"{name}: no actor id moved during the fault, so none could have had two owners")
         agreed_ns = await self._wait_for_agreement()
         return measure(fault, self._read_samples(), agreed_ns, self.target.counterexamples.get(name, ""))
 

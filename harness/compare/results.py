@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from attrs import evolve, frozen
 
 from harness.checkers.history import Fault, Note
-from harness.checkers.placement import SAMPLE_GAP_NS, count_owners
+from harness.checkers.placement import SAMPLE_GAP_NS, count_owners, group_samples
 from harness.faults.samples import SAMPLED_IDS
 
 
@@ -65,6 +65,16 @@ def find_agreement(samples: Iterable[Note], hosts: Collection[str]) -> tuple[int
         )
         interval = (interval[0] if interval else sample.at_ns, sample.at_ns) if agrees else None
     return interval
+
+
+def has_takeover(fault: Fault, samples: Iterable[Note]) -> bool:
+    """Return whether, during a fault, some host served an id that it did not serve when the fault began."""
+    for notes in group_samples(samples).values():
+        before = next((each.fields["serves"] for each in reversed(notes) if each.at_ns <= fault.begun_ns), ())
+        during = (each.fields["serves"] for each in notes if fault.begun_ns < each.at_ns < fault.ended_ns)
+        if any(set(served).difference(before) for served in during):
+            return True
+    return False
 
 
 def measure(fault: Fault, samples: Sequence[Note], agreed_ns: int | None, counterexample: str) -> Result:

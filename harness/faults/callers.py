@@ -12,6 +12,7 @@ from typing import Any
 
 from attrs import Factory, define, field
 
+from callboard.core.state.versions import Policy
 from callboard.host import ActorFailedError, CallError, CallSettings, Router
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
@@ -155,7 +156,7 @@ class Callers:
             if (view := router.view) is not None and view != last:
                 last = view
                 self.recorder.note("table", host=name, incarnation=0, version=view.version, digest=view.digest.hex())
-                self.recorder.note(PLACEMENT, process=name, serves=[], **sample_client(router.client))
+            self.recorder.note(PLACEMENT, process=name, serves=[], **sample_client(router.client))
             await asyncio.sleep(SAMPLE_PERIOD_S)
 
     async def _work(
@@ -198,6 +199,9 @@ class Callers:
     async def _call_actor(self, caller: Caller, source: str, key: str) -> Outcome:
         if self.random.random() < READS:
             return await self.read_list(caller, source, key)
+        return await self._append(caller, source, key)
+
+    async def _append(self, caller: Caller, source: str, key: str) -> Outcome:
         schedule, value = self.cluster.schedule, next(self._numbers)
         hold_ms = self.random.choice(HOLDS_MS) if self.random.random() < schedule.long_turns else 0
         block_ms = BLOCK_MS if self.random.random() < schedule.blocking_turns else 0
@@ -281,6 +285,8 @@ class Callers:
         wanted = {("write", "mark"), ("read", "mark"), ("join", MEMBERS), ("list", MEMBERS)}
         if self.cluster.runs_actors:
             wanted |= {("append", "list"), ("read", "list")}
+        if phase is Phase.AFTER:  # these are rare, and waiting for them would lengthen every phase
+            wanted |= {("leave", MEMBERS), ("remove", MEMBERS)}
         for one in self.recorder.operations:
             if one.phase is phase and one.outcome is Outcome.OK:
                 wanted.discard((one.function, one.key.partition("/")[0]))
@@ -325,6 +331,15 @@ class Callers:
         await wait_until(answered, what=f"an answer of {key} to {source}")
         return caller.result
 
+    async def _append_until_ok(self, source: str, key: str) -> None:
+        """Bring an activation up to date: it learns of a former duplicate's writes only from a version conflict."""
+        caller = Caller(self.recorder)
+
+        async def acknowledged() -> bool:
+            return await self._append(caller, source, key) is Outcome.OK
+
+        await wait_until(acknowledged, what=f"an append of {source} to {key}")
+
     async def _read_mark_until_ok(self, source: str, key: str, replica: str) -> None:
         caller = Caller(self.recorder)
 
@@ -341,6 +356,8 @@ class Callers:
 
         async def read(key: str) -> None:
             async with semaphore:
+                if self.cluster.schedule.policy is Policy.EVENTUAL:
+                    await self._append_until_ok(source, key)
                 self.recorder.note("final", key=key, value=await self._read_until_ok(source, key))
 
         await asyncio.gather(*(read(key) for key in self.used if key.startswith("list/")))

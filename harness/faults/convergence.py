@@ -68,4 +68,6 @@ async def _read_table(cluster: FaultCluster) -> dict[str, Any] | None:
         return None
     if len({each.version for each in replies}) > 1:
         return None
-    return {"version": replies[0].version, "owners": digest_owners(each.host for each in replies)}
+    owners = [each.host for each in replies]
+    owned = {host: [number for number, owner in enumerate(owners) if owner == host] for host in owners}
+    return {"version": replies[0].version, "owners": digest_owners(owners), "owned": owned}

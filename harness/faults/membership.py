@@ -110,6 +110,8 @@ class MembershipWorkload:
             try:
                 reply = admin_pb2.ListMembersReply.FromString(await self._ask(replica, "ListMembers", request))
             except StatusError as error:
+                if error.code is Code.NOT_FOUND:  # a replica that denies the namespace has answered the read
+                    return []
                 raise NotExecutedError(str(error)) from None
             for host in reply.departed:
                 if host.name not in self._evicted and host.departures[0].cause in EVICTIONS:

@@ -13,8 +13,10 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from callboard.core.hosts.tables import patch
+from callboard.core.state.table_view import TableError, empty_view
 from callboard.host.router import WATCH
-from callboard.protos.convert import PROTOCOL_VERSION
+from callboard.protos.convert import PROTOCOL_VERSION, decode_delta
 from callboard.protos.generated import host_pb2
 from callboard.transport import StatusError
 from harness.checkers.history import Recorder
@@ -23,6 +25,7 @@ from harness.checkers.processes import LEAKS
 from harness.cluster.processes import ServerProcess, open_channel
 from harness.faults.cluster import FaultCluster
 from harness.faults.postgres_log import read_access_log
+from harness.faults.samples import sample_view
 from harness.faults.workload_host import COLUMNS, NAMESPACE
 
 AGAIN_S = 0.3
@@ -46,11 +49,14 @@ async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
 
 
 async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
-    """Write down the tables that come from one address. Each connection counts as an incarnation."""
+    """Apply and record the tables that come from one address. Each connection counts as an incarnation.
+
+    After a delta that does not apply, the watch keeps its old table. A router would hide that defect by reconnecting.
+    """
     request = host_pb2.WatchRequest(namespace=NAMESPACE, protocol_version=PROTOCOL_VERSION).SerializeToString()
     connection = 0
     while True:
-        connection += 1
+        connection, view = connection + 1, None
         async with open_channel(address) as channel:
             with suppress(StatusError), closing(channel.stream(WATCH)) as call:
                 await call.write(request)
@@ -60,7 +66,9 @@ async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
                     if update.HasField("table"):
                         table = {"version": update.table.to_version, "digest": update.table.digest.hex()}
                         recorder.note("table", host=name, incarnation=connection, **table)
-                        recorder.note(PLACEMENT, process=name, version=table["version"], owners=None, serves=[])
+                        with suppress(TableError):
+                            view = patch(view or empty_view(update.table.slot_bits), decode_delta(update.table))
+                            recorder.note(PLACEMENT, process=name, serves=[], **sample_view(view))
         await asyncio.sleep(AGAIN_S)
 
 

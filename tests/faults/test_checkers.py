@@ -181,7 +181,7 @@ def test_a_whole_cluster_has_to_write_within_its_bound() -> None:
     assert check_recovery(was_stalled).verdict is Verdict.VALID
 
 
-NO_FAILOVER = "no fault outlasted its failover bound on its own"
+NO_FAILOVER = "no long, isolated fault showed a failover"
 
 
 def taken_over(at_ms: int, slot: int = 0) -> tuple[Note, Note]:
@@ -298,6 +298,8 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
     assert found() == found(note("stall", 15 * S, late_ms=1000), call_s=25) == ""
     assert found(note("stall", 25 * S + 1, late_ms=2000), call_s=25) == "", "the answer came before the note"
     assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=15) == NO_FAILOVER
+    stall = note("stall", 20 * S, late_ms=7 * S)
+    assert found(stall, write_s=31) == found(stall, call_s=31) == NO_FAILOVER, "excused, but service never resumed"
     assert found(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
 
 

@@ -14,21 +14,24 @@ from harness.faults.report.view import View
 from tests.faults.histories import MS, history, note
 
 
-def held(process: str, at_ms: int, version: int, owners: str | None = "new", serves: tuple[int, ...] = ()) -> Note:
+def held(process: str, at_ms: int, version: int, owners: str = "new", serves: tuple[int, ...] = ()) -> Note:
     return note("placement", at_ms, process=process, version=version, owners=owners, serves=serves)
 
 
 def healed(*samples: Note, **changes: Any) -> History:
-    newest = {"version": 2, "owners": "new", "processes": ["h1", "router"], "initial_version": 1}
+    newest = {"version": 2, "owners": "new", "owned": {"h1": [1]}, "processes": ["h1", "router"], "initial_version": 1}
     end = note("newest", 900, healed_ns=100 * MS, within_ms=600, **newest | changes)
-    return history(note("phase", phase="during"), held("h1", 50, 2), *samples, end, note("phase", 900, phase="after"))
+    return history(
+        note("phase", phase="during"), held("h1", 50, 2, serves=(1,)), *samples, end, note("phase", 900, phase="after")
+    )
 
 
 @pytest.mark.parametrize(
     ("samples", "took_ms"),
     [
         ([held("router", 60, 2), held("dead", 0, 1), held("router", 950, 3)], 0),
-        ([held("router", 0, 1), held("router", 300, 2, None), held("router", 500, 2, None)], 200),
+        ([held("router", 0, 1), held("router", 300, 2), held("router", 500, 2)], 200),
+        ([held("router", 60, 2), held("h1", 200, 2), held("h1", 400, 2, serves=(1,))], 300),
         ([held("router", 60, 2), held("router", 300, 2, "locked"), held("router", 500, 2)], 400),
     ],
 )
@@ -45,6 +48,8 @@ def test_convergence_lasts_until_the_last_process_agrees(samples: list[Note], to
         (healed(held("router", 60, 2), version=3), "h1 holds version 2; the newest is 3"),
         (healed(held("router", 60, 2, "old")), "disagrees with the leader on owners"),
         (healed(held("router", 800, 2)), "it took 0.7 s"),
+        (healed(held("router", 60, 2), held("h1", 60, 2, serves=(1, 2))), "serves 1 sampled ids of other hosts"),
+        (healed(held("router", 60, 2), held("h1", 60, 2)), "does not serve 1 of its sampled ids"),
         (healed(version=None), "no leader had a table"),
     ],
 )

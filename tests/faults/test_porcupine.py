@@ -88,6 +88,12 @@ def test_a_false_alarm_does_not_pass_a_control(tmp_path: Path, monkeypatch: pyte
     assert report.problems == [CHECKER]
 
 
+def test_a_recheck_of_other_keys_is_no_agreement(tmp_path: Path) -> None:
+    check(tmp_path, operation("write", 0, 1, 7, key="mark/k"))
+    result = recheck(tmp_path / HISTORY, [CheckResult("membership_linearizable", Verdict.VALID)], 60)
+    assert result.verdict is Verdict.INVALID
+
+
 def test_a_timeout_is_inconclusive(tmp_path: Path) -> None:
     report = check(tmp_path, *LOST_JOIN)
     result = recheck(tmp_path / HISTORY, [CheckResult("membership_linearizable", Verdict.VALID)], 0)

@@ -10,27 +10,36 @@ import random
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from attrs import evolve
 
 from callboard.core.hosts.host_events import Ended, EndReason, Granted, Retained
+from callboard.core.hosts.tables import diff
+from callboard.core.state.table_view import make_view
+from callboard.core.state.versions import Policy
 from callboard.host import ActorFailedError, BusyError, Host, OutcomeUnknownError
+from callboard.protos.convert import encode_delta
+from callboard.protos.generated import host_pb2
 from callboard.transport import Code, StatusError
 from harness.checkers.activations import check_one_turn
-from harness.checkers.history import Outcome, Recorder
+from harness.checkers.history import Outcome, Phase, Recorder
+from harness.checkers.membership import MEMBERS
 from harness.checkers.verdict import Verdict
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import DEADLINE_S, wait_until
 from harness.faults import witness
 from harness.faults.callers import Caller, Callers, Key, NotExecutedError, call_actor, was_not_executed
 from harness.faults.cluster import FaultCluster
+from harness.faults.membership import MembershipWorkload
 from harness.faults.nemesis.disk import lose_tail
 from harness.faults.nemesis.process import MEASURED_FROM_NS, measure_ppm
-from harness.faults.observers import capture_caller_logs, find_bad_lines
+from harness.faults.observers import capture_caller_logs, find_bad_lines, watch_tables
 from harness.faults.schedules import Schedule
 from harness.faults.workload_host import Journal, State, Trace, TracedHost, real_ns
 
@@ -124,6 +133,59 @@ async def test_a_run_settles_only_when_each_caller_has_got_answers(monkeypatch: 
     assert await Callers(cluster, Recorder(), random.Random(1), current=keys).settle() == ["Journal/k"]
     assert outcomes == {"c1": [], "c2": []}
     assert [each.args[1] for each in read_mark.call_args_list] == ["c1", "c2"]
+
+
+async def test_the_final_read_under_eventual_includes_a_duplicates_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    stored, cached = [7], list[int]()
+
+    async def call(_callers: Callers, _source: str, _key: str, method: str, *_: object) -> list[int]:
+        if method == "append" and cached != stored:
+            cached[:] = stored
+            raise ActorFailedError("VersionConflictError", "a duplicate has written")
+        return cached
+
+    monkeypatch.setattr(Callers, "_call", call)
+    cluster, recorder = Mock(clients=["c1"], schedule=Schedule("s", 1, 1, (), policy=Policy.EVENTUAL)), Recorder()
+    await Callers(cluster, recorder, random.Random(1), used={"list/k": Key("list/k")}).stop()
+    assert [each.fields["value"] for each in recorder.history().iter_notes("final")] == [stored]
+
+
+def test_every_kind_of_membership_operation_must_succeed_after_the_heal() -> None:
+    missing = Callers(Mock(), Recorder(), random.Random(1)).list_missing(Phase.AFTER)
+    assert {f"{each} ({MEMBERS})" for each in ("join", "leave", "remove", "list")} <= set(missing)
+
+
+@pytest.mark.parametrize(("code", "result"), [(Code.NOT_FOUND, []), (Code.UNAVAILABLE, None)])
+async def test_a_replica_that_denies_the_namespace_lists_no_members(
+    code: Code, result: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MembershipWorkload, "_ask", AsyncMock(side_effect=StatusError(code, "")))
+    await MembershipWorkload(Mock(), random.Random(1))._list(Caller(recorder := Recorder()), "r1")
+    assert [each.result for each in recorder.operations] == [result]
+
+
+async def test_a_router_that_drops_its_table_is_noticed() -> None:
+    callers, router = Callers(Mock(), recorder := Recorder(), random.Random(1)), Mock()
+    router.view = router.client.tables.view = make_view(2, 8, {}, {})
+    callers.spawn(callers._sample_router("router", router))
+    await wait_until(lambda: bool(recorder.history().notes), what="a sample")
+    router.view = router.client.tables.view = None
+    await wait_until(lambda: recorder.history().notes[-1].fields["version"] == 0, what="a sample without a table")
+    await callers.close()
+
+
+@pytest.mark.parametrize(("damage", "held"), [({}, [1, 3]), ({"from_version": 2}, [1]), ({"digest": b"other"}, [1])])
+async def test_a_watch_holds_only_tables_whose_deltas_apply(
+    damage: dict[str, Any], held: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, last = (make_view(version, 8, {}, {}) for version in (1, 3))
+    deltas = diff(None, first), evolve(diff(first, last), **damage)
+    updates = [host_pb2.WatchUpdate(table=encode_delta(each)).SerializeToString() for each in deltas]
+    call = AsyncMock(read=AsyncMock(side_effect=[*updates, EOFError]), close=Mock())
+    monkeypatch.setattr("harness.faults.observers.open_channel", lambda _: nullcontext(Mock(stream=lambda _: call)))
+    with pytest.raises(EOFError):
+        await watch_tables("replica", "watch", recorder := Recorder())
+    assert [each.fields["version"] for each in recorder.history().iter_notes("placement")] == held
 
 
 def test_of_a_traceback_in_a_log_the_exception_is_kept(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from harness.cluster.processes import REPOSITORY
 from harness.compare.__main__ import PUBLISHED_CHART, PUBLISHED_RESULTS
 from harness.compare.experiment import run_experiment
 from harness.compare.report import draw_chart, format_markdown
-from harness.compare.results import Result, find_agreement, measure
+from harness.compare.results import Result, find_agreement, has_takeover, measure
 from harness.compare.targets import PARTITION, Target, list_targets
 from harness.faults.samples import SAMPLED_IDS
 from harness.modelcheck.explore.tours import TOURS
@@ -58,6 +58,14 @@ def test_a_lack_of_convergence_is_a_problem(later: list[Note]) -> None:
     result = measure_takeover([*serve("h1", FEW, 0, 3), *later])
     assert result.problem == "placement did not converge"
     assert "unserved" in draw_chart([result])
+
+
+@pytest.mark.parametrize(
+    ("successor", "at_s", "counts"), [("h2", 5, True), ("h4", 5, True), ("h1", 5, False), ("h2", 9, False)]
+)
+def test_a_fault_counts_only_if_ids_move_before_the_heal(successor: str, at_s: int, counts: bool) -> None:
+    samples = [*serve("h1", FEW, 0, 3), *serve("h2", REST, 0, 3), *serve(successor, FEW, at_s, 14)]
+    assert has_takeover(FAULT, samples) == counts
 
 
 def test_each_allowed_anomaly_has_a_tour() -> None:

@@ -55,7 +55,9 @@ def recheck(
         found = {verdict for key, verdict in by_key.items() if key.partition("/")[0] == KINDS[ours.checker]}
         theirs = Verdict.INVALID if "Illegal" in found else Verdict.UNKNOWN if "Unknown" in found else Verdict.VALID
         text = f"{ours.checker} says {ours.verdict}, Porcupine says {theirs}"
-        if Verdict.UNKNOWN in {ours.verdict, theirs}:
+        if not found and ours.verdict is Verdict.VALID:
+            disagreements.append(f"{ours.checker} says valid, but Porcupine saw none of its operations")
+        elif Verdict.UNKNOWN in {ours.verdict, theirs}:
             undecided.append(f"inconclusive: {text}")
         elif (ours.verdict is Verdict.INVALID) != (theirs is Verdict.INVALID):
             disagreements.append(text)
