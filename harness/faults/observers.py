@@ -15,6 +15,7 @@ from typing import Any
 
 from callboard.core.hosts.tables import patch
 from callboard.core.state.table_view import TableError, empty_view
+from callboard.core.state.versions import Policy
 from callboard.host.router import WATCH
 from callboard.protos.convert import PROTOCOL_VERSION, decode_delta
 from callboard.protos.generated import host_pb2
@@ -36,6 +37,8 @@ STALL_MS = 150
 LOG_LINES_MAX = 50
 BAD_LINE = re.compile(r"\[(error|critical|exception)|Z (ERROR|CRITICAL) |" + LEAKS.pattern, re.IGNORECASE)
 TRACEBACK = re.compile(r"( *)(Traceback \(most recent call last\):)\n(?:\1[ +|].*\n)*")  # replicas indent all of it
+CONFLICT = re.compile(r"an actor raised an exception: .*\nTraceback .*\.VersionConflictError: .* has version .*")
+"""How a host logs a turn whose write lost against that of a duplicate activation."""
 
 
 async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
@@ -127,7 +130,7 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     for line in sorted(lines, key=lambda line: int(line["at_ns"])):
         recorder.note(str(line.pop("kind")), **line)
     for process in (*cluster.replicas.values(), *cluster.hosts.values()):
-        for bad in find_bad_lines(process.log_path) if process.started_ns else ():
+        for bad in find_bad_lines(process.log_path, cluster.schedule.policy) if process.started_ns else ():
             recorder.note("log", process=process.name, line=bad)
 
 
@@ -171,9 +174,10 @@ def capture_caller_logs(path: Path, recorder: Recorder) -> Iterator[None]:
             recorder.note("log", process="callers", line=bad)
 
 
-def find_bad_lines(path: Path) -> list[str]:
+def find_bad_lines(path: Path, policy: Policy = Policy.EXCLUSIVE) -> list[str]:
     """Errors, and what speaks of a bug first: no number of ordinary errors may hide it. Tracebacks are left out."""
-    lines = TRACEBACK.sub(r"\2 ", path.read_text(errors="replace")).splitlines()
+    text = TRACEBACK.sub(r"\2 ", path.read_text(errors="replace"))
+    lines = (CONFLICT.sub("", text) if policy is Policy.EVENTUAL else text).splitlines()
     found = [line for line in lines if BAD_LINE.search(line)]
     found.sort(key=lambda line: not LEAKS.search(line))
     return [line[:500] for line in found[:LOG_LINES_MAX]]

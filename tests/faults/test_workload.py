@@ -39,7 +39,7 @@ from harness.faults.cluster import FaultCluster
 from harness.faults.membership import MembershipWorkload
 from harness.faults.nemesis.disk import lose_tail
 from harness.faults.nemesis.process import MEASURED_FROM_NS, measure_ppm
-from harness.faults.observers import capture_caller_logs, find_bad_lines, watch_tables
+from harness.faults.observers import LOG_LINES_MAX, capture_caller_logs, find_bad_lines, watch_tables
 from harness.faults.schedules import Schedule
 from harness.faults.workload_host import Journal, State, Trace, TracedHost, real_ns
 
@@ -186,6 +186,17 @@ async def test_a_watch_holds_only_tables_whose_deltas_apply(
     with pytest.raises(EOFError):
         await watch_tables("replica", "watch", recorder := Recorder())
     assert [each.fields["version"] for each in recorder.history().iter_notes("placement")] == held
+
+
+def test_only_eventual_allows_version_conflicts_and_they_hide_nothing(tmp_path: Path) -> None:
+    turn, task = "WARNING an actor raised an exception: turn='a'\n", "a task failed\n"
+    traceback = 'Traceback (most recent call last):\n  File "a.py", line 1, in f\n'
+    conflict = f"{traceback}callboard.host.common.errors.VersionConflictError: a has version 2, not 1\n"
+    (log := tmp_path / "log").write_text(
+        (turn + conflict) * LOG_LINES_MAX + f"{turn}{traceback}KeyError: 1\n{task}{conflict}"
+    )
+    assert len(find_bad_lines(log, Policy.EXCLUSIVE)) == LOG_LINES_MAX
+    assert len(find_bad_lines(log, Policy.EVENTUAL)) == 2
 
 
 def test_of_a_traceback_in_a_log_the_exception_is_kept(tmp_path: Path) -> None:
