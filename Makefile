@@ -26,7 +26,7 @@ Change it
   make clean             seconds  delete .venv and build output
 
 Run the long checks
-  make verify              2.5 h  all in sequence; summary in .build/verify
+  make verify                2 h  all in sequence; summary in .build/verify
                                   ONLY="slow traces" selects; ONLY=list lists
                                   SIZE=smoke (7 min), SIZE=full (5 h), JOBS=2
   make model-check           2 h  every TLC model; not a part of make verify

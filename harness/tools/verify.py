@@ -54,7 +54,7 @@ class Outcome:
 
 
 def plan_parts(size: str, jobs: int) -> list[Part]:
-    """Return all parts. Fault runs and benchmarks depend on real time, so they ignore `jobs`."""
+    """Return all parts. Benchmarks need the whole machine, so they ignore `jobs`."""
 
     def sized(command: str, smoke: str, default: str = "", full: str | None = None) -> str:
         options = {"smoke": smoke, "default": default, "full": default if full is None else full}
@@ -66,7 +66,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     simulate = f"harness.simulation --jobs {jobs}"
     simulated = sized(f"{simulate} --seeds", "1-2", "1-1000", "1-5000")
     embedded = sized(f"{simulate} --embedded --seeds", "1-2", "1-400", "1-1600")
-    live = "pytest -v tests/faults/test_live.py -m"
+    live = f"pytest -v -n {jobs} --maxschedchunk 1 tests/faults/test_live.py -m"
     faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
     controls = sized(f"{live} control", "-k a_task_is_lost")
     proofs = sized("harness.proof.theorems", "--module Leases", "--mutants")
@@ -92,8 +92,8 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
         Part("simulated", "simulated clusters", 17, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 8, [embedded]),
-        Part("faults", "real clusters of every policy under faults", 30, [faults]),
-        Part("controls", "seeded bugs that the fault suite must catch", 35, [controls]),
+        Part("faults", "real clusters of every policy under faults", 17, [faults]),
+        Part("controls", "seeded bugs that the fault suite must catch", 19, [controls]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 15, traces),
         Part("bugs", "every seeded bug is caught", 12, [bugs]),
@@ -180,7 +180,7 @@ def run_parts(parts: Sequence[Part], size: str, directory: Path) -> bool:
 @click.command(help=__doc__)
 @click.argument("only", nargs=-1, metavar="[PARTS]...")
 @click.option("--size", type=click.Choice(SIZES), default="default", show_default=True)
-@click.option("--jobs", type=click.IntRange(1), default=2, show_default=True, help="Processes of CPU-bound parts.")
+@click.option("--jobs", type=click.IntRange(1), default=2, show_default=True, help="Concurrent workers.")
 def main(only: Sequence[str], size: str, jobs: int) -> None:
     """Run or list the selected parts."""
     parts = {part.name: part for part in plan_parts(size, jobs)}
