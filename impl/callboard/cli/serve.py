@@ -24,6 +24,7 @@ from callboard.cli.config import CONFIG_FLAG
 from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, build_sentry_settings, build_sidecar_settings
 from callboard.cli.host_flags import HOST_FLAGS, build_host_service_settings
 from callboard.cli.logs import LEVELS, configure_logging
+from callboard.cli.stderr import drain_stderr, queue_stderr
 from callboard.cli.types import (
     Decorator,
     DurationMs,
@@ -243,6 +244,7 @@ LOG_FLAGS = stack_decorators(
 @click.pass_context
 def serve(context: click.Context, /, **flags: Any) -> None:
     """Run one replica of the placement server. It ends at SIGINT or SIGTERM."""
+    queue_stderr()
     configure_logging(flags["log_level"], as_json=flags["log_as_json"])
     settings = build_settings(context, flags)
     context.exit(run(settings))
@@ -453,6 +455,7 @@ async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable
     def stop(number: signal.Signals) -> None:
         if serving.cancelling():
             log.warning("second signal: stopping at once", signal=number.name)
+            drain_stderr()
             os._exit(1)
         log.info("stopping", signal=number.name)
         serving.cancel()
