@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 import asyncpg
 import pytest
 
+from callboard.core.state.store_owners import FAILOVER
 from callboard.host import (
     Actor,
     ActorKey,
@@ -83,6 +84,38 @@ async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_acto
             await other.close()
             await application.close()
     assert not [record for record in caplog.records if record.name.startswith("asyncpg")]
+
+
+async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: PostgresServer) -> None:
+    """The former primary keeps running, read-only. A store that only reads gets no error from it."""
+    with Standby(primary) as standby:
+        dsn = f"postgresql://application@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/shop"
+        reader, writer = stores = [PostgresStore(dsn, connections_max=3, timeout_ms=60_000) for _ in range(2)]
+
+        async def read_owners(store: PostgresStore) -> set[str]:
+            """Read on all connections of the pool."""
+            return {each.owner for each in await asyncio.gather(*(store.get_ownership("shop") for _ in range(3)))}
+
+        for store in stores:
+            await store.open()
+            await store.set_ownership("shop", StoreOwnership("ours", 1 << 32, 6000), replaces="")
+            assert await read_owners(store) == {"ours"}
+        primary.run_sql("ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()")
+        primary.await_true("SELECT current_setting('default_transaction_read_only')::boolean")
+        standby.cut_off()
+        assert standby.run_sql("SELECT pg_promote()") == "t"
+
+        commit = Commit(KEY, b"v", expected_version=0, fence=0)
+        await reader.get_ownership("shop")
+        with pytest.raises(StoreUnavailableError, match="read-only transaction"):
+            await writer.commit(commit)
+        for store in stores:
+            (owner,) = await read_owners(store)
+            assert FAILOVER in owner
+        assert await writer.commit(commit) == 1
+        assert (await reader.load(KEY, 0)).value == b"v"
+        for store in stores:
+            await store.close()
 
 
 async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: PostgresServer) -> None:

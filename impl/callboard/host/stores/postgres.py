@@ -219,12 +219,23 @@ class _Session:
                 return await getattr(self._borrow_connection, how)(statement, *arguments)
         except (TimeoutError, asyncio.CancelledError) as error:
             # Before the next iteration of the event loop, in which asyncpg would begin to send its request.
-            self._terminate()
+            self.terminate()
             if isinstance(error, TimeoutError):
                 raise TimeoutError(f"the server did not answer a statement within {timeout_ms} ms") from None
             raise
 
-    def _terminate(self) -> None:
+    def is_read_only(self) -> bool:
+        """Whether the server has reported that it accepts no writes, as PostgreSQL 14 and later do with any reply."""
+        import asyncpg
+
+        try:
+            settings = self._borrow_connection.get_settings()
+        except asyncpg.InterfaceError:  # the pool has taken a broken connection back
+            return False
+        return getattr(settings, "default_transaction_read_only", "off") == "on"
+
+    def terminate(self) -> None:
+        """Close the connection without waiting for the server."""
         import asyncpg
 
         self._is_cut = True
@@ -246,10 +257,10 @@ class _Session:
                 if not self._is_cut:
                     await self.execute("ROLLBACK")
             except Exception:  # noqa: BLE001  # the first error names the cause
-                self._terminate()
+                self.terminate()
             raise
         except BaseException:
-            self._terminate()
+            self.terminate()
             raise
         finally:
             self._in_transaction = False
@@ -605,10 +616,15 @@ class PostgresStore(StateStore):
             connection = await pool.acquire()
         except TimeoutError as error:
             raise TimeoutError(self._describe_connect_error(error)) from None
+        session = _Session(connection, self._timeout_ms)
         try:
-            yield _Session(connection, self._timeout_ms)
+            yield session
         finally:
-            await pool.release(connection)
+            # After a switchover the former primary may keep running. Only new connections look for the writable server.
+            if session.is_read_only():
+                session.terminate()
+                await pool.expire_connections()
+            await pool.release(connection, timeout=self._timeout_ms / 1000)
 
     @asynccontextmanager
     async def _open_transaction(self) -> AsyncIterator[_Session]:
