@@ -181,9 +181,13 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     processes.append(container("host", spec["containers"][0]["command"], variables | own, places, tmp_path))
     processes[-1].start()
     await replies(ports[13], "/healthz", kubelet)
-    assert await probed(ports[13], "/readyz", kubelet) == 503, "the host has not joined"
+    startup, readiness, liveness = (
+        spec["containers"][0][f"{kind}Probe"]["httpGet"]["path"] for kind in ("startup", "readiness", "liveness")
+    )
+    assert 503 in [await probed(ports[13], path, kubelet) for path in (startup, readiness)], "the host has not joined"
     await start_replicas(replicas, started, tmp_path, kubelet)
-    await replies(ports[13], "/readyz", kubelet)
+    for path in (startup, readiness):
+        await replies(ports[13], path, kubelet)
 
     files = ca.write(tmp_path / "prometheus", *found["Certificate", "callboard-prometheus"]["spec"]["dnsNames"])
     prometheus = ssl.create_default_context(cafile=files.ca)
@@ -207,3 +211,11 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     assert await job.wait_exit() == 0, job.log_tail()
     (backup,) = tmp_path.glob("*.backup")  # noqa: ASYNC240
     assert list(decode_state(backup.read_bytes()).native["shop"].members) == ["shop-x7"]
+
+    async def has_no_lease() -> bool:
+        return await probed(ports[13], "/readyz", kubelet) == 503
+
+    kill_all([each for each in processes if each.name in replicas][:2])
+    await wait_until(has_no_lease, what="the host's lease expires without a quorum")
+    for path in (readiness, liveness):
+        assert await probed(ports[13], path, kubelet) == 200, "the pod stays in service"

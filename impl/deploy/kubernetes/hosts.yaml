@@ -36,12 +36,12 @@ spec:
           ports:
             - {name: calls, containerPort: 7301}
             - {name: metrics, containerPort: 9464}
-          startupProbe: # the port opens when the database has answered
-            httpGet: {path: /healthz, port: metrics, scheme: HTTPS}
+          startupProbe: # has joined, and has a lease: a rollout waits for this
+            httpGet: {path: /readyz, port: metrics, scheme: HTTPS}
             periodSeconds: 2
             failureThreshold: 300
-          readinessProbe: # has joined, and has a lease
-            httpGet: {path: /readyz, port: metrics, scheme: HTTPS} # under policy eventual, see spec/guide/observe.md
+          readinessProbe: # not /readyz, which fails in all pods together when the replicas lose their quorum
+            httpGet: {path: /healthz, port: metrics, scheme: HTTPS}
             periodSeconds: 2
           livenessProbe: # its event loop runs
             httpGet: {path: /healthz, port: metrics, scheme: HTTPS}
