@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import pytest
 
@@ -211,7 +212,7 @@ class Threaded(Actor):
     @method
     async def use(self, name: str) -> str:
         """Use a method of the context, or else another actor, in a thread with an event loop of its own."""
-        used = getattr(self.context, name, self.context.actor(Threaded, "other").use)
+        used: Any = getattr(self.context, name, self.context.actor(Threaded, "other").use)
         needed = [each for each in inspect.signature(used).parameters.values() if each.default is each.empty]
 
         async def use() -> None:
