@@ -6,6 +6,7 @@ each time. Durations that matter to one process only are measured by the clock o
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 import signal
@@ -54,6 +55,11 @@ def _end_process() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
+def _abort_process() -> None:
+    logging.shutdown()
+    os._exit(os.EX_SOFTWARE)
+
+
 @frozen
 class System:
     """One process's surroundings. The defaults are the computer's own."""
@@ -65,6 +71,8 @@ class System:
     """Opens the sink for a process of this name, if its trace events are wanted. Raises OSError."""
     end_process: Callable[[], None] = _end_process
     """Asks the process to stop, as `kill` does."""
+    abort_process: Callable[[], None] = _abort_process
+    """Exits immediately, without cleanup."""
     process_id: Callable[[], int] = os.getpid
     cpu_s: Callable[[], float] = time.thread_time
     """The processor time that the thread of the event loop has used."""

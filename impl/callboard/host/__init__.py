@@ -16,6 +16,7 @@ from callboard.core.state.slot_records import StoreOwnership
 from callboard.core.state.versions import Policy
 from callboard.host.actor.base import Actor, ActorContext, DeactivationReason
 from callboard.host.actor.definition import method
+from callboard.host.actor.owned import OwnedKey, owned
 from callboard.host.actor.state import StateError, persistent
 from callboard.host.client.client import Client
 from callboard.host.client.settings import CallSettings
@@ -79,6 +80,7 @@ __all__ = [
     "MemoryStore",
     "NotServedError",
     "OutcomeUnknownError",
+    "OwnedKey",
     "Policy",
     "PostgresStore",
     "ReentrancyError",
@@ -101,6 +103,7 @@ __all__ = [
     "VersionConflictError",
     "Watched",
     "method",
+    "owned",
     "persistent",
     "run",
 ]

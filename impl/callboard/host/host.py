@@ -73,7 +73,8 @@ class Host:
 
     `listen`: where the host answers calls, also the address that others dial unless `advertise` names another.
     `cluster`: the addresses of all replicas, with commas; by default those in the variable CALLBOARD_ADDRESS, else
-    127.0.0.1:50005. `actors`: the classes that the host runs. `name`: by default HOSTNAME-PORT, and with `tls`
+    127.0.0.1:50005. `actors`: the actor classes and `owned` functions that the host runs.
+    `name`: by default HOSTNAME-PORT, and with `tls`
     WORKLOAD/HOSTNAME-PORT, where WORKLOAD is the name in the certificate.
     `policy`: that of the namespace. `store`: where actors keep state; by default the SQLite file `callboard-state.db`
     in the present directory.
@@ -142,6 +143,11 @@ class Host:
             placement=self.membership,
             client=self.client,
         )
+        for each in self.runtime.owned:
+            if self.policy is not Policy.EXCLUSIVE:
+                raise SettingError(f"policy: @owned({each.type_name!r}) needs 'exclusive', not {self.policy.value!r}")
+            if store is None:
+                raise SettingError(f"store: @owned({each.type_name!r}) needs a state store that all hosts share")
         self._health = Health(
             namespace=namespace,
             endpoint=self._endpoint,
@@ -242,6 +248,8 @@ class Host:
             if self._tls is not None:
                 watching = log_problems(lambda: self._health.inspect_certificate()[1], log.warning)
                 self._watching_certificate = asyncio.ensure_future(watching)
+            for each in self.runtime.owned:
+                await each.start()
             description = host_pb2.HostDescription(
                 address=self.address,
                 actor_types=self._kinds,
@@ -371,6 +379,7 @@ class Host:
             deliveries,
             self._health,
             failure=self._service.get_failure,
+            owned=self.runtime.owned,
         )
 
     @property
@@ -412,7 +421,10 @@ class Host:
             actors=len(self.runtime.table),
             turns=turns,
             moved=moved,
-            problems=self.runtime.reminders.delivery.describe_lost_attempts(),
+            problems=[
+                *self.runtime.reminders.delivery.describe_lost_attempts(),
+                *(problem for each in self.runtime.owned for problem in each.describe_problems()),
+            ],
         )
 
     def apply_effect(self, effect: ConnectionEffect) -> None:

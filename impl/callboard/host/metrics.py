@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
 from aiohttp import web
@@ -13,6 +13,7 @@ from prometheus_client.registry import Collector
 from callboard.host.common.limits import Stats
 from callboard.host.common.stats import CallStats
 from callboard.host.health import Health
+from callboard.host.runtime.owned.supervisor import KeySupervisor
 from callboard.transport.http import PROBES, HttpPort
 from callboard.transport.tls import CertificateReloader
 
@@ -40,9 +41,11 @@ class HostMetrics(Collector):
         health: Health,
         *,
         failure: Callable[[], str | None],
+        owned: Sequence[KeySupervisor],
     ) -> None:
         """`failure` returns why the host accepts no callers until its restart; else None."""
         self._failure = failure
+        self._owned = owned
         self._health = health
         self._stats = stats
         self._calls = calls
@@ -71,6 +74,7 @@ class HostMetrics(Collector):
             running.add_metric([state], count)
         yield running
         yield from _collect_actor_types(stats)
+        yield from _collect_owned_keys(self._owned)
         ended = CounterMetricFamily("callboard_host_deactivations", "Activations that ended", labels=["reason"])
         for reason, count in tuple(stats.deactivations.items()):
             ended.add_metric([reason], count)
@@ -133,6 +137,18 @@ class HostMetrics(Collector):
         port.router.add_routes(web.get(path, probe) for path in sorted(PROBES))
         port.router.add_get("/{path:.*}", reply)
         return port
+
+
+def _collect_owned_keys(supervisors: Iterable[KeySupervisor]) -> Iterable[Metric]:
+    what = "Keys that this host owns, by whether their function is running or waiting to start"
+    keys = GaugeMetricFamily("callboard_host_owned_keys", what, labels=["actor_type", "state"])
+    what = "1 if the last key query failed"
+    failing = GaugeMetricFamily("callboard_host_key_query_failing", what, labels=["actor_type"])
+    for each in supervisors:
+        for state, count in zip(("running", "waiting"), each.count_keys(), strict=True):
+            keys.add_metric([each.type_name, state], count)
+        failing.add_metric([each.type_name], bool(each.keys.error))
+    return keys, failing
 
 
 def _collect_actor_types(stats: Stats) -> Iterable[Metric]:

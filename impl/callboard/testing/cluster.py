@@ -457,8 +457,9 @@ class ActorTestCluster:
         stopping = process.start(self.hosts[name].leave() if name in self.hosts else self.replicas[name].stop())
         # `leave` waits this long for each of: its turns, callers with old tables, its last answers, its own calls.
         await asyncio.wait([stopping], timeout=4 * self._host_settings.leave_timeout_ms / 1000)
-        await self.until(stopping.done, f"{name} stops")
-        await self.kill(name)
+        await self.until(lambda: stopping.done() or not process.alive, f"{name} stops")
+        process.kill()
+        await settle()
 
     async def isolate(self, name: str) -> None:
         """Cut a host off from the placement service, but not from callers: it serves until its lease runs out."""
@@ -502,6 +503,7 @@ class ActorTestCluster:
             clock=self.clock,
             random=self._make_random(name),
             end_process=lambda: self.processes[name].send_signal(signal.SIGTERM),
+            abort_process=lambda: self.processes[name].kill(),  # noqa: PLW0108 - the process may not exist yet
             process_id=int,  # 0, so that equal seeds give equal logs
             cpu_s=lambda: get_virtual_loop("a host").computed_s,
         )

@@ -91,10 +91,14 @@ class RuntimeLimits:
     retain_ms: int = 3_600_000
     idle_check_ms: int = 5_000
     timers_per_actor_max: int = 100
+    owned_starts_max: int = 50
+    """How many `owned` functions may be starting concurrently."""
+    owned_cancel_ms: int = 10_000
+    """How long an `owned` function may run after its cancellation before the process exits."""
     reminders: ReminderSettings = field(factory=ReminderSettings)
 
     def __attrs_post_init__(self) -> None:
-        check_numbers(self, above_0=("activations_max", "idle_check_ms"))
+        check_numbers(self, above_0=("activations_max", "idle_check_ms", "owned_starts_max", "owned_cancel_ms"))
 
 
 @define

@@ -18,6 +18,7 @@ from callboard.core.hosts.host_events import (
 )
 from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.definition import ActorType
+from callboard.host.actor.owned import KeyActor
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.client.client import Client
 from callboard.host.common.limits import RuntimeLimits, Stats
@@ -31,6 +32,8 @@ from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.failures import TurnFailures
 from callboard.host.runtime.handoff import Handoff
+from callboard.host.runtime.owned.runner import FunctionRunner
+from callboard.host.runtime.owned.supervisor import KeySupervisor
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.store_access import StoreAccess
 from callboard.host.runtime.table import ActivationTable
@@ -116,6 +119,25 @@ class Runtime:
             early=self.early,
             scanner=self.reminders.scanner,
         )
+        self._functions = FunctionRunner(
+            system=system, store=store, limits=limits, admission=self.admission, executor=self.executor
+        )
+        self.owned = [
+            KeySupervisor(
+                namespace,
+                name,
+                kind.actor_class.definition,
+                clock=clock,
+                backoff=limits.reminders,
+                placement=placement,
+                dispatcher=self.dispatcher,
+                executor=self.executor,
+                runner=self._functions,
+                warnings=self._warnings,
+            )
+            for name, kind in kinds.items()
+            if issubclass(kind.actor_class, KeyActor)
+        ]
         self._services = ContextServices(
             clock, client, self.admission, self.executor, self._warnings, self._timers, self.reminders
         )
@@ -132,6 +154,8 @@ class Runtime:
         self.executor.begin_closing(activation, DeactivationReason.IDLE)
 
     def _on_removed(self, activation: Activation) -> None:
+        if activation.closing is not DeactivationReason.LEASE:  # the host is about to release the key
+            self._functions.abort_if_running(activation)
         self.handoff.handle_removal(activation)
 
     def apply_effect(self, effect: ConnectionEffect) -> None:
@@ -140,6 +164,8 @@ class Runtime:
             case Granted():
                 self._access.handle_grant(effect)
                 self.handoff.handle_grant(effect)
+                for supervisor in self.owned:
+                    supervisor.handle_grant()
             case StopAdmitting():
                 self.handoff.stop_admitting(effect)
                 self.reminders.delivery.handle_move(effect.spans)
@@ -164,4 +190,7 @@ class Runtime:
         self._warnings.flush()
         await self._timers.close()
         await self.reminders.close()
+        for supervisor in self.owned:
+            await supervisor.close()
+        await self._functions.close()
         await self.executor.close()

@@ -157,7 +157,7 @@ class Finish:
 
 
 class FencedActor(Protocol):
-    """What `fence_check` and `finish` need from an actor. Pass its `ActorContext`."""
+    """What `fence_check` needs: an `ActorContext` or an `OwnedKey`."""
 
     @property
     def namespace(self) -> str: ...
@@ -170,6 +170,10 @@ class FencedActor(Protocol):
 
     @property
     def fence(self) -> int: ...
+
+
+class FinishingActor(FencedActor, Protocol):
+    """What `finish` needs: an `ActorContext`."""
 
     def _begin_finish(self) -> Finish: ...
 
@@ -399,7 +403,7 @@ def build_fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
     return actor.namespace, actor.actor_type, actor.actor_id, actor.fence
 
 
-def build_finish_rows(actor: FencedActor) -> list[tuple[SqlValue, ...]]:
+def build_finish_rows(actor: FinishingActor) -> list[tuple[SqlValue, ...]]:
     """Return the arguments of `callboard_commit`: a row for the actor, then one for each reminder change.
 
     Raises what `ActorContext._begin_finish` does.

@@ -25,6 +25,7 @@ from callboard.host.stores.base import (
     ActorQuery,
     Commit,
     FencedActor,
+    FinishingActor,
     Reminder,
     ReminderQuery,
     StateStore,
@@ -321,7 +322,7 @@ class PostgresStore(StateStore):
         return _sql("SELECT callboard_fence_check({})", build_fence_arguments(actor))
 
     @staticmethod
-    def finish(actor: FencedActor) -> LiteralString:
+    def finish(actor: FinishingActor) -> LiteralString:
         """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
         database, with any driver. `actor`: the context of the actor.
 

@@ -25,6 +25,7 @@ from callboard.host.stores.base import (
     ActorQuery,
     Commit,
     FencedActor,
+    FinishingActor,
     Reminder,
     ReminderQuery,
     StateStore,
@@ -140,7 +141,7 @@ class SqliteStore(StateStore):
         return _sql("INSERT INTO callboard_fence_check VALUES ({})", build_fence_arguments(actor))
 
     @staticmethod
-    def finish(actor: FencedActor) -> LiteralString:
+    def finish(actor: FinishingActor) -> LiteralString:
         """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
         file. `PostgresStore.finish` says what the statement does, and what this method raises."""
         return "INSERT INTO callboard_commit VALUES " + ", ".join(_sql("({})", row) for row in build_finish_rows(actor))  # noqa: S608

@@ -1,0 +1,126 @@
+"""Runs an `owned` function once, and holds its key until it has ended."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.owned import OwnedFunction, OwnedKey
+from callboard.host.common.limits import RuntimeLimits
+from callboard.host.common.logs import get_logger
+from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.admission import Admission
+from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.owned.crashes import STABLE_MS, CrashBackoff
+from callboard.host.stores.base import StateStore
+from callboard.system import System
+from callboard.util.permits import Permits
+
+log = get_logger(__name__)
+
+START_MS = 20
+"""How long a function keeps its start permit, so that starts are paced even if the store responds immediately."""
+CLEAR_TIMEOUT_MS = 1_000
+"""How long the deletion of a start marker may delay a handoff."""
+
+
+class FunctionRunner:
+    """Starts and stops the `owned` functions of one host.
+
+    Attributes:
+        running: The task of each function that has not ended.
+    """
+
+    def __init__(
+        self, *, system: System, store: StateStore, limits: RuntimeLimits, admission: Admission, executor: TurnExecutor
+    ) -> None:
+        self._system = system
+        self._limits = limits
+        self._admission = admission
+        self._executor = executor
+        self._crashes = CrashBackoff(store, system, limits.reminders)
+        self._starts = Permits("starts of owned keys", limits.owned_starts_max)
+        self.running: dict[Activation, asyncio.Task[BaseException | None]] = {}
+
+    async def run(self, activation: Activation, definition: OwnedFunction, *, has_waited: bool) -> int:
+        """Run the function in the current turn, and raise what it raises.
+
+        Returns:
+            The remaining crash backoff in milliseconds, if it prevented the start; otherwise 0.
+        """
+        await self._starts.acquire()
+        try:
+            if activation.closing is not None:
+                return 0
+            if wait_ms := await self._crashes.record_start(
+                activation.key, activation.grant.fence, has_waited=has_waited
+            ):
+                return wait_ms
+        finally:
+            activation.loop.call_later(START_MS / 1000, self._starts.release)
+        task = self.running[activation] = activation.actor.context.start_task(self._call(activation, definition))
+        task.add_done_callback(lambda _: self.running.pop(activation))
+        await self._hold(activation, task, definition.grace_ms)
+        if not task.cancelled() and (error := task.result()) is not None:
+            raise error
+        return 0
+
+    async def _call(self, activation: Activation, definition: OwnedFunction) -> BaseException | None:
+        def is_held() -> bool:
+            return self._admission.passes_lease_check(activation, self._system.clock.now_ms()) and not ended
+
+        ended = False
+        try:
+            if activation.closing is None and is_held():  # the store may have taken long
+                await definition.function(OwnedKey(activation.actor.context, is_held))
+        except asyncio.CancelledError as error:
+            return error if activation.closing is None else None
+        except (Exception, SystemExit) as error:  # noqa: BLE001  # in a task, SystemExit would stop the event loop
+            return error
+        finally:
+            ended = True
+        return None
+
+    async def _hold(self, activation: Activation, task: asyncio.Task[BaseException | None], grace_ms: int) -> None:
+        """Return only when the task has ended, because the end of the turn releases the key."""
+
+        async def clear_marker() -> None:
+            await asyncio.wait([task], timeout=STABLE_MS / 1000)
+            await self._crashes.record_survival(activation.key, activation.grant.fence, is_stable=not task.done())
+
+        leaving = asyncio.ensure_future(activation.wait_until_closing())
+        clearing = asyncio.ensure_future(clear_marker())
+        try:
+            await asyncio.wait([task, leaving], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([task], timeout=grace_ms / 1000)
+        except asyncio.CancelledError:  # lease loss, the leave timeout or an operator: no grace period
+            self._executor.begin_closing(activation, DeactivationReason.REQUESTED)
+        if not activation.closed.is_set():  # removal has cancelled the task, which may be cleaning up by now
+            task.cancel()
+        timer = activation.loop.call_later(self._limits.owned_cancel_ms / 1000, self.abort_if_running, activation)
+        while not task.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([task])
+        timer.cancel()
+        leaving.cancel()
+        try:
+            await asyncio.wait([clearing], timeout=CLEAR_TIMEOUT_MS / 1000)
+        finally:
+            clearing.cancel()
+
+    def abort_if_running(self, activation: Activation) -> None:
+        """Exit the process if the function still runs: nothing else can stop it before the next owner starts."""
+        if activation in self.running and not self.running[activation].done():
+            log.error("owned function ignored cancellation; exiting without releasing its key", key=activation.name)
+            self._system.abort_process()
+
+    async def close(self) -> None:
+        """Cancel all functions, and wait for them for the rest of the lease, which the host no longer renews."""
+        for activation in self.running:
+            activation.cancel()
+        if self.running:
+            timeout_ms = self._admission.lease_remaining_ms() or self._limits.owned_cancel_ms
+            await asyncio.wait(self.running.values(), timeout=timeout_ms / 1000)
+        for activation in self.running:
+            self.abort_if_running(activation)

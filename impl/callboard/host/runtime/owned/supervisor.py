@@ -1,0 +1,152 @@
+"""Keeps an `owned` function running for each listed key that this host owns."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from callboard.core.hosts.host_events import HeldGrant, NotAdmitted
+from callboard.core.state.slot_records import slot_of
+from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.owned import OwnedFunction
+from callboard.host.common.errors import ActorFailedError, BusyError, CallError, StoreUnavailableError
+from callboard.host.common.limits import ReminderSettings
+from callboard.host.common.logs import TurnWarnings
+from callboard.host.runtime.activation import NAMED_MAX, Activation
+from callboard.host.runtime.admission import Placement
+from callboard.host.runtime.dispatcher import Dispatcher
+from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.owned.crashes import STABLE_MS
+from callboard.host.runtime.owned.keys import KeyList
+from callboard.host.runtime.owned.runner import FunctionRunner
+from callboard.system import Clock
+from callboard.util.futures import TimeLimit
+
+SCAN_SLICE = 200
+"""The number of keys examined between two yields to the event loop."""
+
+
+class KeySupervisor:
+    """Supervises the keys of one `owned` function, with one task per key. `backoff` is shared with reminders."""
+
+    def __init__(
+        self,
+        namespace: str,
+        type_name: str,
+        definition: OwnedFunction,
+        *,
+        clock: Clock,
+        backoff: ReminderSettings,
+        placement: Placement,
+        dispatcher: Dispatcher,
+        executor: TurnExecutor,
+        runner: FunctionRunner,
+        warnings: TurnWarnings,
+    ) -> None:
+        self.type_name = type_name
+        self.keys = KeyList(namespace, type_name, definition.keys)
+        self._definition = definition
+        self._clock = clock
+        self._backoff = backoff
+        self._placement = placement
+        self._dispatcher = dispatcher
+        self._executor = executor
+        self._runner = runner
+        self._warnings = warnings
+        self._scan_due = asyncio.Event()
+        self._loops: list[asyncio.Task[None]] = []
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._activations: dict[str, Activation] = {}
+        self._crashed: dict[str, None] = {}
+
+    async def start(self) -> None:
+        """Wait for the first key list. A host that joined without one would stop the keys that move to it."""
+        while not await self.keys.refresh():  # noqa: ASYNC110 - a retry, with no event to wait for
+            await asyncio.sleep(self._backoff.retry_ms / 1000)
+        self._loops = [asyncio.ensure_future(self._refresh()), asyncio.ensure_future(self._scan())]
+
+    def handle_grant(self) -> None:
+        """Start the keys in newly granted slots."""
+        self._scan_due.set()
+
+    async def _refresh(self) -> None:
+        while callable(self._definition.keys):
+            await asyncio.sleep(self._definition.refresh_ms / 1000)
+            before = self.keys.names
+            if await self.keys.refresh() and self.keys.names != before:
+                self._scan_due.set()
+
+    async def _scan(self) -> None:
+        while await self._scan_due.wait():
+            self._scan_due.clear()
+            for number, name in enumerate([*self._tasks, *self.keys.names], 1):
+                if name not in self.keys.names and name in self._activations:
+                    self._executor.begin_closing(self._activations[name], DeactivationReason.REQUESTED)
+                elif name not in self._tasks and self._should_run(name):
+                    self._tasks[name] = asyncio.ensure_future(self._supervise(name))
+                if number % SCAN_SLICE == 0:
+                    await asyncio.sleep(0)
+
+    def _should_run(self, name: str) -> bool:
+        if name not in self.keys.names or not self._placement.slot_bits:
+            return False
+        slot = slot_of(self.type_name, name, self._placement.slot_bits)
+        admitted = self._placement.protocol.admit(self.type_name, slot, self._clock.now_ms(), name)
+        return isinstance(admitted, HeldGrant) or admitted is NotAdmitted.NO_LEASE  # a late renewal brings no grant
+
+    async def _supervise(self, name: str) -> None:
+        try:
+            while self._should_run(name):
+                try:
+                    activation = self._activations[name] = self._dispatcher.activate(self.type_name, name)
+                except CallError as error:
+                    if isinstance(error, BusyError):
+                        self._warnings.warn("cannot start owned key", key=f"{self.type_name}/{name}", error=str(error))
+                    await asyncio.sleep(self._backoff.retry_ms / 1000)
+                else:
+                    await self._run_until_closing(activation)
+                    await activation.closed.wait()
+        finally:
+            for index in (self._tasks, self._activations, self._crashed):
+                index.pop(name, None)
+
+    async def _run_until_closing(self, activation: Activation) -> None:
+        name, delay_ms, crash_ms = activation.key.actor_id, 0, 0
+        while activation.closing is None:
+            run = partial(self._runner.run, activation, self._definition, has_waited=crash_ms > 0)
+            started_ms, crash_ms = self._clock.now_ms(), 0
+            try:
+                crash_ms = await self._executor.run_internal_turn(activation, "run", run)
+            except CallError as error:  # the executor has logged and counted it
+                if not isinstance(error, ActorFailedError) or error.error_type == StoreUnavailableError.__name__:
+                    delay_ms = 0  # not the function's fault
+            if self._clock.now_ms() - started_ms >= STABLE_MS:
+                delay_ms = 0
+            delay_ms = min(2 * delay_ms or self._backoff.retry_ms, self._backoff.retry_max_ms)
+            if crash_ms:
+                self._crashed[name] = None
+                text = "delaying owned key: its last owner failed soon after starting it"
+                self._warnings.warn(text, key=activation.name, delay_ms=crash_ms)
+            with suppress(TimeoutError):
+                async with TimeLimit((crash_ms or delay_ms) / 1000):
+                    await activation.wait_until_closing()
+            self._crashed.pop(name, None)
+
+    def count_keys(self) -> tuple[int, int]:
+        """Return how many of this host's keys are running, and how many are waiting to start. Thread-safe."""
+        running = sum(each in self._runner.running for each in tuple(self._activations.values()))
+        return running, max(0, len(self._tasks) - running)
+
+    def describe_problems(self) -> list[str]:
+        """Return messages for operators about a failing query and keys in crash backoff."""
+        problems = [f"the key query of {self.type_name} fails: {self.keys.error}"] if self.keys.error else []
+        text = "key {:.60}/{:.60} is backed off: its last owner failed soon after starting it"
+        return problems + [text.format(self.type_name, name) for name in list(self._crashed)[:NAMED_MAX]]
+
+    async def close(self) -> None:
+        """Stop querying and restarting. Idempotent."""
+        tasks = [*self._loops, *self._tasks.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,230 @@
+"""`owned` functions on virtual time: placement, handoff, failures and validation."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from callboard.host import ActorKey, Commit, Host, MemoryStore, OwnedKey, Policy, StaleFenceError, owned
+from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import current_process
+
+KEYS = [f"key-{number}" for number in range(12)]
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class Work:
+    """A function that runs until it is cancelled, and records its starts and ends."""
+
+    def __init__(self, cleanup_s: float = 0) -> None:
+        self.cleanup_s = cleanup_s
+        self.keys: list[OwnedKey] = []
+        self.starts: list[float] = []
+        self.ends: list[float] = []
+
+    async def run(self, key: OwnedKey) -> None:
+        self.keys.append(key)
+        self.starts.append(now_s())
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            await asyncio.sleep(self.cleanup_s)
+            self.ends.append(now_s())
+            raise
+
+    def holds(self, names: list[str]) -> bool:
+        return sorted(key.name for key in self.keys if key.held) == sorted(names)
+
+
+async def test_keys_restart_without_a_caller_and_the_store_rejects_the_former_owner() -> None:
+    work = Work()
+    function = owned("Work", keys=KEYS)(work.run)
+    async with ActorTestCluster([function], hosts=3) as cluster:
+        await cluster.until(lambda: work.holds(KEYS))
+        await cluster.advance(20_000)
+        former = next(key for key in work.keys if key.held)
+        await cluster.kill(cluster.owner(function, former.name))
+        await cluster.advance(10_000)
+        assert work.holds(KEYS)
+        with pytest.raises(StaleFenceError):
+            await cluster.store.load(ActorKey("test", "Work", former.name), former.fence)
+        samples = [each for host in cluster.hosts.values() for kind in host.metrics.collect() for each in kind.samples]
+        running = {"actor_type": "Work", "state": "running"}
+        assert sum(each.value for each in samples if each.labels == running) == len(KEYS)
+
+
+@pytest.mark.parametrize("grace_ms", [0, 4_000])
+async def test_moves_wait_for_grace_and_cleanup_and_never_back_off(grace_ms: int) -> None:
+    work = Work(cleanup_s=3)
+    function = owned("Work", keys=["only"], grace_ms=grace_ms)(work.run)
+    async with ActorTestCluster([function]) as cluster:
+        for _ in range(5):
+            owner = cluster.owner(function, "only")
+            await cluster.add_host()
+            await cluster.stop(owner)
+            await cluster.until(lambda: work.holds(["only"]))
+        assert len(work.ends) == 5
+        for (start, following), end in zip(pairwise(work.starts), work.ends, strict=True):
+            assert start + grace_ms / 1000 + 3 <= end <= following < end + 1.5
+
+
+async def test_a_function_that_heeds_the_signal_moves_before_its_grace_period_ends() -> None:
+    starts = []
+
+    @owned("Work", keys=["only"], grace_ms=60_000)
+    async def function(key: OwnedKey) -> None:
+        starts.append(now_s())
+        await key.wait_until_leaving()
+
+    async with ActorTestCluster([function], hosts=2) as cluster:
+        await cluster.advance(1_000)
+        asked_s = now_s()
+        await cluster.move(function, "only")
+        await cluster.advance(2_000)
+        assert starts[-1] > asked_s
+
+
+async def test_lease_loss_cancels_without_grace_and_is_not_a_crash() -> None:
+    work = Work()
+    async with ActorTestCluster([owned("Work", keys=["only"], grace_ms=60_000)(work.run)]) as cluster:
+        for losses in range(1, 5):
+            await cluster.advance(1_500)
+            assert work.holds(["only"])
+            await cluster.isolate("host-1")
+            await cluster.advance(6_000)
+            assert len(work.ends) == losses
+            await cluster.rejoin("host-1")
+
+
+async def test_a_paused_owner_cleans_up_and_survives() -> None:
+    work = Work(cleanup_s=1)
+    async with ActorTestCluster([owned("Work", keys=["only"])(work.run)]) as cluster:
+        await cluster.advance(1_000)
+        cluster.processes["host-1"].freeze()
+        await cluster.advance(20_000)
+        assert work.holds([])
+        cluster.processes["host-1"].thaw()
+        await cluster.until(lambda: work.holds(["only"]))
+        assert work.ends[0] <= work.starts[1]
+
+
+@pytest.mark.parametrize(("how", "grace_ms"), [("move", 0), ("stop", 0), ("stop", 60_000)])
+async def test_ignoring_cancellation_exits_before_the_next_owner_starts(
+    how: str, grace_ms: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    hosts_at_start = []
+
+    @owned("Work", keys=["only"], grace_ms=grace_ms)
+    async def function(key: OwnedKey) -> None:
+        hosts_at_start.append(set(cluster.hosts))
+        await key.wait_until_leaving()
+        while owner:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+    cluster, owner = ActorTestCluster([function], hosts=2), ""
+    async with cluster:
+        await cluster.advance(1_000)
+        owner = cluster.owner(function, "only")
+        hosts_at_start.clear()
+        await (cluster.move(function, "only") if how == "move" else cluster.stop(owner))
+        await cluster.until(lambda: bool(hosts_at_start))
+        assert owner not in hosts_at_start[0]
+        assert "exiting without releasing its key: key='Work/only'" in caplog.text
+
+
+@pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError, None])
+async def test_a_function_that_ends_restarts_with_backoff(error: type[BaseException] | None) -> None:
+    starts = []
+
+    @owned("Work", keys=["only"])
+    async def function(key: OwnedKey) -> None:
+        starts.append(now_s())
+        if error:
+            raise error
+
+    async with ActorTestCluster([function]) as cluster:
+        await cluster.until(lambda: len(starts) == 8)
+    assert [round(later - earlier) for earlier, later in pairwise(starts)] == [1, 2, 4, 8, 16, 32, 60]
+
+
+async def test_keys_follow_the_query_and_outlast_its_failures(caplog: pytest.LogCaptureFixture) -> None:
+    work = Work()
+    listed: Any = ["a", "", 7, ["x"], "b"]
+
+    async def query() -> Any:
+        return listed
+
+    async with ActorTestCluster([owned("Work", keys=query)(work.run)]) as cluster:
+        await cluster.advance(20_000)
+        assert work.holds(["a", "b"])
+        assert caplog.text.count("skipping invalid keys") == 1
+        listed = KEYS
+        await cluster.until(lambda: work.holds(KEYS))
+        listed = "not a list"
+        joining = asyncio.ensure_future(cluster.add_host())
+        await cluster.advance(30_000)
+        assert work.holds(KEYS)
+        assert caplog.text.count("key query failed") == 2
+        listed = []
+        await joining
+        await cluster.until(lambda: not any(cluster.activations().values()))
+
+
+async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover() -> None:
+    work, kills = Work(), []
+
+    @owned("Work", keys=[*KEYS, "poison"])
+    async def function(key: OwnedKey) -> None:
+        if key.name == "poison" and (process := current_process()):
+            await asyncio.sleep(3)
+            kills.append(now_s())
+            process.kill()
+            await asyncio.sleep(0)
+        await work.run(key)
+
+    async with ActorTestCluster([function], hosts=6) as cluster:
+        await cluster.advance(900_000)
+        assert len(kills) == 4
+        assert work.holds(KEYS)
+        [problem] = [each for host in cluster.hosts.values() for each in host.report_load().problems]
+        assert "Work/poison" in problem
+
+
+async def test_starts_are_paced() -> None:
+    work = Work()
+    async with ActorTestCluster([owned("Work", keys=map(str, range(200)))(work.run)]) as cluster:
+        await cluster.until(lambda: len(work.starts) == 200)
+    assert max(Counter(work.starts).values()) <= 50
+
+
+async def test_actor_state_under_the_same_name_is_never_overwritten(caplog: pytest.LogCaptureFixture) -> None:
+    work, store, key = Work(), MemoryStore(), ActorKey("test", "Work", "only")
+    await store.commit(Commit(key, b"state", expected_version=0, fence=0))
+    async with ActorTestCluster([owned("Work", keys=["only"])(work.run)], store=store) as cluster:
+        await cluster.advance(20_000)
+    assert not work.starts
+    assert (await store.load(key, 1 << 30)).value == b"state"
+    assert "give @owned another name" in caplog.text
+
+
+def test_invalid_declarations_and_hosts_are_rejected() -> None:
+    with pytest.raises(TypeError, match="keys: expected a list of strings, got 'one'"):
+        owned("Work", keys="one")
+    with pytest.raises(TypeError, match="grace_ms: -1"):
+        owned("Work", keys=[], grace_ms=-1)
+    with pytest.raises(TypeError, match="needs an async function"):
+        owned("Work", keys=[])(lambda _: asyncio.sleep(0))
+    actors = [owned("Work", keys=[])(Work().run)]
+    with pytest.raises(ValueError, match="needs a state store"):
+        Host(listen="127.0.0.1:0", actors=actors)
+    with pytest.raises(ValueError, match="needs 'exclusive', not 'eventual'"):
+        Host(listen="127.0.0.1:0", actors=actors, store=MemoryStore(), policy=Policy.EVENTUAL)
