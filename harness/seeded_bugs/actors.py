@@ -22,6 +22,7 @@ from callboard.host.common.invocation import Invocation
 from callboard.host.common.results import Results
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
+from callboard.host.runtime.batch import TurnBatch
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.executor import TurnExecutor
@@ -309,6 +310,18 @@ def reminders_commit_separately(patched: pytest.MonkeyPatch) -> None:
         await original(self, commit)
 
     patched.setattr(ActivationTransaction, "_write", write)
+
+
+@bug("SeenIsStored", "TurnsAreAtomic", needs=Scope.CLUSTER)
+def batches_reply_before_commit(patched: pytest.MonkeyPatch) -> None:
+    """The callers of batched turns get their replies before the shared commit."""
+    original = TurnBatch.run_turns
+
+    def run_turns(self: TurnBatch) -> None:
+        original(self)
+        self.reply(None)
+
+    patched.setattr(TurnBatch, "run_turns", run_turns)
 
 
 @bug("TurnsAreAtomic", needs=Scope.CLUSTER)

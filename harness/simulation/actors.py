@@ -15,6 +15,7 @@ from callboard.testing.virtual_time import current_process
 from harness.simulation.hosts import HostProcess
 
 BEAT_MS = 300
+ROLLED_BACK = "rolled back"
 
 
 class PlannedError(Exception):
@@ -203,6 +204,28 @@ class Tickets(Actor):
             await asyncio.sleep(pause_ms / 1000)
 
 
+class Turnstile(Actor):
+    """Like `Tickets`, but queued calls share a commit."""
+
+    idle_timeout_ms: ClassVar[int] = 3000
+    batch_turns = True
+    issued = persistent(list[str])
+
+    @method
+    async def enter(self, ending: str, token: str) -> str:
+        """Issue a ticket unless `ending` is "reads", and return the newest. With "raises", it must be rolled back."""
+        with RecordedTurn(self, "enter", token=token):
+            if ROLLED_BACK in self.issued:
+                text = f"Turnstile/{self.context.actor_id} has the change of a turn that raised"
+                _get_process().world.report_violation("TurnsAreAtomic", text)
+            if ending == "raises":
+                self.issued.append(ROLLED_BACK)
+                raise PlannedError(token)
+            if ending != "reads":
+                self.issued.append(ticket(token, 0))
+            return self.issued[-1] if self.issued else ""
+
+
 def ticket(token: str, number: int) -> str:
     """Return the text of a ticket, which is no part of any other ticket's text."""
     return f"<{token}.{number}>"
@@ -285,4 +308,4 @@ class Alarm(Actor):
             await _work(turn, 3, resists=False)
 
 
-KINDS: tuple[type[Actor], ...] = (Ledger, Notebook, Relay, StrictRelay, Alarm, Tickets)
+KINDS: tuple[type[Actor], ...] = (Ledger, Notebook, Relay, StrictRelay, Alarm, Tickets, Turnstile)

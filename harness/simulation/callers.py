@@ -16,7 +16,7 @@ from callboard.host import ActorKey, CallError
 from callboard.host.client.client import CLOSED, Client
 from callboard.host.common.results import AHEAD_MAX
 from harness.checkers.history import Outcome
-from harness.simulation.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, ticket
+from harness.simulation.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, Turnstile, ticket
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.retry_checker import Waste
 
@@ -48,7 +48,7 @@ class Caller:
     async def call_while(self, wanted: Callable[[], bool]) -> None:
         """Think, call, and so on."""
         work: dict[Callable[[str], Awaitable[object]], int] = {self.append: 42, self.read: 8, self._write: 14}
-        work |= {self._pass_on: 10, self._remind: 8, self._tick: 4, self._issue: 8, self._watch: 6}
+        work |= {self._pass_on: 10, self._remind: 8, self._tick: 4, self._issue: 8, self._watch: 6, self._enter: 5}
         while wanted():
             await self.world.callers_continue.wait()
             await asyncio.sleep(self.random.randint(*self.world.plan.think_ms) / 1000)
@@ -178,9 +178,23 @@ class Caller:
 
         await self.record_operation(function, f"Tickets/{actor_id}", None, read, Perturbation.READER)
 
-    def _check_seen_is_stored(self, actor_id: str, seen: str) -> None:
+    async def _enter(self, actor_id: str) -> None:
+        """Make several calls together, so that they queue up and share a commit."""
+        turnstile = self.client.actor(Turnstile, actor_id)
+
+        async def enter(ending: str) -> None:
+            caller = Caller(self.world, self.client, self.random, self.patient)
+            call = partial(turnstile.enter, ending)
+            _, newest = await caller.record_operation("enter", f"Turnstile/{actor_id}", None, call)
+            self._check_seen_is_stored(actor_id, newest or "", "Turnstile")
+
+        async with asyncio.TaskGroup() as calls:
+            for ending in self.random.choices(["writes", "reads", "raises"], [4, 1, 1], k=4):
+                calls.create_task(enter(ending))
+
+    def _check_seen_is_stored(self, actor_id: str, seen: str, actor_type: str = "Tickets") -> None:
         """`SeenIsStored`, at the moment at which this caller gets a ticket."""
-        key, store = ActorKey(self.world.plan.namespace, "Tickets", actor_id), self.world.store
+        key, store = ActorKey(self.world.plan.namespace, actor_type, actor_id), self.world.store
         store.seen[seen] = key
         if not store.has(key, seen):
             store.seen_too_soon.append((seen, key))

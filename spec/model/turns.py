@@ -3,6 +3,9 @@
 A turn works on a private copy of the actor's record. A commit replaces the stored record with that copy; a failure
 discards the copy. A commit without a response has happened entirely or not at all, and the next turn finds out which.
 
+Turns of a batch run one after another on the same copy, and share one commit. A turn that fails there returns the copy
+to where that turn began. Every reply of the batch, including an exception, acknowledges the commit.
+
 Left out: turns that overlap, which share one copy, and the attempt counters of reminders.
 """
 
@@ -25,10 +28,19 @@ class Actor:
 
     possible: set[Record] = field(default_factory=lambda: {Record()})
     copy: Record = Record()
+    savepoint: Record = Record()
 
     def begin(self, seen: Record) -> None:
         """Begin a turn. What it sees is final: no earlier commit can take effect afterwards."""
-        self.possible, self.copy = {seen}, seen
+        self.possible, self.copy, self.savepoint = {seen}, seen, seen
+
+    def stage(self) -> None:
+        """End a turn of a batch successfully. The store does not change."""
+        self.savepoint = self.copy
+
+    def roll_back(self) -> None:
+        """End a turn of a batch with a failure."""
+        self.copy = self.savepoint
 
     def write(self, state: int) -> None:
         """Change the state."""
@@ -48,7 +60,7 @@ class Actor:
         self.copy = Record()
 
     def commit(self, *, acknowledged: bool) -> None:
-        """Commit, during the turn or at its end."""
+        """Commit, during the turn, at its end, or at the end of its batch."""
         self.possible = {self.copy} if acknowledged else self.possible | {self.copy}
 
 

@@ -214,6 +214,10 @@ CASES: dict[str, tuple[str, Plan]] = {
     "only_the_first_owner_reminds": ("RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))),
     "cancelled_reminders_stay": ("RemindersFire: .* after it was cancelled", BUSY),
     "periods_count_from_the_delivery": ("RemindersFire: .* has left its times", BUSY),
+    "batches_reply_before_commit": (
+        "SeenIsStored: .*Turnstile",
+        evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),)),
+    ),
     "results_leave_before_the_save": ("SeenIsStored", BUSY),
     "activations_begin_with_an_empty_state": (
         "SeenIsStored: .* lost at the end",

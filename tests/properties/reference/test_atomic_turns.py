@@ -18,6 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from callboard.host import (
     Actor,
+    ActorFailedError,
     ActorKey,
     CallError,
     Commit,
@@ -44,6 +45,7 @@ STEPS = st.lists(
     max_size=5,
 )
 ENDS = st.sampled_from(["return", "return", "raise", "delete", "delete and raise"])
+BATCHES = st.lists(st.sampled_from(["write", "read", "write and raise"]), min_size=2, max_size=5)
 FAULTS = st.lists(st.sampled_from(["none", "request lost", "response lost", "delayed"]), max_size=3)
 NUMBERS = count(1)
 
@@ -99,6 +101,7 @@ class FaultyLink:
 class Scripted(Actor):
     """Applies each step to itself and to the model."""
 
+    batch_turns = True
     number = persistent(int)
     machine: ClassVar[TurnMachine]
 
@@ -122,6 +125,26 @@ class Scripted(Actor):
         if end == "hang":
             await asyncio.Event().wait()
         machine.returned = True
+
+    @method
+    async def hold(self) -> None:
+        """Keep the actor busy, so that the next calls queue up and form one batch."""
+        await self.play([], "return")
+        self.machine.holding.set()
+        await asyncio.sleep(0.1)
+
+    @method
+    async def play_batched(self, step: str) -> None:
+        model = self.machine.model
+        if self.number != model.copy.state:
+            self.machine.violations.append(f"a batched turn sees {self.number} instead of {model.copy.state}")
+        if "write" in step:
+            self.number = next(NUMBERS)
+            model.write(self.number)
+        if "raise" in step:
+            model.roll_back()
+            raise ValueError(step)
+        model.stage()
 
     async def apply(self, step: str, model: turns.Actor) -> None:
         number = next(NUMBERS)
@@ -162,6 +185,7 @@ class TurnMachine(RuleBasedStateMachine):
         self.violations: list[str] = []
         self.jobs: list[tuple[list[str], str]] = []
         self.returned = False
+        self.holding = asyncio.Event()
 
     def check(self, found: Record) -> None:
         if not TurnsAreAtomic(self.model, found):
@@ -182,6 +206,23 @@ class TurnMachine(RuleBasedStateMachine):
                 self.model.commit(acknowledged=False)
         else:
             self.model.commit(acknowledged=True)
+
+    @rule(steps=BATCHES, faults=FAULTS)
+    def call_in_batch(self, steps: list[str], faults: list[str]) -> None:
+        self.runner.run(self._call_in_batch(steps, faults))
+
+    async def _call_in_batch(self, steps: list[str], faults: list[str]) -> None:
+        actor = self.cluster.client.actor(Scripted, self.key.actor_id)
+        self.link.faults, self.holding = [], asyncio.Event()
+        held = asyncio.ensure_future(actor.hold())
+        await self.holding.wait()
+        self.link.faults = list(faults)
+        replies = await asyncio.gather(*map(actor.play_batched, steps), return_exceptions=True)
+        await held
+        outcomes = [each.error_type if isinstance(each, ActorFailedError) else each for each in replies]
+        acknowledged = outcomes == ["ValueError" if "raise" in step else None for step in steps]
+        assert acknowledged or (faults and set(outcomes) == {"StoreUnavailableError"}), outcomes
+        self.model.commit(acknowledged=acknowledged)
 
     @rule(steps=STEPS, end=ENDS, faults=FAULTS)
     def deliver_reminder(self, steps: list[str], end: str, faults: list[str]) -> None:

@@ -253,6 +253,10 @@ class Actor:
     """The host deactivates an actor that has had no call or reminder for this time."""
     mailbox_max: ClassVar[int] = 1000
     """How many calls may wait for their turn, and how many interleaving ones may run. Further ones raise BusyError."""
+    batch_turns: ClassVar[bool] = False
+    """Whether queued calls of methods without `await` run back to back and share one commit, before any of them gets
+    its reply. Their side effects may reveal state that is never committed. The class needs a persistent attribute,
+    and must be neither reentrant nor have interleaving methods."""
     context: ActorContext = cast("ActorContext", _MissingContext())
 
     async def on_activate(self) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import dis
 import functools
 import inspect
 import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from types import FunctionType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints, overload
 
 import msgspec
@@ -232,6 +234,8 @@ class ActorType:
     actor_class: type[Actor]
     methods: dict[str, Method] = field(factory=dict)
     persistent: Persistent | None = None
+    batched: frozenset[str] = frozenset()
+    """The methods whose turns may share a commit."""
 
     @property
     def has_reminders(self) -> bool:
@@ -263,6 +267,8 @@ class ActorType:
             )
         if declared and declared[0].attribute == "context":
             raise TypeError(f"{declared[0].name}: the host sets `context`; give the persistent attribute another name")
+        if actor_class.batch_turns:
+            made.batched = _select_batched(made, is_persistent=bool(declared))
         if declared:
             made.persistent = declared[0].with_types(resolve_type_arguments(actor_class).get(declared[0].owner, {}))
             return made
@@ -276,6 +282,29 @@ class ActorType:
                     f"load: write `{parameter.name} = persistent(...)` without an annotation"
                 )
         return made
+
+
+def _select_batched(kind: ActorType, *, is_persistent: bool) -> frozenset[str]:
+    """Return the methods that cannot suspend. Raises TypeError if `batch_turns` is unsound or has no effect."""
+    batched = frozenset(name for name, each in kind.methods.items() if not each.streams and not _awaits(each.function))
+    if not is_persistent:
+        problem = "the class has no persistent attribute, so a failed commit could not be rolled back"
+    elif kind.actor_class.reentrant:
+        problem = "the class is reentrant, and overlapping turns cannot be rolled back separately"
+    elif interleaving := [name for name, each in kind.methods.items() if each.interleaves]:
+        problem = f"method {interleaving[0]} interleaves, and overlapping turns cannot be rolled back separately"
+    elif not batched:
+        problem = "only methods without `await` or `yield` (also in their decorators) can be batched, and there is none"
+    else:
+        return batched
+    raise TypeError(f"{kind.actor_class.__qualname__}.batch_turns is True, but {problem}")
+
+
+def _awaits(function: Callable[..., Any]) -> bool:
+    """Whether a function may suspend. `await`, `async with` and `async for` all compile to YIELD_VALUE."""
+    if type(function) is not FunctionType or not function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True  # a proxy, compiled code, or a wrapper that returns another function's coroutine
+    return any(each.opname == "YIELD_VALUE" for each in dis.get_instructions(function))
 
 
 def _get_signature(function: Callable[..., Any]) -> inspect.Signature:
@@ -347,6 +376,8 @@ def _check_class(actor_class: object) -> None:
     problems = [find_name_problem(f"{name}.type_name", get_type_name(actor_class))]
     for attribute, least in (("reentrancy_depth_max", 0), ("idle_timeout_ms", 0), ("mailbox_max", 0)):
         problems.append(find_number_problem(f"{name}.{attribute}", getattr(actor_class, attribute), least))
+    if type(actor_class.batch_turns) is not bool:
+        problems.append(f"{name}.batch_turns: {actor_class.batch_turns!r:.80} is neither True nor False")
     for problem in filter(None, problems):
         raise TypeError(problem)
     for hook, parameters in HOOKS.items():

@@ -31,6 +31,12 @@ class Scope:
     undo: dict[object, Callable[[], None]] = field(factory=dict)
     """Reverts the timer changes and task starts since the last commit, by timer name or task."""
 
+    def fail(self) -> None:
+        """Revoke the access of this scope's tasks and threads, and revert its timer changes and task starts."""
+        self.is_open, self.failed = False, True
+        while self.undo:
+            self.undo.popitem()[1]()
+
 
 _current_scope: ContextVar[Scope | None] = ContextVar("callboard_scope", default=None)
 enter_scope = _current_scope.set

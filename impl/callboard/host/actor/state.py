@@ -272,6 +272,11 @@ class PersistentAttribute:
     _objects: list[Any] = field(init=False, factory=list)
     """The objects that the value had when `unknown` was set."""
 
+    @property
+    def saved(self) -> bytes | None:
+        """The encoded value to which `reset` returns."""
+        return self._saved
+
     def load(self, stored: bytes | None) -> None:
         """Give the attribute its first value. Raises StateError."""
         # The `__init__` of a dataclass assigns the declaration itself, as the default of a field.

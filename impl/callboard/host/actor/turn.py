@@ -47,6 +47,8 @@ class Turn:
     """Runs the turn."""
     began: bool = False
     """The method may have run."""
+    is_batch: bool = False
+    """The turn has no caller. It runs queued turns, and commits for them."""
     is_late: bool = False
     """The method interleaves, and began when its actor had moved and only other interleaving methods still ran."""
     cancelled: bool = False
@@ -110,6 +112,13 @@ class Turn:
         self.deadline_ms = deadline_ms
         self.stop_timer()
         return True
+
+    def end(self) -> None:
+        """Mark the turn as over, once its caller has the reply."""
+        self.over = True
+        self.task = None  # else task and turn would keep each other in memory until Python collects cycles
+        del self.reply, self.result  # cancelled timers keep the turn for a while, and would keep the result
+        self.stop_timer()
 
     def stop_timer(self) -> None:
         """Cancel the timer. The next wait of the turn starts another one, if the turn has a deadline."""

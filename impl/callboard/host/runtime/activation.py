@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
 from typing import Any, Protocol, TypeAlias
 
 from attrs import define, field
@@ -92,6 +93,13 @@ class Transaction(Protocol):
 
     async def run(self, turn: Turn, body: Body) -> None:
         """Run a method or hook, and commit. If either fails, roll back, unless other turns share the changes."""
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the stored state is known, and no commit is in flight. `run_batch` requires this."""
+
+    async def run_batch(self, turn: Turn, run_turns: Callable[[], None]) -> None:
+        """Call `run_turns`, during which `run` neither commits nor suspends. Then commit all, or roll back all."""
 
     async def load(self) -> bytes | None:
         """Return the stored state."""
@@ -259,6 +267,12 @@ class Activation:
     def can_start(self, turn: Turn) -> bool:
         """Whether a turn may begin at once, and need not wait in the mailbox. Raises ReentrancyError."""
         return (self.running is None and self.closing is None) or self.reenters(turn.chain)
+
+    def can_batch(self, count: int) -> bool:
+        """Whether the mailbox begins with `count` turns that may share a commit."""
+        if not self.kind.batched or len(self.waiting) < count or not self.activated or not self.transaction.is_settled:
+            return False
+        return all(turn.what in self.kind.batched for turn in islice(self.waiting, count))
 
     def queue(self, turn: Turn, body: Body, timeout_s: float | None) -> None:
         """Put a turn into the mailbox. Its caller gets NotServedError if it still waits there after `timeout_s`.

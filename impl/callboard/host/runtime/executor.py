@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import types
-from collections.abc import Awaitable, Callable, Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import aclosing
 from contextvars import copy_context
 from functools import partial
@@ -32,6 +32,7 @@ from callboard.host.common.invocation import Invocation
 from callboard.host.common.logs import TurnWarnings, get_logger
 from callboard.host.runtime.activation import STAYING, Activation, ActivationEndedError, Body
 from callboard.host.runtime.admission import Admission, Placement
+from callboard.host.runtime.batch import TurnBatch
 from callboard.host.runtime.failures import TurnFailures
 from callboard.host.runtime.stalls import list_recent_stalls, monitor_stalls
 from callboard.host.runtime.table import ActivationTable
@@ -186,10 +187,10 @@ class TurnExecutor:
         try:
             if activation.deactivates:
                 await self._deactivate(activation, turn)
-            elif self._traced:
-                await tracing.trace_turn(turn, self._run_body(activation, turn, body, began_ms))
+            elif turn.is_batch:
+                await self._run_batch(activation, turn)
             else:
-                await self._run_body(activation, turn, body, began_ms)
+                await self._trace_body(activation, turn, body, began_ms)
         except asyncio.CancelledError:
             fail(turn.reply, self._make_cancelled_error(activation, turn))
         except Exception as error:  # noqa: BLE001  # for the caller, without the turn's frames and objects
@@ -197,15 +198,42 @@ class TurnExecutor:
         else:
             if not turn.reply.done():
                 turn.reply.set_result(turn.result)
-        turn.over = True
-        turn.task = None  # else task and turn would keep each other in memory until Python collects cycles
-        del turn.reply, turn.result  # cancelled timers keep the turn for a while, and would keep the result
-        turn.stop_timer()
+        turn.end()
         if not turn.is_timer:  # timers do not keep an activation alive
             activation.last_used_ms = max(began_ms, turn.stepped_ms)
         elif activation.has_only_timers(self._clock.now_ms()):  # `_close_idle` skips actors whose turn runs
             self.begin_closing(activation, DeactivationReason.IDLE)
         self._on_turn_ended(activation, turn)
+
+    async def _run_batch(self, activation: Activation, turn: Turn) -> None:
+        """Run queued turns within `turn`, commit once, and only then answer their callers."""
+        if turn.over:
+            return
+        batch = TurnBatch(activation, self._admission, self._clock, self._trace_body)
+
+        def run_turns() -> None:
+            batch.run_turns()
+            turn.deadline_ms = max((each.deadline_ms or 0 for each in batch.held), default=None)
+            for each in (*batch.held, turn):
+                self._arm_deadline(each)
+
+        turn.began = True
+        failed: Exception | None = None
+        try:
+            try:
+                await activation.transaction.run_batch(turn, run_turns)
+            except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the host cancelled the turn
+                failed = self._failures.convert(ActorFailedError, turn, error)
+            self._admission.check_lease(activation, self._clock.now_ms())
+        except asyncio.CancelledError:
+            failed = self._make_cancelled_error(activation, turn)
+        except GrantLostError as error:
+            failed = error
+        batch.reply(failed)
+
+    def _trace_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> Coroutine[Any, Any, None]:
+        work = self._run_body(activation, turn, body, began_ms)
+        return tracing.trace_turn(turn, work) if self._traced else work
 
     async def _run_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
         """Activate the actor if need be, and run `body`."""
@@ -362,7 +390,10 @@ class TurnExecutor:
             self._finish(activation)
         elif activation.waiting and self._admission.may_begin(activation):
             turn = next(iter(activation.waiting))
-            self._start(activation, turn, activation.dequeue(turn))
+            if activation.can_batch(2):
+                turn = Turn(activation.key, turn.method, is_batch=True)
+                turn.reply = activation.loop.create_future()
+            self._start(activation, turn, do_nothing if turn.is_batch else activation.dequeue(turn))
         elif activation.waiting:
             activation.reject_waiting(NotOwnerError(f"{activation.name} moved away before its turn"))
 

@@ -76,6 +76,8 @@ class ActivationTransaction:
         self._retained = RetainedFields() if activation.attribute is None else activation.attribute.retained
         self._running: dict[Scope, asyncio.Event | None] = {}
         """The running methods and hooks that do not interleave, each with an event if a task waits for its end."""
+        self._staged: list[Scope] | None = None
+        """While the methods of a batch run, the scopes of those that have succeeded."""
         self.rollbacks = 0
 
     @property
@@ -86,6 +88,10 @@ class ActivationTransaction:
     @property
     def is_stale(self) -> bool:
         return self._rolled_back or self._inherited_doubt
+
+    @property
+    def is_settled(self) -> bool:
+        return self._unconfirmed is None and not self.is_stale
 
     # -- turns
 
@@ -100,10 +106,17 @@ class ActivationTransaction:
         try:
             await body()
             scope.is_open, turn.is_saving = False, turn.began
-            await self._commit(scope)
+            if self._staged is None:
+                await self._commit(scope)
+            else:
+                self._stage()
+                self._staged.append(scope)
         except BaseException as error:
             scope.is_open, scope.failed = False, True
-            if not isinstance(error, GeneratorExit):  # the event loop has ended
+            if self._staged is not None:
+                scope.fail()
+                self._reset_attribute()
+            elif not isinstance(error, GeneratorExit):  # the event loop has ended
                 await self._abort(turn, scope, error)
             raise
         finally:
@@ -116,8 +129,7 @@ class ActivationTransaction:
         enter_scope(None)
 
     async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
-        while scope.undo:
-            scope.undo.popitem()[1]()
+        scope.fail()
         # Cancellation is how an interleaving stream normally ends. That must not undo the work of background tasks.
         reader_left = isinstance(error, asyncio.CancelledError) and self._activation.beside.get(turn, False)
         if reader_left and all(author is not scope for _, author in self._pending.values()):
@@ -144,6 +156,43 @@ class ActivationTransaction:
         self._activation.outdated = True
         self._executor.begin_closing(self._activation, DeactivationReason.STORE)
 
+    # -- batches
+
+    async def run_batch(self, turn: Turn, run_turns: Callable[[], None]) -> None:
+        attribute = self._activation.attribute
+        assert attribute is not None, "checked at registration"
+        stored, staged = attribute.saved, list[Scope]()
+        self._staged = staged
+        try:
+            run_turns()
+        finally:  # no other task has run meanwhile, so none has mistaken a savepoint for the stored state
+            self._staged = None
+            attribute.rebase(stored)
+
+        async def adopt_staged() -> None:
+            scope = check_scope(self._activation.key)
+            assert scope is not None
+            scope.undo.update((each, each.fail) for each in staged)
+
+        if staged:
+            await self.run(turn, adopt_staged)
+        for each in staged:
+            each.undo.clear()
+
+    def _stage(self) -> None:
+        """Validate a turn's change, and make it the savepoint to which a later turn of the batch rolls back."""
+        attribute = self._activation.attribute
+        assert attribute is not None
+        value, encoded = attribute.prepare()
+        if value is not None:
+            self._build_commit(value)  # a value that the store would reject must fail only this turn
+            attribute.mark_saved(value, encoded)
+
+    async def _leave_batch(self) -> None:
+        """Suspend an eager task, which starts inside a batched method, until the batch's methods have run."""
+        if self._staged is not None:
+            await asyncio.sleep(0)
+
     # -- pending changes
 
     def has_changes(self) -> bool:
@@ -166,6 +215,7 @@ class ActivationTransaction:
         return changes
 
     async def change_reminder(self, change: ReminderChange) -> None:
+        await self._leave_batch()
         scope, delivery = self._check_writable(), self._activation.delivery
         if delivery is not None and delivery.reminder.name == change.name and delivery.scope is scope:
             delivery.change = change
@@ -182,6 +232,7 @@ class ActivationTransaction:
 
     async def delete(self) -> None:
         """Delete the actor when the calling turn commits, or immediately outside a turn."""
+        await self._leave_batch()
         self._get_store()
         if (scope := check_scope(self._activation.key)) is not None:
             if self._activation.attribute is not None and not self._activation.has_other_turns():
@@ -240,6 +291,7 @@ class ActivationTransaction:
         await self._commit(scope, value=value, only=() if scope is None else None)
 
     async def commit(self) -> None:
+        await self._leave_batch()
         scope, rollbacks = check_scope(self._activation.key), self.rollbacks
         await self._commit(scope)
         if scope is None and self.rollbacks != rollbacks:
