@@ -28,5 +28,5 @@ def check_calls(history: History, functions: list[str], search_s: float) -> Iter
     lists = history.group_by_key(functions, "list/")
     yield linearizability.check(lists, models.AppendList(), time_limit_s=search_s, checker="linearizability_list")
     final = {note.fields["key"]: note.fields["value"] for note in history.iter_notes("final")}
-    appended = history.group_by_key(["append"], "list/")
+    appended = history.group_by_key(["append"], "list/") | history.group_by_key(["add"], "tally/")
     yield effects.check_acknowledged_once({key: each for key, each in appended.items() if key in final}, final)

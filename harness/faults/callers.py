@@ -26,13 +26,16 @@ from harness.faults.cluster import FaultCluster
 from harness.faults.samples import SAMPLE_PERIOD_S, sample_client
 from harness.faults.schedules import CALL_TIMEOUT_MS
 from harness.faults.web_servers import WORKERS, post
-from harness.faults.workload_host import NAMESPACE, Journal
+from harness.faults.workload_host import NAMESPACE, Journal, RolledBackError, Tally
 
 REQUEST_S = 5.0
 """How long a caller waits for a worker that makes a call."""
 REJECTED_BY_STORE = frozenset({"StaleFenceError", "VersionConflictError", "StoreUnavailableError"})
 """Errors of actors' methods that surely wrote nothing."""
 LISTS, MARKS = 10, 3
+TALLIES, BURST, BURST_HOLD_MS = 3, 3, 50
+RAISES = 0.02
+"""Rare, because a host limits its warnings per minute, and these must not displace others."""
 READS = 0.3
 BLOCK_MS = 350
 HOLDS_MS = (100, 300, 900, 1500)
@@ -130,6 +133,8 @@ class Callers:
             await self._start_routers()
             for place, source in itertools.product(range(LISTS), self.cluster.clients):
                 self.spawn(self._work("list", place, source, self._call_actor))
+            for place in range(TALLIES):
+                self.spawn(self._work("tally", place, self.cluster.clients[0], self._add_burst))
         for place, source in itertools.product(range(MARKS), self.cluster.clients):
             self.spawn(self._work("mark", place, source, self._mark_host))
 
@@ -181,7 +186,8 @@ class Callers:
             names = [f"k{next(self._numbers)}" for _ in range(NAMES)]
             hosts = self._list_hosts()
             host = hosts[place % len(hosts)]
-            key = Key(f"{kind}/{self._pick_actor_per_host(names).get(host, names[0])}")
+            actor_type = (Tally if kind == "tally" else Journal).__name__
+            key = Key(f"{kind}/{self._pick_actor_per_host(names, actor_type).get(host, names[0])}")
             self._current[kind, place] = self.used[key.name] = key
         return key
 
@@ -189,12 +195,12 @@ class Callers:
         """Return the names of all hosts. A web server has a host in each worker."""
         return [name for process in self.cluster.hosts.values() for name in sorted(process.members())]
 
-    def _pick_actor_per_host(self, names: list[str]) -> dict[str, str]:
+    def _pick_actor_per_host(self, names: list[str], actor_type: str = Journal.__name__) -> dict[str, str]:
         """Return for each host the first of these actors that it owns, by the table of the first router."""
         if not self._routers:
             return {}
         client = self._routers[self.cluster.clients[0]].client
-        return {owner.name: name for name in reversed(names) if (owner := client.owner(Journal.__name__, name))}
+        return {owner.name: name for name in reversed(names) if (owner := client.owner(actor_type, name))}
 
     async def _call_actor(self, caller: Caller, source: str, key: str) -> Outcome:
         if self.random.random() < READS:
@@ -232,6 +238,48 @@ class Callers:
         ids = [key.partition("/")[2] for key in keys]
         asked = {"ids": ids, "method": method, "arguments": arguments, "timeout_ms": CALL_TIMEOUT_MS}
         return await post(self.cluster.dial_address(self.cluster.clients[-1], server), "call", asked, REQUEST_S)
+
+    # -- batched turns -----------------------------------------------------------------------------------
+
+    async def _add_burst(self, _caller: Caller, source: str, key: str) -> Outcome:
+        """Queue several calls behind a slow one, so that they share a commit."""
+
+        async def hold() -> None:
+            with suppress(CallError):
+                await self._routers[source].client.actor(Tally, key.partition("/")[2]).hold(BURST_HOLD_MS)
+
+        async with asyncio.TaskGroup() as calls:
+            calls.create_task(hold())
+            for _ in range(BURST):
+                calls.create_task(self._add(Caller(self.recorder), source, key, raises=self.random.random() < RAISES))
+        await asyncio.sleep(0.3)
+        return Outcome.OK  # the checker needs no search, so unknown outcomes do not use up the key
+
+    async def _add(self, caller: Caller, source: str, key: str, *, raises: bool) -> Outcome:
+        tally, value = self._routers[source].client.actor(Tally, key.partition("/")[2]), next(self._numbers)
+
+        async def call(_token: str) -> list[int]:
+            try:
+                values, is_batched = await tally.add(value, raises)
+            except CallError as error:
+                if error.definite or isinstance(error.__cause__, RolledBackError):
+                    raise NotExecutedError(str(error)) from None
+                raise
+            if is_batched:
+                self.recorder.note("batched", key=key)
+            return values
+
+        return await caller.record_operation("add", key, value, call)
+
+    async def _read_tally(self, source: str, key: str) -> None:
+        """Record the final list. A write returns it, because a read may be stale under policy `eventual`."""
+        caller = Caller(self.recorder)
+
+        async def acknowledged() -> bool:
+            return await self._add(caller, source, key, raises=False) is Outcome.OK
+
+        await wait_until(acknowledged, what=f"a write of {source} to {key}")
+        self.recorder.note("final", key=key, value=caller.result)
 
     # -- operators ---------------------------------------------------------------------------------------
 
@@ -361,6 +409,7 @@ class Callers:
                 self.recorder.note("final", key=key, value=await self._read_until_ok(source, key))
 
         await asyncio.gather(*(read(key) for key in self.used if key.startswith("list/")))
+        await asyncio.gather(*(self._read_tally(source, key) for key in self.used if key.startswith("tally/")))
         for key in self.used:
             if key.startswith("mark/"):  # a mark that nobody has overwritten shows whether a crash has lost it
                 await self._read_mark_until_ok(source, key, next(iter(self.cluster.replicas)))

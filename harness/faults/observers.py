@@ -39,6 +39,7 @@ BAD_LINE = re.compile(r"\[(error|critical|exception)|Z (ERROR|CRITICAL) |" + LEA
 TRACEBACK = re.compile(r"( *)(Traceback \(most recent call last\):)\n(?:\1[ +|].*\n)*")  # replicas indent all of it
 CONFLICT = re.compile(r"an actor raised an exception: .*\nTraceback .*\.VersionConflictError: .* has version .*")
 """How a host logs a turn whose write lost against that of a duplicate activation."""
+REQUESTED = re.compile(r"an actor raised an exception: .*\nTraceback .*\bRolledBackError: .*")
 
 
 async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
@@ -128,7 +129,8 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     _collect_store(cluster, recorder)  # first: a rejection in a trace must follow the access that caused it
     lines = [line for host in cluster.hosts.values() for line in host.trace()]
     for line in sorted(lines, key=lambda line: int(line["at_ns"])):
-        recorder.note(str(line.pop("kind")), **line)
+        if not line.get("actor", "").startswith("Tally/"):  # the store's log lacks the accesses to compare with
+            recorder.note(str(line.pop("kind")), **line)
     for process in (*cluster.replicas.values(), *cluster.hosts.values()):
         for bad in find_bad_lines(process.log_path, cluster.schedule.policy) if process.started_ns else ():
             recorder.note("log", process=process.name, line=bad)
@@ -176,7 +178,7 @@ def capture_caller_logs(path: Path, recorder: Recorder) -> Iterator[None]:
 
 def find_bad_lines(path: Path, policy: Policy = Policy.EXCLUSIVE) -> list[str]:
     """Errors, and what speaks of a bug first: no number of ordinary errors may hide it. Tracebacks are left out."""
-    text = TRACEBACK.sub(r"\2 ", path.read_text(errors="replace"))
+    text = REQUESTED.sub("", TRACEBACK.sub(r"\2 ", path.read_text(errors="replace")))
     lines = (CONFLICT.sub("", text) if policy is Policy.EVENTUAL else text).splitlines()
     found = [line for line in lines if BAD_LINE.search(line)]
     found.sort(key=lambda line: not LEAKS.search(line))

@@ -25,7 +25,8 @@ BEGIN
     END IF;
     RETURN NULL;
 END $$;
-CREATE TRIGGER logged AFTER INSERT OR UPDATE ON callboard_actor FOR EACH ROW EXECUTE FUNCTION log_access();
+CREATE TRIGGER logged AFTER INSERT OR UPDATE ON callboard_actor FOR EACH ROW
+WHEN (NEW.type = 'Journal') EXECUTE FUNCTION log_access();
 """
 """The row lock orders the entries of one actor. A save is logged under the fence that its writer put into the state:
 the row's own fence would hide a stale write that leaves it unchanged."""

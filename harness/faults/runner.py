@@ -167,6 +167,8 @@ def list_unexercised(history: History, policy: Policy = Policy.EXCLUSIVE) -> lis
     moving = [fault.kind for fault in proved if fault.kind in restarting and fault.target.startswith("h")]
     if moving and policy is not Policy.BARRIER and not count_moves(history):
         unexercised.append(f"no actor moved, in spite of {', '.join(moving)}")
+    if history.group_by_key(["add"], "tally/") and not any(history.iter_notes("batched")):
+        unexercised.append("no acknowledged call shared a commit")
     # Checkers of turns see only what hosts noted, and a host notes no turn that ends after its lease.
     noted = {note.fields.get("token") for note in history.iter_notes("turn")}
     answered = (one for one in history.operations if one.key.startswith("list/") and one.outcome is Outcome.OK)

@@ -40,6 +40,7 @@ from callboard.host import (
     Stored,
     StoreError,
     method,
+    persistent,
 )
 from callboard.host.runtime.context import ActivationContext
 from callboard.host.stores.postgres import PostgresStore
@@ -71,7 +72,8 @@ CREATE TABLE IF NOT EXISTS access (
     number INTEGER PRIMARY KEY AUTOINCREMENT, at_ms INTEGER NOT NULL, actor TEXT NOT NULL, fence INTEGER NOT NULL,
     accepted INTEGER NOT NULL, kind TEXT NOT NULL, host TEXT NOT NULL, incarnation INTEGER NOT NULL, appended INTEGER
 );
-CREATE TRIGGER IF NOT EXISTS saved AFTER INSERT ON callboard_actor WHEN NEW.value IS NOT NULL BEGIN
+CREATE TRIGGER IF NOT EXISTS saved AFTER INSERT ON callboard_actor WHEN NEW.value IS NOT NULL
+AND NEW.type = 'Journal' BEGIN
     INSERT INTO access ({COLUMNS}) VALUES ({CLOCK}, NEW.type || '/' || NEW.id, NEW.fence, 1,
         'save', {_select_field("host")}, {_select_field("incarnation")}, {_select_field("values[#-1]")});
 END;
@@ -197,7 +199,7 @@ class TracedSqliteStore(TracedStore, SqliteStore):
 
 
 class TracedHost(Host):
-    """A host that writes down its tables and the effects on its slots."""
+    """A host that writes down its tables and the effects on its slots of `Journal`."""
 
     trace: Trace
     _holder = 0
@@ -206,22 +208,22 @@ class TracedHost(Host):
     def apply_effect(self, effect: ConnectionEffect) -> None:
         if isinstance(effect, Granted) and not effect.again:
             self._holder = self.runner.protocol.incarnation
-            for held in effect.spans:
+            for held in (each for each in effect.spans if each.actor_type == ACTOR_TYPE):
                 self._write("granted", first=held.first, count=held.count, fence=held.fence, without=held.without)
         super().apply_effect(effect)
         match effect:
             case TableInstalled() if self.view is not None:
                 self._write("table", version=self.view.version, digest=self.view.digest.hex())
             case Ended(spans, reason):
-                for span in spans:
+                for span in (each for each in spans if each.actor_type == ACTOR_TYPE):
                     self._write("ended", reason=reason.value, first=span.first, count=span.count)
-            case Retained(grant):  # no `Ended` follows for this slot
+            case Retained(grant) if grant.actor_type == ACTOR_TYPE:  # no `Ended` follows for this slot
                 self._write("ended", reason=EndReason.RELEASED.value, first=grant.slot, count=1)
 
     def trace_grants(self) -> None:
         """Write down, again and again, under which fences this host would begin turns, even if no call reaches it."""
         asked_ns, protocol = real_ns(), self.runner.protocol
-        slots = (run.first for run in protocol.live_runs()[:GRANTS_MAX])
+        slots = [run.first for run in protocol.live_runs() if run.actor_type == ACTOR_TYPE][:GRANTS_MAX]
         replies = (protocol.admit(Journal.__name__, slot, SystemClock().now_ms()) for slot in slots)
         if grants := [(each.slot, each.fence) for each in replies if isinstance(each, HeldGrant)]:
             self._write("admits", asked_ns=asked_ns, grants=grants)
@@ -331,6 +333,31 @@ class Journal(Actor):
             )
 
 
+class Tally(Actor):
+    """A list whose queued calls share a commit. It traces nothing: only its replies are checked."""
+
+    batch_turns = True
+    values = persistent(list[int])
+
+    @method
+    async def hold(self, hold_ms: int) -> None:
+        """Keep the actor busy, so that the next calls queue up."""
+        await asyncio.sleep(hold_ms / 1000)
+
+    @method
+    async def add(self, value: int, raises: bool) -> tuple[list[int], bool]:
+        """Append a value. Return the list, and whether the turn ran in a batch."""
+        self.values.append(value)
+        if raises:
+            raise RolledBackError(value)
+        running = cast("ActivationContext", self.context)._activation.running  # noqa: SLF001 - not public
+        return self.values, running is not None and running.is_batch
+
+
+class RolledBackError(Exception):
+    """Raised on a caller's request, after a change that must not be stored."""
+
+
 def parse_dial(text: str) -> dict[str, str]:
     """ "A=B,C=D": dial B for A."""
     return dict(pair.split("=", 1) for pair in text.split(",") if pair)
@@ -364,7 +391,7 @@ def make_host(options: argparse.Namespace) -> TracedHost:
     host = TracedHost(
         listen=options.listen,
         cluster=options.cluster,
-        actors=[Journal],
+        actors=[Journal, Tally],
         name=options.name,
         namespace=NAMESPACE,
         policy=Policy(options.policy),
