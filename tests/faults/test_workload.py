@@ -237,7 +237,7 @@ def test_answers_of_replicas_that_surely_did_nothing(error: StatusError, *, not_
 async def test_a_cancelled_turn_counts_if_its_right_was_in_force(
     ended: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    grant = SimpleNamespace(slot=7)
+    grant = SimpleNamespace(actor_type="Journal", slot=7)
     protocol = SimpleNamespace(incarnation=3, passes_lease_check=lambda _grant, _now_ms: ended != "right")
     trace = Trace(os.open(tmp_path / "trace", os.O_WRONLY | os.O_CREAT))
     host = SimpleNamespace(name="h1", runner=SimpleNamespace(protocol=protocol), trace=trace)
@@ -266,7 +266,7 @@ def test_a_slot_that_is_released_but_for_some_actors_has_ended(monkeypatch: pyte
     written: list[tuple[str, dict[str, Any]]] = []
     monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     monkeypatch.setattr(TracedHost, "_write", lambda _, kind, **fields: written.append((kind, fields)))
-    object.__new__(TracedHost).apply_effect(Retained(cast("Any", SimpleNamespace(slot=7))))
+    object.__new__(TracedHost).apply_effect(Retained(cast("Any", SimpleNamespace(actor_type="Journal", slot=7))))
     assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "else the page shows two owners"
 
 
@@ -276,7 +276,7 @@ def test_a_right_ends_under_the_incarnation_that_had_it(monkeypatch: pytest.Monk
     monkeypatch.setattr(Host, "runner", SimpleNamespace(protocol=SimpleNamespace(incarnation=3)))
     monkeypatch.setattr(Host, "name", "h1")
     host.trace = Mock()
-    spans: Any = (SimpleNamespace(first=7, count=1, fence=1, without=()),)
+    spans: Any = (SimpleNamespace(actor_type="Journal", first=7, count=1, fence=1, without=()),)
     host.apply_effect(Granted(spans))
     host.runner.protocol.incarnation = 0
     host.apply_effect(Ended(spans, EndReason.RELEASED))
