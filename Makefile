@@ -1,7 +1,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 
-.PHONY: help setup demo compare rehearsal drill serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
+.PHONY: help setup demo compare rehearsal drill serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-matrix fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
 
 define HELP
 Durations are estimates for two cores, after the first setup.
@@ -39,6 +39,8 @@ Check the specification, and the code against it
 
 Look for bugs
   make simulate           35 min  clusters on virtual time: SEEDS=1-1000 JOBS=1
+  make fault-matrix       10 min  gray failures on virtual time: SEEDS=1-5
+                                  ONLY=leader/port selects; ONLY=list; JOBS=2
   make faults              1 min  check CP membership and convergence live
                                   ONLY=clock selects; ONLY=list lists
   make faults TIME=10m    15 min  all policies and stores: JOBS=1 SEED= ONLY=
@@ -151,6 +153,9 @@ real-sidecars: setup-product
 
 simulate: setup-pytest
 	@$(PYTHON) -m harness.simulation --seeds $(or $(SEEDS),$(SEED),1-1000) --jobs $(or $(JOBS),1)
+
+fault-matrix: setup-pytest
+	@$(PYTHON) -m harness.matrix "$(ONLY)" --seeds $(or $(SEEDS),$(SEED),1-5) --jobs $(or $(JOBS),2)
 
 seeded-bugs: setup-test
 	@$(PYTHON) -m tests.seeded_bugs --jobs $(or $(JOBS),1)

@@ -21,7 +21,7 @@ import click
 from attrs import asdict, evolve
 
 from harness.seeded_bugs import BUGS, Scope, inject_bug
-from harness.simulation.campaign import Totals, run_seeds
+from harness.simulation.campaign import Totals, parse_seeds, run_seeds
 from harness.simulation.effort import FAULTS_MIN, Medians, compare, effort_rows
 from harness.simulation.plan import Plan, draw
 from harness.simulation.run import Result, run_plan
@@ -68,7 +68,7 @@ def main(  # noqa: PLR0917 - one parameter per option
         sys.exit(bool(result.violated))
     if log or shrinks or faults:
         raise click.UsageError("--log, --shrink and --faults need --seed")
-    totals = _run_campaign(_parse_range(seeds), jobs, bug or "", embedded=embedded)
+    totals = _run_campaign(parse_seeds(seeds), jobs, bug or "", embedded=embedded)
     summary = totals.summary()
     click.echo(_format_table({name: value for name, value in summary.items() if name != "effort"}))
     is_near = _show_effort(summary["effort"], embedded=embedded)
@@ -106,17 +106,6 @@ def _show_effort(effort: Medians, *, embedded: bool) -> bool:
     for line in far:
         click.echo(f"  {line}")
     return not far
-
-
-def _parse_range(text: str) -> range:
-    first, dash, last = text.partition("-")
-    try:
-        seeds = range(int(first), int(last if dash else first) + 1)
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not FIRST-LAST", param_hint="--seeds") from None
-    if not seeds:
-        raise click.BadParameter(f"{text!r} has no seed: {first} is above {last}", param_hint="--seeds")
-    return seeds
 
 
 def _reduce_plan(plan: Plan, faults: str | None) -> Plan:

@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+import click
 from attrs import define, field
 
 from callboard.cli.dependent import exit_with_parent
@@ -19,6 +20,18 @@ from harness.simulation.goals import list_goals
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.plan import QuietKind, draw
 from harness.simulation.run import Result, run_plan
+
+
+def parse_seeds(text: str) -> range:
+    """Parse the value of `--seeds`: one seed, or FIRST-LAST."""
+    first, dash, last = text.partition("-")
+    try:
+        seeds = range(int(first), int(last if dash else first) + 1)
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not FIRST-LAST", param_hint="--seeds") from None
+    if not seeds:
+        raise click.BadParameter(f"{text!r} has no seed: {first} is above {last}", param_hint="--seeds")
+    return seeds
 
 
 def run_seed(seed: int, bug: str = "", *, embedded: bool = False) -> Result:

@@ -80,9 +80,7 @@ NEWLINE = "\n"
 
 def run_plan(plan: Plan, *, say: PRINTED | None = None) -> Result:
     """Run a plan. A broken property is part of the result; other exceptions are bugs of the simulator."""
-    begun_s = time.process_time()
-    with _disable_gc():
-        return evolve(_Run(plan, say).result(), cpu_s=time.process_time() - begun_s)
+    return Run(plan, say).execute()
 
 
 @contextmanager
@@ -99,7 +97,11 @@ def _disable_gc() -> Iterator[None]:
         gc.enable()
 
 
-class _Run:
+class Run:
+    """One run of a plan under all checkers. `say` receives every event as a line of text."""
+
+    world_type = World
+
     def __init__(self, plan: Plan, say: PRINTED | None) -> None:
         self.plan = plan
         self.say = say
@@ -128,7 +130,7 @@ class _Run:
 
     async def main(self) -> PropertyViolation | None:
         """Run until the end or the first violation."""
-        self.world = World(self.plan)
+        self.world = self.world_type(self.plan)
         self.faults = DiskFaults(self.world) if self.plan.embedded else Faults(self.world)
         if self.say is not None:
             self.world.recorder.listener = self._print
@@ -277,8 +279,13 @@ class _Run:
                 text = f"an operator heard that nothing was changed, but the log has carried out {request_id}"
                 yield PropertyViolation("DefiniteOrUnknown", text)
 
-    def result(self) -> Result:
-        """Run the plan, and return everything that is worth to be kept."""
+    def execute(self) -> Result:
+        """Run the plan in a new event loop."""
+        begun_s = time.process_time()
+        with _disable_gc():
+            return evolve(self._execute(), cpu_s=time.process_time() - begun_s)
+
+    def _execute(self) -> Result:
         rounds = check_rounds(
             lambda *violated: self.world.report_violation(*violated),  # noqa: PLW0108
             lambda goal: self.world.record_goal(goal),  # noqa: PLW0108

@@ -68,6 +68,9 @@ class SharedStore(MemoryStore):
 class StoreFaults:
     """The faults between hosts and the store. Counts the effects of each."""
 
+    timeout_ms: int = GIVEN_UP_MS
+    latency_ms: int = 0
+    """Added in each direction. Unlike the random `slow_ms`, it does not extend the timeout."""
     slow_ms: int = 0
     away: bool = False
     """No access arrives."""
@@ -95,7 +98,7 @@ class StoreClient:
         asker = key, fence, self.process.incarnation
         call_outside(self._loop.call_later, self._delay_s(reply), self._arrive, work, reply, *asker)
         try:
-            async with asyncio.timeout(GIVEN_UP_MS / 1000 + self.faults.slow_ms / 500):
+            async with asyncio.timeout(self.faults.timeout_ms / 1000 + self.faults.slow_ms / 500):
                 return await self.process.world.perturbations.maybe_delay(Perturbation.STORE, reply)
         except TimeoutError:
             raise StoreUnavailableError("the store does not answer") from None
@@ -107,9 +110,10 @@ class StoreClient:
                 lambda _: perturbations.count(Perturbation.LATE_ACCESS, had_effect=reply.cancelled())
             )
             return self.random.random() * 2 * GIVEN_UP_MS / 1000
-        if self.faults.slow_ms:
+        if self.faults.slow_ms or self.faults.latency_ms:
             self.faults.effects += 1
-        return (self.random.uniform(*LATENCY_MS) + self.random.random() * self.faults.slow_ms) / 1000
+        latency_ms = self.random.uniform(*LATENCY_MS) + self.faults.latency_ms
+        return (latency_ms + self.random.random() * self.faults.slow_ms) / 1000
 
     def _arrive(
         self, work: Work[Result], reply: asyncio.Future[Result], key: ActorKey | None, fence: int, incarnation: int

@@ -7,7 +7,7 @@ import signal
 from collections import Counter
 from collections.abc import Awaitable, Coroutine, Iterable
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
 from attrs import define, field
 
@@ -18,7 +18,7 @@ from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.slot_records import HostMember, HostNamespace, Tombstone
 from callboard.core.state.table_view import TableView
 from callboard.core.state.versions import Policy
-from callboard.host import HostRefusedError, HostSettings, Router, StoreError
+from callboard.host import Actor, HostRefusedError, HostSettings, Router, StoreError
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.server.replica import Replica
@@ -162,6 +162,12 @@ class ObservedEngine:
 class World:
     """Starts, ends and finds the processes of one run. Made in the running `PerturbedLoop`."""
 
+    network_type: ClassVar[type[CountingNetwork]] = CountingNetwork
+    actor_types: ClassVar[tuple[type[Actor], ...]] = KINDS
+    host_settings: ClassVar[HostSettings] = HostSettings(
+        calls=CALLS, limits=RuntimeLimits(idle_check_ms=IDLE_CHECK_MS, reminders=REMINDERS)
+    )
+
     plan: Plan
     loop: PerturbedLoop = field(init=False)
     perturbations: Perturbations = field(init=False)
@@ -237,7 +243,7 @@ class World:
         self.recorder = Recorder(self.now_ns)
         self.perturbations = loop.perturbations = Perturbations(self.random("perturbations"), self.plan.delay_ms)
         self.quiet, self.meter = RetryChecker(self), Meter(self)
-        self.network = CountingNetwork(self.random("network"), self.quiet.record_waste)
+        self.network = self.network_type(self.random("network"), self.quiet.record_waste)
         self.store = SharedStore(f"store-{self.plan.seed}")
         if self.plan.embedded is None:
             self.log = SharedLog(self.random("log"), self.replica_names, self.reachable, self.plan.log)
@@ -516,12 +522,12 @@ class World:
             process,
             listen=f"{node}:7301",
             cluster=self.cluster,
-            actors=KINDS,
+            actors=self.actor_types,
             name=process.name,
             namespace=self.plan.namespace,
             policy=self.plan.policy,
             store=StoreClient(self.store, process, system.random, self.recorder, faults, reachable),
-            settings=HostSettings(calls=CALLS, limits=RuntimeLimits(idle_check_ms=IDLE_CHECK_MS, reminders=REMINDERS)),
+            settings=self.host_settings,
             system=system,
         )
         try:
@@ -636,7 +642,10 @@ class World:
 
     async def _route(self, process: RouterProcess) -> None:
         process.router = SimulatedRouter(
-            cluster=self.cluster, namespace=self.plan.namespace, calls=CALLS, system=self._make_system(process.name, 0)
+            cluster=self.cluster,
+            namespace=self.plan.namespace,
+            calls=self.host_settings.calls,
+            system=self._make_system(process.name, 0),
         )
         process.router.world, process.router.name = self, process.name
         async with process.router as router, asyncio.TaskGroup() as callers:

@@ -66,6 +66,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     simulate = f"harness.simulation --jobs {jobs}"
     simulated = sized(f"{simulate} --seeds", "1-2", "1-1000", "1-5000")
     embedded = sized(f"{simulate} --embedded --seeds", "1-2", "1-400", "1-1600")
+    matrix = sized(f"harness.matrix --jobs {jobs}", "leader/port/refused --seeds 1")
     live = f"pytest -v -n {jobs} --maxschedchunk 1 tests/faults/test_live.py -m"
     faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
     controls = sized(f"{live} control", "-k a_task_is_lost")
@@ -92,6 +93,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
         Part("simulated", "simulated clusters", 17, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 8, [embedded]),
+        Part("matrix", "recovery from gray failures, on virtual time", 10, [matrix]),
         Part("faults", "real clusters of every policy under faults", 17, [faults]),
         Part("controls", "seeded bugs that the fault suite must catch", 19, [controls]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),

@@ -1,0 +1,152 @@
+"""The cells of the matrix."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import StrEnum
+from fnmatch import fnmatchcase
+
+from attrs import frozen
+
+OUTAGE_S = 20
+"""The duration of a temporary fault, which is longer than every default timeout."""
+SLOW = ("slow-400", "slow-1000", "slow-2500")
+"""Delays in ms. Their round trips are below, within and above the election timeout of 1.5 to 3 s."""
+MODES = ("refused", "black-hole", "drop-in", "drop-out", *SLOW, "flapping")
+RESOURCES = {
+    "leader": ("peers", "port", "disk", "cpu"),
+    "follower": ("peers", "port", "replicas", "disk", "cpu"),
+    "host": ("port", "replicas", "store", "cpu"),
+}
+KNOWN_MISSES: dict[str, str] = {}
+"""The cause for each cell that misses an availability target. A safety violation is never excused."""
+CAUGHT_BY = {"grant_ignores_pending": "control/join-drain-leave"}
+"""Seeded bugs, each with a cell that fails with the bug and passes without it."""
+
+
+class Group(StrEnum):
+    """Determines the targets of a cell."""
+
+    PERMANENT = "One process, permanent fault"
+    TEMPORARY = f"All processes of a role, for {OUTAGE_S} s"
+    COMBINED = "Combined faults"
+    CONTROL = "Controls"
+
+
+@frozen
+class Fault:
+    """A fault that starts at `at_s`, and stays if `for_s` is None. README.md defines the first three attributes."""
+
+    target: str
+    resource: str
+    mode: str
+    at_s: float = 0
+    for_s: float | None = None
+
+    def __str__(self) -> str:
+        return f"{self.target}/{self.resource}/{self.mode}"
+
+
+@frozen
+class Cell:
+    """One experiment.
+
+    Attributes:
+        changes: Planned changes, as kinds of `harness.simulation.faults.Faults` with their variant (`other`).
+        forbidden: Attributes of `Measurement` that must be zero, in addition to the targets of the group.
+    """
+
+    name: str
+    group: Group
+    faults: tuple[Fault, ...] = ()
+    changes: tuple[tuple[str, int], ...] = ()
+    forbidden: tuple[str, ...] = ()
+
+    @property
+    def origin_s(self) -> float:
+        """The time from which recovery counts: the start of a permanent fault, or the end of a temporary one."""
+        return max((fault.at_s + (fault.for_s or 0) for fault in self.faults), default=0)
+
+    @property
+    def has_one_faulty_replica(self) -> bool:
+        """Whether the cell counts towards the target for cancelled turns."""
+        return {fault.target for fault in self.faults} in ({"leader"}, {"follower"})
+
+
+_NO_FAILED_CALLS = {"leader/port/black-hole", "host/replicas/black-hole", "host/cpu/refused"}
+_NO_CANCELLED_TURNS = {"leader/peers/black-hole", "leader/cpu/black-hole"}
+
+
+def _generate_permanent() -> Iterator[Cell]:
+    for target, resources in RESOURCES.items():
+        for fault in (Fault(target, resource, mode) for resource in resources for mode in MODES):
+            if fault.resource in {"disk", "cpu"} and fault.mode.startswith("drop"):
+                continue
+            name, forbidden = str(fault), ["evictions"]
+            if name in _NO_FAILED_CALLS:
+                forbidden.append("failed_calls")
+            if name in _NO_CANCELLED_TURNS:
+                forbidden.append("cancelled_turns")
+            yield Cell(name, Group.PERMANENT, (fault,), forbidden=tuple(forbidden))
+
+
+def _generate_temporary() -> Iterator[Cell]:
+    for (target, resource), modes in {
+        ("all-replicas", "peers"): ("black-hole", "slow-1000"),
+        ("all-replicas", "port"): ("refused", "black-hole"),
+        ("all-replicas", "disk"): ("slow-1000",),
+        ("all-replicas", "cpu"): ("refused", "black-hole", "slow-1000"),
+        ("all-hosts", "port"): ("black-hole",),
+        ("all-hosts", "replicas"): ("black-hole", "slow-2500"),
+        ("all-hosts", "store"): ("refused", "black-hole"),
+        ("all-hosts", "cpu"): ("black-hole", "slow-2500"),
+    }.items():
+        keeps_leases = target == "all-hosts" and resource in {"port", "store"}
+        for fault in (Fault(target, resource, mode, for_s=OUTAGE_S) for mode in modes):
+            yield Cell(str(fault), Group.TEMPORARY, (fault,), forbidden=("moved_slots" if keeps_leases else "drains",))
+
+
+def _generate_combined() -> Iterator[Cell]:
+    def combine(name: str, *faults: Fault, forbidden: Sequence[str] = ()) -> Cell:
+        return Cell(f"combined/{name}", Group.COMBINED, faults, forbidden=("evictions", *forbidden))
+
+    yield combine("slow-leader", *(Fault("leader", resource, "slow-1500") for resource in ("peers", "port")))
+    yield combine("isolated-leader", *(Fault("leader", resource, "black-hole") for resource in ("peers", "port")))
+    stall, outage = Fault("leader", "cpu", "slow-1000"), Fault("followers", "cpu", "refused", for_s=5)
+    yield combine("crash-in-stall", stall, Fault("host", "cpu", "refused"), forbidden=["failed_calls"])
+    yield combine("crash-after-outage", outage, Fault("host", "cpu", "refused", at_s=13), forbidden=["failed_calls"])
+    yield combine("quorum-returns", outage, Fault("leader", "cpu", "black-hole"))
+
+
+def _generate_controls() -> Iterator[Cell]:
+    calm = ("step_downs", "drains", "evictions")
+    still, planned = (*calm, "moved_slots"), (*calm, "failed_calls")
+    cut_off = Fault("caller", "hosts", "black-hole", for_s=OUTAGE_S)
+    yield Cell("control/no-fault", Group.CONTROL, forbidden=(*still, "failed_calls", "cancelled_turns"))
+    yield Cell("control/caller-cut-off", Group.CONTROL, (cut_off,), forbidden=still)
+    for name, changes in {
+        "restart-replicas": (("rolling_restart", 1),),
+        "restart-hosts": (("rolling_restart", 0),),
+        "join-drain-leave": (("join", 0), ("mark", 1), ("leave", 0)),
+    }.items():
+        yield Cell(f"control/{name}", Group.CONTROL, changes=changes, forbidden=planned)
+
+
+CELLS = {
+    cell.name: cell
+    for cell in (*_generate_permanent(), *_generate_temporary(), *_generate_combined(), *_generate_controls())
+}
+
+
+def select_cells(patterns: Sequence[str]) -> list[Cell]:
+    """Return the cells whose names start with one of the glob patterns, or all cells if there are no patterns.
+
+    Raises:
+        ValueError: A pattern matches no cell.
+    """
+    selected = set()
+    for pattern in patterns or [""]:
+        if not (names := {name for name in CELLS if fnmatchcase(name, f"{pattern}*")}):
+            raise ValueError(f"no cell matches {pattern!r}; `list` prints their names")
+        selected |= names
+    return [cell for name, cell in CELLS.items() if name in selected]

@@ -1,0 +1,82 @@
+"""What a run measures, and the targets that it has to meet."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from attrs import Factory, define
+
+from harness.matrix.cells import KNOWN_MISSES, Cell, Group
+
+HOSTS = 6
+SERVED_WITHIN_S = 15
+EVICTIONS_MAX = HOSTS // 3
+SHARE_MAX = 2 / HOSTS
+UNDISTURBED_PERCENT = 95
+"""Of the runs with one faulty replica, this share must cancel no turn."""
+
+
+@define
+class Measurement:
+    """The result of one run.
+
+    Attributes:
+        errors: Safety violations, and faults that had no effect.
+        served_s: Seconds from `Cell.origin_s` until all actors stay served; infinite if they never do.
+        cancelled_turns: On hosts without a fault.
+        step_downs: New epochs that began although the former leader had neither crashed nor been stopped.
+        drains: Members that were left without slots although no operator asked for that.
+        evictions: Hosts that lost their membership, except for one with a permanent fault.
+        largest_share: The largest fraction of the slots that one host owned at any time.
+        effects: See `Nemesis.run`.
+    """
+
+    cell: Cell
+    seed: int
+    errors: list[str] = Factory(list)
+    served_s: float = math.inf
+    calls: int = 0
+    failed_calls: int = 0
+    cancelled_turns: int = 0
+    step_downs: int = 0
+    drains: int = 0
+    evictions: int = 0
+    moved_slots: int = 0
+    largest_share: float = 0
+    effects: int = 0
+    cpu_s: float = 0
+
+    def list_misses(self) -> list[str]:
+        """Describe the errors of the run, or else the targets that it missed."""
+        if self.errors:
+            return self.errors
+        misses = [
+            f"{name.replace('_', ' ')}: {count}" for name in self.cell.forbidden if (count := getattr(self, name))
+        ]
+        if self.served_s > SERVED_WITHIN_S:
+            misses.append(f"served: {format_seconds(self.served_s)}")
+        if self.cell.group is Group.TEMPORARY:
+            if self.evictions > EVICTIONS_MAX:
+                misses.append(f"evictions: {self.evictions}")
+            if self.largest_share > SHARE_MAX:
+                misses.append(f"slots on one host: {self.largest_share:.0%}")
+        return misses
+
+
+def format_seconds(served_s: float) -> str:
+    """Format a recovery time."""
+    return "never" if math.isinf(served_s) else f"{served_s:.1f} s"
+
+
+def count_undisturbed(runs: Sequence[Measurement]) -> tuple[int, int]:
+    """Return how many runs with one faulty replica cancelled no turn, and how many such runs there are."""
+    cancelled = [run.cancelled_turns for run in runs if run.cell.has_one_faulty_replica]
+    return cancelled.count(0), len(cancelled)
+
+
+def is_acceptable(runs: Sequence[Measurement]) -> bool:
+    """Return whether there is no error, every miss has a known cause, and few enough runs cancelled turns."""
+    undisturbed, total = count_undisturbed(runs)
+    unexpected = any(run.errors or (run.list_misses() and run.cell.name not in KNOWN_MISSES) for run in runs)
+    return not unexpected and 100 * undisturbed >= UNDISTURBED_PERCENT * total

@@ -1,0 +1,81 @@
+"""Fixed cells of the fault matrix, the seeded bugs that it must catch, and its measurements."""
+
+from __future__ import annotations
+
+import math
+from xml.etree import ElementTree as ET
+
+import pytest
+from attrs import evolve
+
+from harness.matrix import report
+from harness.matrix.cells import CAUGHT_BY, CELLS, KNOWN_MISSES, Cell, Fault, Group, select_cells
+from harness.matrix.experiment import run_cell
+from harness.matrix.results import Measurement, is_acceptable
+from harness.matrix.workload import Probe, find_recovery
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("name", ["control/restart-replicas"])
+def test_cell_meets_its_targets(name: str) -> None:
+    assert run_cell(CELLS[name], seed=1, watch_s=25).list_misses() == []
+
+
+@pytest.mark.slow
+@pytest.mark.simulated
+@pytest.mark.parametrize("bug", CAUGHT_BY)
+def test_cell_catches_seeded_bug(bug: str) -> None:
+    cell = CELLS[CAUGHT_BY[bug]]
+    seed = next((seed for seed in range(1, 41) if run_cell(cell, seed, bug=bug).list_misses()), None)
+    assert seed is not None
+    assert run_cell(cell, seed).list_misses() == []
+
+
+@pytest.mark.simulated
+def test_fault_without_effect_is_an_error() -> None:
+    cell = Cell("unused-links", Group.PERMANENT, (Fault("leader", "hosts", "black-hole"),))
+    assert run_cell(cell, seed=1, watch_s=1).errors == ["leader/hosts/black-hole had no effect"]
+
+
+@pytest.mark.parametrize(
+    ("latencies_s", "recovered_s"),
+    [
+        pytest.param([0, 1, 0], 0, id="never interrupted"),
+        pytest.param([0, 2.5, 1.5, 0.5, 0], 3.5, id="calls wait"),
+        pytest.param([math.inf, 0, 0, math.inf, 0], 4, id="relapse"),
+        pytest.param([9, 0, 0], 1, id="straggler"),
+        pytest.param([0, 2, 2], math.inf, id="stays slow"),
+        pytest.param([0, 0, math.inf], math.inf, id="fails at the end"),
+    ],
+)
+def test_recovery_is_the_end_of_the_last_interruption(latencies_s: list[float], recovered_s: float) -> None:
+    probes = [Probe("a", at_s, at_s + latency_s) for at_s, latency_s in enumerate(latencies_s)]
+    assert find_recovery([*probes, Probe("healthy", 9, 9)]) == recovered_s
+
+
+def test_known_cause_excuses_a_miss_but_no_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    late = Measurement(CELLS["host/cpu/refused"], 1, served_s=15.1)
+    assert not is_acceptable([late])
+    monkeypatch.setitem(KNOWN_MISSES, late.cell.name, "Because.")
+    assert is_acceptable([late])
+    assert not is_acceptable([evolve(late, errors=["SingleActivation"])])
+    runs = [evolve(late, served_s=1), late]
+    assert "1 of 2 runs (seed 1: served: 15.1 s). Because." in report.format_markdown(runs)
+    assert "15.1 s !" in ET.fromstring(report.draw_heat_map(runs)).itertext()
+
+
+def test_one_run_in_twenty_may_cancel_turns() -> None:
+    calm = Measurement(CELLS["follower/cpu/refused"], 1, served_s=0)
+    runs = [evolve(calm, cancelled_turns=1), *[calm] * 19]
+    assert is_acceptable(runs)
+    assert not is_acceptable(runs[:-1])
+
+
+def test_cells_are_selected_by_prefix_or_glob() -> None:
+    assert [cell.name for cell in select_cells(["control/no", "l*/disk/f"])] == [
+        "leader/disk/flapping",
+        "control/no-fault",
+    ]
+    assert KNOWN_MISSES.keys() <= {cell.name for cell in select_cells([])}
+    with pytest.raises(ValueError, match="no cell matches 'disk'"):
+        select_cells(["disk"])
