@@ -39,6 +39,7 @@ class Nemesis:
 
     def __init__(self, world: World, fault: Fault, name: str) -> None:
         self._world, self._fault, self._name = world, fault, name
+        self._network = cast("PortNetwork", world.network)
         self._random = world.random(f"{fault} at {name}")
         self._delay_ms = int(fault.mode.removeprefix("slow-")) if fault.mode.startswith("slow-") else 0
 
@@ -76,7 +77,7 @@ class Nemesis:
         }[self._fault.resource]
 
     async def _break_links(self, mode: str, for_s: float) -> int:
-        network, outbound = cast("PortNetwork", self._world.network), self._list_links()
+        network, outbound = self._network, self._list_links()
         inbound = [(other, own) for own, other in outbound]
         links = {"drop-in": inbound, "drop-out": outbound}.get(mode, inbound + outbound)
         affected = network.sent if self._delay_ms else network.stopped
@@ -115,7 +116,8 @@ class Nemesis:
             return errno.EIO if operation == "sync" and mode == "refused" else None
 
         group.disks[self._name].fault = intercept
-        group.slow_down(self._name, 1000 * for_s if mode == "black-hole" else self._delay_ms)
+        sync_ms = self._network.sync_ms[self._name] = 1000 * for_s if mode == "black-hole" else self._delay_ms
+        group.slow_down(self._name, sync_ms)
         await asyncio.sleep(for_s)
         group.disks[self._name].fault = no_fault
         group.slow_down(self._name, 0)

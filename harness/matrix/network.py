@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 from callboard.testing.network import ClientEnd
+from callboard.testing.virtual_time import current_process
 from harness.simulation.retry_checker import Waste
 from harness.simulation.tcp import Tcp
 from harness.simulation.transport import CountingNetwork
@@ -27,12 +28,14 @@ class PortNetwork(CountingNetwork):
     Attributes:
         refused: Client and server of each link on which new connections are refused.
         sent: The number of messages so far, by sender and receiver.
+        sync_ms: How long a disk sync takes, by replica.
     """
 
     def __init__(self, random: Random, wasted: Callable[[Waste, str], None]) -> None:
         super().__init__(random, wasted)
         self.refused: set[Link] = set()
         self.sent: Counter[Link] = Counter()
+        self.sync_ms: dict[str, float] = {}
         self.tcp = _RefusingTcp(self)
 
     def find(self, address: str) -> tuple[str, Any]:
@@ -55,7 +58,10 @@ class PortNetwork(CountingNetwork):
     def delay_s(self, sender: str, receiver: str) -> float:
         """See `Links`."""
         self.sent[sender, receiver] += 1
-        return super().delay_s(sender, receiver)
+        # A slow sync freezes its replica only after the current callback, whose acknowledgements must not leave early.
+        process = current_process()
+        held_ms = self.sync_ms.get(process.name, 0) if process is not None and process.frozen else 0
+        return super().delay_s(sender, receiver) + held_ms / 1000
 
 
 class _RefusingTcp(Tcp):

@@ -1,5 +1,5 @@
 """Runs the checks that can find a seeded bug, each with a limit: machines beside models, traces, scenarios, the
-simulator, fault runs of real processes, TLC.
+simulator, the fault matrix, fault runs of real processes, TLC.
 
 A finder gets one bug, puts it in, looks for a failure, and says how much work that took. The same finders pass without
 the bug (that is what `make test` shows). Machines and TLC have to name a property that the bug is registered to break.
@@ -29,6 +29,8 @@ from callboard.core.state.versions import Policy
 from harness.conformance.gather import SUBJECTS, TraceSet
 from harness.faults.campaign import find
 from harness.faults.scenarios import CONTROLS
+from harness.matrix import cells
+from harness.matrix.experiment import run_cell
 from harness.modelcheck.traces import validate_traces
 from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
 from harness.simulation.plan import draw
@@ -212,6 +214,17 @@ def _limited() -> Iterator[None]:
         signal.signal(signal.SIGVTALRM, before)
 
 
+def matrix(bug: Bug, limits: Limits) -> Finding:
+    """The bug's cell of the fault matrix, until a seed misses a target that it meets without the bug."""
+    if bug.name not in cells.CAUGHT_BY:
+        return NOT_ITS_BUSINESS
+    cell = cells.CELLS[cells.CAUGHT_BY[bug.name]]
+    for seed in range(1, limits.seeds + 1):
+        if run_cell(cell, seed, bug=bug.name).list_misses() and not run_cell(cell, seed).list_misses():
+            return Finding(True, f"seed {seed}", cell.name)
+    return Finding(False, f"{limits.seeds} seeds")
+
+
 def processes(bug: Bug, _limits: Limits) -> Finding:
     """Real processes that have the bug, under the faults that show it (harness/faults/scenarios.py has them)."""
     control = next((control for control in CONTROLS if control.name == bug.name), None)
@@ -236,6 +249,7 @@ DETECTORS: dict[str, Detector] = {
     "machines": machines,
     "traces": traces,
     "scenarios": scenarios,
+    "matrix": matrix,
     "simulator": simulator,
     "processes": processes,
     "TLC": tlc,
@@ -269,6 +283,7 @@ REQUIRED_DETECTORS = {
         "ranges_are_lost",
     ),
     "scenarios": tuple(CASES),
+    "matrix": tuple(cells.CAUGHT_BY),
 }
 """Bugs that a finder is known to find: if it does not any more, it has become weaker."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from xml.etree import ElementTree as ET
 
 import pytest
 from attrs import evolve
@@ -13,6 +12,8 @@ from harness.matrix.cells import CAUGHT_BY, CELLS, KNOWN_MISSES, Cell, Fault, Gr
 from harness.matrix.experiment import run_cell
 from harness.matrix.results import Measurement, is_acceptable
 from harness.matrix.workload import Probe, find_recovery
+from harness.seeded_bugs import BUGS
+from tests.seeded_bugs.detectors import Limits, matrix
 
 
 @pytest.mark.simulated
@@ -25,10 +26,7 @@ def test_cell_meets_its_targets(name: str) -> None:
 @pytest.mark.simulated
 @pytest.mark.parametrize("bug", CAUGHT_BY)
 def test_cell_catches_seeded_bug(bug: str) -> None:
-    cell = CELLS[CAUGHT_BY[bug]]
-    seed = next((seed for seed in range(1, 41) if run_cell(cell, seed, bug=bug).list_misses()), None)
-    assert seed is not None
-    assert run_cell(cell, seed).list_misses() == []
+    assert matrix(BUGS[bug], Limits()).found
 
 
 @pytest.mark.simulated
@@ -61,7 +59,7 @@ def test_known_cause_excuses_a_miss_but_no_violation(monkeypatch: pytest.MonkeyP
     assert not is_acceptable([evolve(late, errors=["SingleActivation"])])
     runs = [evolve(late, served_s=1), late]
     assert "1 of 2 runs (seed 1: served: 15.1 s). Because." in report.format_markdown(runs)
-    assert "15.1 s !" in ET.fromstring(report.draw_heat_map(runs)).itertext()
+    assert ">15.1 s !<" in report.draw_heat_map(runs)
 
 
 def test_one_run_in_twenty_may_cancel_turns() -> None:
