@@ -49,7 +49,8 @@ Look for bugs
   make real-sidecars      12 min  Dapr sidecars under faults: DAPRD=path
 
 Measure
-  make bench               2 min  tables, calls and large states
+  make bench               4 min  durable calls against SQL; plots: .build/bench
+                                  ONLY="hot cold" DB="local sqlite" RUNS=5
   make bench-sidecars     20 min  compare with Dapr: DAPR_PLACEMENT=path
 
 Release
@@ -140,10 +141,8 @@ conformance: setup-pytest setup-model
 	@$(PYTHON) -m harness.conformance --source processes --slots 16
 	@$(PYTHON) -m tests.seeded_bugs --detector traces --jobs $(or $(JOBS),1)
 
-bench: setup-product
-	@$(PYTHON) -m harness.benchmarks.slots
-	@$(PYTHON) -m harness.benchmarks.calls
-	@$(PYTHON) -m harness.benchmarks.state
+bench: setup-bench
+	@$(PYTHON) -m harness.benchmarks.durable $(addprefix -w ,$(ONLY)) $(addprefix -d ,$(DB)) $(addprefix --runs ,$(RUNS))
 
 bench-sidecars: setup-pytest
 	@$(PYTHON) -m harness.benchmarks.sidecars

@@ -185,6 +185,10 @@ main() {
                 packages callboard pytest
                 wait $!
                 ;;
+            bench) # without toxiproxy, the benchmark skips the remote database
+                packages callboard bench
+                ensure_toxiproxy || true
+                ;;
             etcd) command -v etcd >/dev/null || debian_install etcd-server || exit 1 ;;
             promtool) ensure_promtool ;;
             test) # all that can be had

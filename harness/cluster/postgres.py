@@ -39,15 +39,20 @@ def find_postgres() -> Path:
 
 
 class PostgresServer:
-    """`with PostgresServer() as server:` makes a cluster, starts it, and waits until it answers."""
+    """`with PostgresServer() as server:` makes a cluster, starts it, and waits until it answers.
 
-    def __init__(self) -> None:
+    Args:
+        durable: Run with fsync and autovacuum, as in production. Tests are faster without.
+    """
+
+    def __init__(self, *, durable: bool = False) -> None:
         self._programs = find_postgres()
         self._lease = PortLease(1)
         self.port = self._lease.ports[0]
         self._directory = Path(tempfile.mkdtemp(prefix="callboard-postgres-"))
         data = str(self._directory / "data")
-        options = [word for name, value in SETTINGS.items() for word in ("-c", f"{name}={value}")]
+        settings = SETTINGS | ({"fsync": "on", "autovacuum": "on"} if durable else {})
+        options = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         command = self._build_command("postgres", "-D", data, "-p", str(self.port), *options)
         self._process = Process("PostgreSQL", command, self._directory / "log")
         self._make = ("-D", data, "-A", "trust", "-U", "callboard", "-E", "UTF8", "--locale=C", "--no-sync")

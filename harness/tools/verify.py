@@ -78,6 +78,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     bugs = sized(f"tests.seeded_bugs --jobs {jobs}", "--quick high_water_mark_is_lost", "--quick", "")
     sidecars = sized("harness.benchmarks.sidecars", "--sidecars 4 --types 1 --runs 1")
     benchmarks = [
+        sized("harness.benchmarks.durable", "-w cold --runs 1 --seconds 0.1", "", "--seconds 3"),
         sized("harness.benchmarks.calls", "--seconds 0.1"),
         sized("harness.benchmarks.state", "--messages 100"),
         sized("harness.benchmarks.slots", "--hosts 10 --types 1 --repeated 1"),
@@ -99,7 +100,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 15, traces),
         Part("bugs", "every seeded bug is caught", 12, [bugs]),
-        Part("benchmarks", "throughput, latency and recovery times", 26, benchmarks),
+        Part("benchmarks", "throughput, latency and recovery times", 30, benchmarks),
         Part("dapr", "comparison with Dapr", 20, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
     ]

@@ -1,0 +1,1 @@
+"""Durable calls compared with plain SQL on the same database."""

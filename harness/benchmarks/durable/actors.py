@@ -1,0 +1,72 @@
+"""The benchmark's actors, and their host process. Arguments: cluster address, namespace, DSN or SQLite file."""
+
+from __future__ import annotations
+
+import random
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from callboard.host import Actor, Host, PostgresStore, SqliteStore, method, persistent, run
+
+
+@dataclass
+class Line:
+    sku: str
+    title: str
+    quantity: int
+    cents: int
+
+
+@dataclass
+class Basket:
+    """About 2 KB when encoded. Random titles keep the database from compressing it."""
+
+    lines: list[Line] = field(default_factory=list)
+
+    def add(self) -> int:
+        if not self.lines:
+            self.lines = [Line(f"sku-{number:06}", random.randbytes(20).hex(), 0, 1999) for number in range(25)]
+        random.choice(self.lines).quantity += 1
+        return self.count()
+
+    def count(self) -> int:
+        return sum(line.quantity for line in self.lines)
+
+
+class Counter(Actor):
+    value = persistent(int)
+
+    @method
+    async def add(self) -> int:
+        self.value += 1
+        return self.value
+
+
+class HotCounter(Counter):
+    batch_turns = True
+
+
+class Cart(Actor):
+    basket = persistent(Basket)
+
+    @method
+    async def add(self) -> int:
+        return self.basket.add()
+
+    @method
+    async def count(self) -> int:
+        return self.basket.count()
+
+
+async def serve(cluster: str, namespace: str, database: str) -> None:
+    """Run a host with default settings."""
+    store = PostgresStore(database) if database.startswith("postgresql:") else SqliteStore(Path(database))
+    actors = [Counter, HotCounter, Cart]
+    async with Host(listen="127.0.0.1:0", cluster=cluster, namespace=namespace, actors=actors, store=store) as host:
+        print("serving", flush=True)
+        await host.serve_until_signal()
+
+
+if __name__ == "__main__":
+    run(serve(*sys.argv[1:]))

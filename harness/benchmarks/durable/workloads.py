@@ -1,0 +1,170 @@
+"""The workloads, and their implementations with actors and with plain SQL."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Protocol
+
+import msgspec
+from attrs import frozen
+
+from callboard.host import Client
+from callboard.util.permits import Permits
+from harness.benchmarks.durable.actors import Basket, Cart, Counter, HotCounter
+
+# ruff: noqa: S608 - table names are constants
+
+CONNECTIONS = 10
+"""The default of `PostgresStore`."""
+KEYS = 1000
+TABLES = "CREATE TABLE counter (id TEXT PRIMARY KEY, v BIGINT); CREATE TABLE cart (id TEXT PRIMARY KEY, v BYTEA);"
+_decode_basket = msgspec.msgpack.Decoder(Basket).decode
+
+
+@frozen
+class Workload:
+    """Closed-loop callers that choose uniformly among `keys` keys. With 0 keys, each call creates a new one."""
+
+    title: str
+    actor: type[Counter | Cart]
+    keys: int = KEYS
+    read_share: float = 0
+    callers: int = 64
+
+    @property
+    def table(self) -> str:
+        return "cart" if self.actor is Cart else "counter"
+
+
+WORKLOADS = {
+    "hot": Workload("one hot actor", HotCounter, keys=1),
+    "counters": Workload("1,000 counters", Counter),
+    "carts": Workload("1,000 carts", Cart),
+    "reads": Workload("90% reads", Cart, read_share=0.9),
+    "cold": Workload("cold actors", Counter, keys=0),
+    "single": Workload("single caller", Counter, callers=1),
+}
+
+
+def _add(table: str, stored: Any) -> int | bytes:
+    """Apply the actor's `add` to a column value, which is None for a new row."""
+    if table == "counter":
+        return int(stored or 0) + 1
+    basket = _decode_basket(stored) if stored else Basket()
+    basket.add()
+    return msgspec.msgpack.encode(basket)
+
+
+INITIAL_ROWS = {table: [(str(key), _add(table, None)) for key in range(KEYS)] for table in ("counter", "cart")}
+
+
+class Contender(Protocol):
+    """One implementation of the workloads."""
+
+    async def write(self, workload: Workload, key: str) -> None:
+        """Add to a counter or cart, durably."""
+
+    async def read(self, key: str) -> int:
+        """Count the items of a cart."""
+
+
+@frozen
+class Actors:
+    """Calls a host in another process, which uses the database."""
+
+    client: Client
+
+    async def write(self, workload: Workload, key: str) -> None:
+        await self.client.actor(workload.actor, key).add()
+
+    async def read(self, key: str) -> int:
+        return await self.client.actor(Cart, key).count()
+
+
+class RowLock:
+    """BEGIN, SELECT FOR UPDATE, a change in Python, UPDATE, COMMIT. A read is one SELECT."""
+
+    def __init__(self, pool: Any) -> None:
+        self._pool = pool
+        self._queue = Permits("connections", CONNECTIONS)  # asyncpg's pool alone starves some of its waiters
+
+    async def write(self, workload: Workload, key: str) -> None:
+        await self._queue.acquire()
+        async with self._pool.acquire() as connection:
+            await self._update(connection, workload, key)
+        self._queue.release()
+
+    async def _update(self, connection: Any, workload: Workload, key: str) -> None:
+        table = workload.table
+        lock = f"SELECT v FROM {table} WHERE id = $1 FOR UPDATE"
+        if not workload.keys:
+            lock = f"INSERT INTO {table} VALUES ($1) ON CONFLICT (id) DO UPDATE SET v = {table}.v RETURNING v"
+        async with connection.transaction():
+            stored = await connection.fetchval(lock, key)
+            await connection.execute(f"UPDATE {table} SET v = $2 WHERE id = $1", key, _add(table, stored))
+
+    async def read(self, key: str) -> int:
+        await self._queue.acquire()
+        stored = await self._pool.fetchval("SELECT v FROM cart WHERE id = $1", key)
+        self._queue.release()
+        return _decode_basket(stored).count()
+
+
+class SingleUpdate(RowLock):
+    """One statement. It overwrites a cart without reading it, so for carts it is a bound rather than an alternative."""
+
+    async def _update(self, connection: Any, workload: Workload, key: str) -> None:
+        if workload.table == "cart":
+            await connection.execute("UPDATE cart SET v = $2 WHERE id = $1", *INITIAL_ROWS["cart"][int(key)])
+        elif workload.keys:
+            await connection.fetchval("UPDATE counter SET v = v + 1 WHERE id = $1 RETURNING v", key)
+        else:
+            upsert = "INSERT INTO counter VALUES ($1, 1) ON CONFLICT (id) DO UPDATE SET v = counter.v + 1 RETURNING v"
+            await connection.fetchval(upsert, key)
+
+
+class SqliteLock:
+    """SQLite's equivalent of `RowLock`: BEGIN IMMEDIATE, in a worker thread, as durable as `SqliteStore`."""
+
+    def __init__(self, path: Path) -> None:
+        self._thread = ThreadPoolExecutor(1)
+        self._file = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        self._file.executescript(f"PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; BEGIN; {TABLES}")
+        for table, rows in INITIAL_ROWS.items():
+            self._file.executemany(f"INSERT INTO {table} VALUES (?, ?)", rows)
+        self._file.execute("COMMIT")
+
+    async def write(self, workload: Workload, key: str) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._update, workload.table, key)
+
+    async def read(self, key: str) -> int:
+        stored = await asyncio.get_running_loop().run_in_executor(self._thread, self._select, "cart", key)
+        return _decode_basket(stored).count()
+
+    def _select(self, table: str, key: str) -> Any:
+        row = self._file.execute(f"SELECT v FROM {table} WHERE id = ?", (key,)).fetchone()
+        return row and row[0]
+
+    def _update(self, table: str, key: str) -> None:
+        self._file.execute("BEGIN IMMEDIATE")
+        value = _add(table, self._select(table, key))
+        self._file.execute(f"INSERT INTO {table} VALUES (?, ?) ON CONFLICT DO UPDATE SET v = excluded.v", (key, value))
+        self._file.execute("COMMIT")
+
+    def close(self) -> None:
+        self._thread.shutdown()
+        self._file.close()
+
+
+class SqliteUpdate(SqliteLock):
+    """SQLite's equivalent of `SingleUpdate`."""
+
+    def _update(self, table: str, key: str) -> None:
+        if table == "cart":  # SQLite skips the write if the value is unchanged
+            self._file.execute("UPDATE cart SET v = ? WHERE id = ?", (random.choice(INITIAL_ROWS["cart"])[1], key))
+        else:
+            self._file.execute("INSERT INTO counter VALUES (?, 1) ON CONFLICT DO UPDATE SET v = v + 1", (key,))
