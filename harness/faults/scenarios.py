@@ -289,6 +289,10 @@ CONTROLS = (
     ),
     control("replicas_deal_differently", ("replicas", "tables"), 7, on("hosts", "kill", "h1", 0.5, 6)),
     control("restarted_replicas_forget_replies", ("replicas",), 9, on("replicas", "kill", "leader", 0.5, 2)),
+    evolve(
+        control("group_commit_replies_when_queued", ("saves",), 6, on("network", "store_outage", "all", 1, 4)),
+        store="postgres",
+    ),
     control("saves_are_dropped", ("saves",), 2),
     evolve(
         control("batches_reply_before_commit", ("acknowledged_once",), 6, on("network", "store_outage", "all", 1, 4)),

@@ -70,13 +70,6 @@ def delete_checks_the_lease_before_the_lock(patched: pytest.MonkeyPatch) -> None
 
 
 @bug("SeenIsStored")
-def forget_deleted_removes_live_actors(patched: pytest.MonkeyPatch) -> None:
-    """PostgreSQL's `forget_deleted` removes the state of an actor whose id was deleted and then used again."""
-    original = postgres._Session._run
-
-    async def run(self: postgres._Session, how: str, statement: str, *arguments: Any, **named: Any) -> Any:
-        if statement.startswith("DELETE FROM callboard_actor"):
-            statement = statement.replace("value IS NULL", "TRUE")
-        return await original(self, how, statement, *arguments, **named)
-
-    patched.setattr(postgres._Session, "_run", run)
+def forget_unused_removes_live_actors(patched: pytest.MonkeyPatch) -> None:
+    """PostgreSQL's `forget_unused` removes the state of an actor whose id was deleted and then used again."""
+    patched.setattr(postgres, "_LOCK_UNUSED", postgres._LOCK_UNUSED.replace("value IS NULL", "TRUE"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partialmethod
 from typing import Any
 
 import pytest
@@ -10,9 +11,11 @@ from attrs import evolve
 
 from callboard.core.state import slot_membership, store_owners
 from callboard.core.state.slot_records import HostNamespace, StoreOwnership
-from callboard.host import Commit
+from callboard.host import Commit, StoreUnavailableError
+from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.host.stores import base
 from callboard.host.stores.base import ActorKey, MemoryStore, Stored
+from callboard.host.stores.batching import Batcher
 from callboard.host.stores.sqlite import SqliteStore
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
@@ -152,3 +155,37 @@ def the_store_reads_from_a_lagging_copy(patched: pytest.MonkeyPatch) -> None:
 
     patched.setattr(MemoryStore, "commit", commit)
     patched.setattr(MemoryStore, "load", load)
+
+
+@bug("SeenIsStored", "TurnsAreAtomic", needs=Scope.CLUSTER)
+def group_commit_replies_when_queued(patched: pytest.MonkeyPatch) -> None:
+    """A commit is acknowledged when it joins a batch, before the batch commits."""
+    original = ActivationTransaction._get_store
+
+    class WriteBehind:
+        def __init__(self, transaction: ActivationTransaction) -> None:
+            self._store = original(transaction)
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._store, name)
+
+        async def commit(self, commit: Commit) -> int:
+            asyncio.gather(self._store.commit(commit), return_exceptions=True)
+            await asyncio.sleep(0)
+            return commit.expected_version + 1
+
+    patched.setattr(ActivationTransaction, "_get_store", partialmethod(WriteBehind))
+
+
+@bug("NoUnexpectedErrors", needs=Scope.CLUSTER)
+def unanswered_batches_are_retried(patched: pytest.MonkeyPatch) -> None:
+    """A batch is sent again after its response was lost, so commits that took effect get a definite error."""
+    original = Batcher._run_batch
+
+    async def run_batch(self: Batcher[Any], batch: Any) -> None:
+        try:
+            await original(self, batch)
+        except StoreUnavailableError:
+            await original(self, batch)
+
+    patched.setattr(Batcher, "_run_batch", run_batch)

@@ -1,6 +1,7 @@
 """The state store of a simulated cluster, and what lies between a host and the store.
 
 What the store does is `MemoryStore`. An access that has left a host is carried out even if the host dies or gives up.
+Accesses pass through the `Batcher` of the real stores, so each fault hits a whole batch.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import asyncio
 import json
 from collections.abc import Callable, Coroutine
 from random import Random
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 from attrs import define, field
 
@@ -17,6 +18,7 @@ from callboard.core.state.slot_records import StoreOwnership
 from callboard.host import ActorKey, ActorQuery, Commit, MemoryStore, Stored
 from callboard.host.common.errors import StaleFenceError, StoreTakenError, StoreUnavailableError, VersionConflictError
 from callboard.host.stores.base import Reminder, ReminderQuery
+from callboard.host.stores.batching import Batcher, RolledBackError
 from callboard.testing.virtual_time import call_outside
 from harness.checkers.history import Recorder
 from harness.simulation.goals import Goal
@@ -30,6 +32,8 @@ Work: TypeAlias = Callable[[], Coroutine[Any, Any, Result]]
 LATENCY_MS = (0.1, 1.5)
 GIVEN_UP_MS = 1_000
 """After so long a host takes the store for unreachable."""
+CONNECTIONS = 4
+"""Fewer than a real pool has, so that the few callers of a simulation fill batches."""
 LATE_SHARE = 0.05
 """Accesses and answers are late so much less often than a caller is cancelled after a wait."""
 
@@ -92,14 +96,41 @@ class StoreClient:
     reachable: Callable[[], bool]
     """Whether the network lets the host reach the store."""
     _loop: asyncio.AbstractEventLoop = field(init=False, factory=asyncio.get_running_loop)
+    _batcher: Batcher[Callable[[], object]] = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._batcher = Batcher(
+            self.store.store_id, self._send, connections=CONNECTIONS, timeout_ms=self.faults.timeout_ms
+        )
 
     async def _access(self, work: Work[Result], key: ActorKey | None, fence: int) -> Result:
-        reply: asyncio.Future[Result] = self._loop.create_future()
-        asker = key, fence, self.process.incarnation
-        call_outside(self._loop.call_later, self._delay_s(reply), self._arrive, work, reply, *asker)
+        """Like the real stores, batch the accesses to single actors, and send the others alone."""
+        incarnation = self.process.incarnation
+
+        def apply() -> object:
+            outcome = _run_to_completion(work())
+            if key is not None and fence:
+                self._note(key, fence, incarnation, outcome)
+            return outcome
+
+        reply = self._send_alone(apply) if key is None else self._batcher.submit(apply)
+        return cast("Result", await self.process.world.perturbations.maybe_delay(Perturbation.STORE, reply))
+
+    async def _send_alone(self, apply: Callable[[], object]) -> object:
+        try:
+            (outcome,) = await self._send([apply])
+        except RolledBackError as error:
+            outcome = error.outcome
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    async def _send(self, batch: list[Callable[[], object]]) -> list[object]:
+        reply: asyncio.Future[list[object]] = self._loop.create_future()
+        call_outside(self._loop.call_later, self._delay_s(reply), self._arrive, batch, reply)
         try:
             async with asyncio.timeout(self.faults.timeout_ms / 1000 + self.faults.slow_ms / 500):
-                return await self.process.world.perturbations.maybe_delay(Perturbation.STORE, reply)
+                return await reply
         except TimeoutError:
             raise StoreUnavailableError("the store does not answer") from None
 
@@ -115,9 +146,7 @@ class StoreClient:
         latency_ms = self.random.uniform(*LATENCY_MS) + self.faults.latency_ms
         return (latency_ms + self.random.random() * self.faults.slow_ms) / 1000
 
-    def _arrive(
-        self, work: Work[Result], reply: asyncio.Future[Result], key: ActorKey | None, fence: int, incarnation: int
-    ) -> None:
+    def _arrive(self, batch: list[Callable[[], object]], reply: asyncio.Future[list[object]]) -> None:
         faults = self.faults
         if faults.away or not self.reachable():
             faults.effects += 1
@@ -125,11 +154,11 @@ class StoreClient:
         outcome: Any
         if faults.rejects:
             faults.effects += 1
-            outcome = StoreUnavailableError("the disk of the store is full")
+            outcome = RolledBackError(StoreUnavailableError("the disk of the store is full"))
         else:
-            outcome = _run_to_completion(work())
-            if key is not None and fence:
-                self._note(key, fence, incarnation, outcome)
+            # In any order: in PostgreSQL, an access to a locked row is overtaken by the rest of its batch.
+            applied = {apply: apply() for apply in self.random.sample(batch, len(batch))}
+            outcome = [applied[apply] for apply in batch]
         if faults.loses_replies_percent and self.random.randrange(100) < faults.loses_replies_percent:
             faults.effects += 1
             return
@@ -201,6 +230,7 @@ class StoreClient:
 
     async def close(self) -> None:
         """See `StateStore`."""
+        await self._batcher.abort()
 
 
 def _run_to_completion(work: Coroutine[Any, Any, Result]) -> Result | Exception:

@@ -66,7 +66,7 @@ OWN_TESTS = {
     "shared_dial_is_not_shielded": "tests/properties/races/test_adapters.py",
     "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
     "delete_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
-    "forget_deleted_removes_live_actors": "tests/host/stores/test_stores.py",
+    "forget_unused_removes_live_actors": "tests/host/stores/test_stores.py",
     "reminders_commit_separately": "tests/properties/reference/test_atomic_turns.py",
     "lost_responses_count_as_rollbacks": "tests/properties/reference/test_atomic_turns.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",

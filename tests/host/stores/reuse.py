@@ -27,7 +27,7 @@ async def check_reuse(store: StateStore, key: ActorKey, writes: Iterable[str]) -
             reminders.add(reminder)
         version = await store.commit(commit)
     if isinstance(store, SqliteStore | PostgresStore):
-        await store.forget_deleted(key.namespace, after_ms=-60_000)  # a cutoff in the future replaces the wait
+        await store.forget_unused(key.namespace, after_ms=0)
     stored = await store.load(key, 0)
     assert (stored.value, set(await list_actor_reminders(store, key))) == (value, reminders), f"{key} lost data"
     assert stored.version == version or (value is None and not reminders), f"{key} lost its version"

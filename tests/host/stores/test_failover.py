@@ -149,7 +149,9 @@ async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: P
     await wait_until(two_wait, what="both commits wait for the standby")
     for write in cancelled:
         write.cancel()
-    timed_out = [*writes(hasty, *keys[2:4]), asyncio.ensure_future(hasty.load(keys[4], 1))]
+    timed_out = writes(hasty, *keys[2:4])
+    await asyncio.sleep(0)  # the load must miss the commit's batch
+    timed_out.append(asyncio.ensure_future(hasty.load(keys[4], 1)))
     for access, slow in zip(
         timed_out, ["answer a statement within 2000 ms"] * 2 + ["of the pool were busy"], strict=True
     ):

@@ -9,8 +9,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
+import asyncpg
 import pytest
+from attrs import asdict, evolve
 
 from callboard.host import (
     ActorKey,
@@ -30,7 +34,7 @@ from callboard.host import (
     VersionConflictError,
 )
 from callboard.host.common.validation import SettingError
-from callboard.host.stores import postgres, sqlite
+from callboard.host.stores import postgres, postgres_schema, sqlite
 from harness import seeded_bugs
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
@@ -96,33 +100,134 @@ async def test_an_id_can_be_reused_after_any_writes(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("kind", ["postgres"])
-async def test_the_bug_forget_deleted_removes_live_actors_is_caught(kind: str, connect: Connect) -> None:
+async def test_the_bug_forget_unused_removes_live_actors_is_caught(kind: str, connect: Connect) -> None:
     with (
-        inject_bug(seeded_bugs.BUGS["forget_deleted_removes_live_actors"]),
+        inject_bug(seeded_bugs.BUGS["forget_unused_removes_live_actors"]),
         pytest.raises(AssertionError, match="lost data"),
     ):
         await test_conformance(kind, SCENARIOS[0], connect)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-async def test_deleted_actors_are_forgotten_after_a_while(connect: Connect) -> None:
+def fenced(key: ActorKey, fence: int) -> Any:
+    return SimpleNamespace(**asdict(key), fence=fence)
+
+
+async def run_sql(store: StateStore, script: str) -> None:
+    if isinstance(store, SqliteStore):
+        with closing(sqlite3.connect(store.path)) as file:
+            file.executescript(script)
+    else:
+        assert isinstance(store, PostgresStore)
+        await store._pool.execute(script)
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+async def test_only_unused_empty_rows_are_forgotten(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (sqlite, postgres):
+        monkeypatch.setattr(module, "PAGE_MAX", 2)
     store = await connect()
     assert isinstance(store, SqliteStore | PostgresStore)
-    await store.commit(Commit(BOB, b"v", expected_version=0, fence=7))
-    await store.commit(Commit(KEY, b"v", expected_version=0, fence=7))
-    await store.commit(Commit(KEY, expected_version=1, fence=7, delete=True))
-    assert await store.forget_deleted("shop") == 0
-    with pytest.raises(StaleFenceError):
-        await store.load(KEY, 6)
-    assert await store.forget_deleted("other", after_ms=0) == 0
-    assert await store.forget_deleted("shop", after_ms=0) == 1
-    assert await store.load(KEY, 6) == Stored(None, 0)
-    assert await store.load(BOB, 7) == Stored(b"v", 1)
+    _read, deleted, saved, reminded, loaded, written, checked = keys = [ActorKey("shop", "Cart", n) for n in "abcdefg"]
+    await asyncio.gather(*(store.load(key, 7) for key in keys))
+    await store.commit(Commit(deleted, expected_version=0, fence=7, delete=True))
+    await store.commit(Commit(saved, b"", expected_version=0, fence=7))
+    await store.save_reminder(Reminder(reminded, "r", 1, None, b"", "t"), fence=7)
+    await run_sql(store, "UPDATE callboard_actor SET used_ms = used_ms - 29 * 86400e3")
+    assert await store.forget_unused("shop") == 0
+    await run_sql(store, "UPDATE callboard_actor SET used_ms = used_ms - 86400e3")
+    await store.load(loaded, 7)
+    await store.commit(Commit(written, expected_version=0, fence=7))
+    await run_sql(store, store.fence_check(fenced(checked, 7)))
+    assert await store.forget_unused("other") == 0
+    assert await store.forget_unused("shop") == 2
+    assert await store.forget_unused("shop", after_ms=0) == 3
+    assert await store.load(saved, 7) == Stored(b"", 1)
+    with pytest.raises(ValueError, match=r"after_ms.*-1"):
+        await store.forget_unused("shop", after_ms=-1)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_a_forgotten_actor_still_rejects_stale_writes(connect: Connect) -> None:
+    store = await connect()
+    assert isinstance(store, SqliteStore | PostgresStore)
+    await store.commit(Commit(KEY, expected_version=0, fence=7, delete=True))
+    assert await store.forget_unused("shop", after_ms=0) == 1
+    assert (await store.get_ownership("shop")).fence == 7
+    for version in (1, 2):  # without a row, then with a row that a tool has created without a fence
+        with pytest.raises(StaleFenceError):
+            await store.commit(Commit(KEY, b"stale", expected_version=version, fence=6))
+        with pytest.raises((sqlite3.Error, asyncpg.RaiseError), match="another host serves"):
+            await run_sql(store, store.fence_check(fenced(KEY, 6)))
+        with pytest.raises(VersionConflictError):
+            await store.commit(Commit(KEY, b"delayed", expected_version=0, fence=7))
+        await store.commit(Commit(KEY, expected_version=version, fence=0))
+    assert await store.forget_unused("shop", after_ms=0) == 1
+    assert await store.commit(Commit(KEY, b"v", expected_version=3, fence=7)) == 4, "the owner is not disturbed"
+    assert await store.load(BOB, 3) == Stored(None, 0), "other slots may have lower fences"
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+async def test_accesses_in_a_batch_fail_independently(kind: str, connect: Connect) -> None:
+    store = await connect()
+    keys = [ActorKey("shop", "Cart", str(number)) for number in range(12)]
+    await asyncio.gather(*(store.load(key, 5) for key in keys))
+    reject = "ALTER TABLE callboard_actor ADD CHECK (length(value) <> 100)"
+    if kind == "sqlite":
+        reject = "ALTER TABLE callboard_actor ADD extra CHECK (length(value) <> 100)"
+    await run_sql(store, reject)
+    many = tuple(ReminderChange(str(n), Reminder(keys[7], str(n), 1, None, b"", "t")) for n in range(101))
+    faults: dict[int, tuple[dict[str, Any], type[Exception]]] = {
+        1: ({"fence": 4}, StaleFenceError),
+        3: ({"fence": 6, "expected_version": 9}, VersionConflictError),
+        5: ({"value": bytes(100)}, StoreUnavailableError),
+        7: ({"reminders": many}, StoreError),
+    }
+    commits = [Commit(key, bytes([n]) * n, expected_version=0, fence=5) for n, key in enumerate(keys)]
+    for number, (fields, _) in faults.items():
+        commits[number] = evolve(commits[number], **fields)
+    outcomes = await asyncio.gather(*map(store.commit, commits), return_exceptions=True)
+    loaded = await asyncio.gather(*(store.load(key, 5) for key in keys))
+    for number, commit in enumerate(commits):
+        expected = (faults[number][1], Stored(None, 0)) if number in faults else (int, Stored(commit.value, 1))
+        assert (type(outcomes[number]), loaded[number]) == expected
+
+
+@pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
+async def test_concurrent_accesses_share_a_transaction(connect: Connect) -> None:
+    store = await connect()
+    assert isinstance(store, PostgresStore)
+    await asyncio.gather(
+        store.load(KEY, 1),
+        store.load_reminder(ActorKey("other", "Cart", "a"), "r", fence=1),
+        store.commit(Commit(BOB, bytes(1000), expected_version=0, fence=1)),
+    )
+    async with store._open_transaction() as connection:
+        assert await connection.fetchval("SELECT count(DISTINCT xmin::text) FROM callboard_actor") == 1
+    await store.commit(Commit(KEY, large := bytes(5 << 20), expected_version=0, fence=1))
+    assert set(await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)))) == {Stored(large, 1)}
+
+
+@pytest.mark.parametrize("rows", ["existing", "uncommitted"])
+@pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
+async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> None:
+    """More rows are locked than the store, or the pooler, has connections."""
+    store, application = await connect(), await connect()
+    assert isinstance(application, PostgresStore)
+    keys = [ActorKey("shop", "Cart", str(number)) for number in range(12)]
+    if rows == "existing":
+        await asyncio.gather(*(store.load(key, 1) for key in keys))
+    async with application._open_transaction() as connection:
+        await connection.execute(";".join(application.fence_check(fenced(key, 1)) for key in keys))
+        blocked = [asyncio.create_task(store.commit(Commit(key, b"v", expected_version=0, fence=1))) for key in keys]
+        for version in range(20):
+            await store.commit(Commit(BOB, b"v", expected_version=version, fence=1))
+        assert not any(each.done() for each in blocked)
+    assert await asyncio.gather(*blocked) == [1] * len(keys)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_few_accesses_wait_for_a_store(kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"callboard.host.stores.{kind}.WAITING_MAX", 2)
+    monkeypatch.setattr("callboard.host.stores.batching.WAITING_MAX", 2)
     store = await connect()
     for _ in range(2):
         loaded = await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)), return_exceptions=True)
@@ -139,9 +244,9 @@ async def test_the_next_release_leaves_a_store_to_this_one(
     with monkeypatch.context() as release:
         release.setattr(f"callboard.host.stores.{kind}.FORMAT", 2)
         release.setattr(sqlite, "_ADDED", [(table, "invented", "TEXT") for table in tables])
-        release.setattr(postgres, "_LACKS_SCHEMA", "SELECT true")
+        release.setattr(postgres, "LACKS_SCHEMA", "SELECT true")
         added = "".join(f"ALTER TABLE {table} ADD invented TEXT;" for table in tables)
-        release.setattr(postgres, "_SCHEMA", postgres._SCHEMA + added)
+        release.setattr(postgres, "SCHEMA", postgres_schema.SCHEMA + added)
         await connect()
     for number, store in enumerate((running, await connect())):
         key, ownership = ActorKey(f"shop{number}", "Cart", "a"), StoreOwnership("ours", 0, 1)
@@ -353,7 +458,7 @@ async def test_postgres_rows_that_are_locked(database_server: PostgresServer) ->
     await store.open()
     await other.commit(Commit(KEY, b"v", expected_version=0, fence=1))
     async with other._open_transaction() as connection:
-        await other._check_fence(connection, KEY, 1)
+        await connection.execute(other.fence_check(fenced(KEY, 1)))
         with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not answer a statement"):
             await store.commit(Commit(KEY, b"w", expected_version=1, fence=1))
         assert await store.load(KEY, 1) == Stored(b"v", 1), "reads wait for nobody"
@@ -410,23 +515,20 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
 
 
 @pytest.mark.parametrize("kind", ["postgres"])
-async def test_a_takeover_between_two_statements_fails_the_commit(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ours, theirs = await connect(), await connect()
-    assert isinstance(ours, PostgresStore)
-    assert await ours.set_ownership("shop", StoreOwnership("old", 1 << 32), replaces="")
-    check_fence = ours._check_fence
-
-    async def check_then_take(connection: postgres._Session, key: ActorKey, fence: int) -> int:
-        version = await check_fence(connection, key, fence)
-        assert await theirs.set_ownership("shop", StoreOwnership("new", 2 << 32), replaces="old")
-        return version
-
-    monkeypatch.setattr(ours, "_check_fence", check_then_take)
+async def test_a_takeover_during_a_batch_fails_the_commit(connect: Connect) -> None:
+    """A trigger on the first access plays the other cluster, which takes the store and loads the second actor."""
+    store, ours, theirs = await connect(), (1 << 32) + 1, (2 << 32) + 1
+    assert await store.set_ownership("shop", StoreOwnership("old", 1 << 32), replaces="")
+    await store.load(KEY, ours)
+    await run_sql(
+        store,
+        "CREATE FUNCTION take() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN "
+        "UPDATE callboard_floor SET fence = fence + 2^32; UPDATE callboard_actor SET fence = fence + 2^32; "
+        "RETURN NULL; END'; CREATE TRIGGER take AFTER INSERT ON callboard_actor EXECUTE FUNCTION take()",
+    )
     with pytest.raises(StaleFenceError):
-        await ours.commit(Commit(KEY, b"v", expected_version=0, fence=(1 << 32) + 1))
-    assert await theirs.load(KEY, (2 << 32) + 1) == Stored(None, 0)
+        await asyncio.gather(store.load(BOB, ours), store.commit(Commit(KEY, b"v", expected_version=0, fence=ours)))
+    assert await store.load(KEY, theirs) == Stored(None, 0)
 
 
 @pytest.mark.parametrize("table", ["callboard_actor", "callboard_reminder"])

@@ -117,4 +117,4 @@ async def test_postgres(
 
 async def test_the_bug_failed_access_keeps_its_permit_is_caught(tmp_path: Path) -> None:
     with inject_bug(BUGS["failed_access_keeps_its_permit"]), pytest.raises(AssertionError, match="permits for store"):
-        await sweep(SqliteAdapter(tmp_path), Disruption.CANCEL)
+        await sweep(SqliteAdapter(tmp_path), Disruption.CLOSE)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar, cast
 
 import pytest
+from attrs import evolve
 from hypothesis import Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
@@ -33,6 +34,7 @@ from callboard.host import (
 )
 from callboard.host.actor.state import Persistent
 from callboard.host.stores.base import Reminder, list_actor_reminders
+from callboard.host.stores.batching import Batcher
 from callboard.testing import ActorTestCluster
 from harness.seeded_bugs import BUGS, inject_bug
 from spec.model import turns
@@ -75,19 +77,44 @@ class InstantStore:
 
         return access
 
+    async def commit(self, commit: Commit) -> int:
+        return self._thread.submit(self._runner.run, self._commit_in_batch(commit)).result()
+
+    async def _commit_in_batch(self, commit: Commit) -> int:
+        """Share the batch with a commit that succeeds and one that is rejected, or rolls the whole batch back."""
+        number = next(NUMBERS)
+        valid = Commit(ActorKey("other", "Neighbor", str(number)), b"v", expected_version=0, fence=1)
+        invalid = evolve(valid, fence=2, expected_version=0 if number % 2 else 1 << 70)
+        first, ours, last = (asyncio.ensure_future(self._store.commit(each)) for each in (valid, commit, invalid))
+        await asyncio.wait((first, ours, last))
+        assert first.result() == 1
+        assert isinstance(last.exception(), StoreError)
+        return ours.result()
+
 
 class FaultyLink:
-    """Passes commits to a real store, and applies one entry of `faults` to each."""
+    """Passes commits through a `Batcher` to a real store, and applies one entry of `faults` to each."""
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
         self.faults: list[str] = []
         self.delayed: list[Commit] = []
+        self._batcher = Batcher("link", self._send_batch, connections=1, timeout_ms=60_000)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.store, name)
 
     async def commit(self, commit: Commit) -> int:
+        return int(await self._batcher.submit(commit))
+
+    async def _send_batch(self, commits: list[Commit]) -> list[int | BaseException]:
+        outcomes = await asyncio.gather(*map(self._send, commits), return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, StoreUnavailableError):
+                raise outcome
+        return outcomes
+
+    async def _send(self, commit: Commit) -> int:
         fault = self.faults.pop(0) if self.faults else "none"
         if fault == "none":
             return await self.store.commit(commit)

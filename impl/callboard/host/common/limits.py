@@ -53,7 +53,7 @@ class ReminderSettings:
     `scan_ms`: the first pause between two scans of the store, doubled each time up to an hour. A scan reads `page`
     reminders at a time. `loaded_max`: how many reminders the host keeps in memory; others wait for a later scan.
     `deliveries_max`: how many handlers run at once. `waiting_max`: how many more may wait for their actors, or have run
-    for more than 10 s. `accesses_max`: no delivery begins while so many wait for the store, which leaves connections
+    for more than 10 s. `accesses_max`: no delivery begins while so many wait for the store, which leaves capacity
     for calls. `retry_ms`: the pause after a failed delivery, doubled each time up to `retry_max_ms`.
     """
 
@@ -61,7 +61,7 @@ class ReminderSettings:
     page: int = 500
     loaded_max: int = 100_000
     deliveries_max: int = 100
-    accesses_max: int = 5
+    accesses_max: int = 100
     waiting_max: int = 10_000
     retry_ms: int = 1_000
     retry_max_ms: int = 60_000

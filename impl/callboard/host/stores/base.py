@@ -33,11 +33,8 @@ from callboard.host.common.errors import (
 )
 from callboard.host.common.validation import find_number_problem
 
-DELETED_KEPT_MS = 30 * 24 * 3600 * 1000
-"""How long databases keep the fences of deleted actors at least, unless an application says otherwise."""
-DELETED_VERSION_MIN = 1_000_000_000_000
-"""In databases the version of a deleted actor is the time of its deletion, in milliseconds since 1970. Others count
-writes, and are smaller."""
+UNUSED_KEPT_MS = 30 * 24 * 3600 * 1000
+"""The default retention of `forget_unused`."""
 VALUE_BYTES_MAX = 16 * 1024 * 1024
 WAITING_MAX = 10_000
 TYPE_BYTES_MAX = 255
@@ -71,7 +68,7 @@ class ActorKey:
 
 @frozen
 class Stored:
-    """The stored state of an actor, None if it has none. `version` is 0 at first, and rises with each commit."""
+    """The stored state of an actor, None if it has none. `version` rises with each commit, and never falls."""
 
     value: bytes | None
     version: int
@@ -141,6 +138,11 @@ class Commit:
     fence: int = field(kw_only=True)
     reminders: tuple[ReminderChange, ...] = field(default=(), kw_only=True)
     delete: bool = field(default=False, kw_only=True)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the state and the reminder payloads."""
+        return len(self.value or b"") + sum(len(each.reminder.payload) for each in self.reminders if each.reminder)
 
 
 @frozen
@@ -240,7 +242,7 @@ class StateStore(Protocol):
         """Apply all changes atomically.
 
         Returns:
-            The new version: `expected_version + 1`, or any higher number after a deletion.
+            The new version: `expected_version + 1`.
 
         Raises:
             VersionConflictError: The stored version is not the expected one.
@@ -369,6 +371,12 @@ def check_page(query: ReminderQuery | ActorQuery) -> None:
         raise StoreError(f"a page of {query.limit}: the limit is between 1 and {PAGE_MAX}")
 
 
+def check_retention(after_ms: int) -> None:
+    """Raise ValueError unless `after_ms` is a valid argument of `forget_unused`."""
+    if problem := find_number_problem("after_ms", after_ms, 0):
+        raise ValueError(problem)
+
+
 def _check_text(what: str, text: str, limit: int) -> None:
     try:
         size = len(text.encode())
@@ -396,11 +404,12 @@ async def list_actor_reminders(store: StateStore, key: ActorKey) -> tuple[Remind
 
 
 def build_fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
-    """What `fence_check` passes to the database: namespace, type, id and fence. Raises StoreError."""
+    """What `fence_check` passes to the database: namespace, type, id, fence and position. Raises StoreError."""
     if not actor.fence:
         raise StoreError(f"fence_check needs policy `exclusive`: namespace {actor.namespace!r} has no fencing tokens")
-    check_key(ActorKey(actor.namespace, actor.actor_type, actor.actor_id))
-    return actor.namespace, actor.actor_type, actor.actor_id, actor.fence
+    key = ActorKey(actor.namespace, actor.actor_type, actor.actor_id)
+    check_key(key)
+    return actor.namespace, actor.actor_type, actor.actor_id, actor.fence, key.position
 
 
 def build_finish_rows(actor: FinishingActor) -> list[tuple[SqlValue, ...]]:

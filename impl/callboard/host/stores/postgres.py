@@ -6,20 +6,22 @@ import asyncio
 import os
 import re
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, LiteralString
+from typing import Any, LiteralString, cast
 from urllib.parse import SplitResult, parse_qsl, urlsplit
+
+import msgspec
+from attrs import define
 
 from callboard.core.state.slot_records import StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
-from callboard.host.common.errors import StaleFenceError, StoreNotYetError, StoreUnavailableError, VersionConflictError
+from callboard.host.common.errors import StaleFenceError, StoreError, StoreNotYetError, StoreUnavailableError
 from callboard.host.common.validation import SettingError, find_number_problem
 from callboard.host.stores.base import (
-    DELETED_KEPT_MS,
-    DELETED_VERSION_MIN,
-    REMINDERS_PER_ACTOR_MAX,
+    PAGE_MAX,
+    UNUSED_KEPT_MS,
     WAITING_MAX,
     ActorKey,
     ActorQuery,
@@ -27,6 +29,7 @@ from callboard.host.stores.base import (
     FencedActor,
     FinishingActor,
     Reminder,
+    ReminderChange,
     ReminderQuery,
     StateStore,
     Stored,
@@ -36,146 +39,67 @@ from callboard.host.stores.base import (
     check_key,
     check_page,
     check_reminder,
-    check_row_count,
+    check_retention,
     find_fence_error,
     make_conflict_error,
     make_reminder_limit_error,
     render_sql,
-    select_changes,
 )
+from callboard.host.stores.batching import Batcher, RolledBackError
+from callboard.host.stores.postgres_schema import LACKS_SCHEMA, NOW_MS, SCHEMA, TOO_MANY_REMINDERS
 from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
 FORMAT = 1
 """The format of new stores. No host changes that of an existing store: older hosts could not use it any more."""
 _LOCK = 0x63616C6C62  # one opening at a time: CREATE TABLE IF NOT EXISTS is no protection against another one
-_NOW_MS = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
-_SCHEMA = f"""
-CREATE OR REPLACE FUNCTION callboard_history() RETURNS TEXT LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN (pg_control_system()).system_identifier || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8);
-END $$;
-CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
-CREATE TABLE IF NOT EXISTS callboard_actor (
-    namespace TEXT COLLATE "C" NOT NULL, type TEXT COLLATE "C" NOT NULL, id TEXT COLLATE "C" NOT NULL,
-    value BYTEA, version BIGINT NOT NULL DEFAULT 0, fence BIGINT NOT NULL DEFAULT 0,
-    PRIMARY KEY (namespace, type, id)
-);
-CREATE TABLE IF NOT EXISTS callboard_reminder (
-    namespace TEXT COLLATE "C" NOT NULL, type TEXT COLLATE "C" NOT NULL, position INTEGER NOT NULL,
-    id TEXT COLLATE "C" NOT NULL, name TEXT COLLATE "C" NOT NULL,
-    due_ms BIGINT NOT NULL, period_ms BIGINT, payload BYTEA NOT NULL, token TEXT NOT NULL,
-    schedule TEXT, attempts INTEGER NOT NULL,
-    PRIMARY KEY (namespace, type, position, id, name)
-);
-CREATE TABLE IF NOT EXISTS callboard_floor (
-    namespace TEXT COLLATE "C" PRIMARY KEY, owner TEXT NOT NULL, fence BIGINT NOT NULL, lease_ms BIGINT NOT NULL
-);
-ALTER TABLE callboard_reminder
-    ADD IF NOT EXISTS unfinished INTEGER NOT NULL DEFAULT 0, ADD IF NOT EXISTS set_ms BIGINT NOT NULL DEFAULT 0;
-ALTER TABLE callboard_store ADD IF NOT EXISTS history TEXT NOT NULL DEFAULT callboard_history();
-ALTER TABLE callboard_floor ADD IF NOT EXISTS history TEXT NOT NULL DEFAULT callboard_history();
-CREATE OR REPLACE FUNCTION callboard_floor_of(actor_namespace TEXT) RETURNS BIGINT LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN coalesce(
-        (SELECT CASE history WHEN callboard_history() THEN greatest(fence, 0) ELSE -1 END
-            FROM callboard_floor WHERE namespace = actor_namespace),
-        (SELECT CASE history WHEN callboard_history() THEN 0 ELSE -1 END FROM callboard_store)
-    );
-END $$;
-CREATE OR REPLACE FUNCTION callboard_fence_check(actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT)
-RETURNS VOID LANGUAGE plpgsql AS $$
-DECLARE newest BIGINT; accepted BIGINT;
-BEGIN
-    INSERT INTO callboard_actor (namespace, type, id) VALUES (actor_namespace, actor_type, actor_id)
-        ON CONFLICT DO NOTHING;
-    SELECT fence INTO newest
-        FROM callboard_actor WHERE namespace = actor_namespace AND type = actor_type AND id = actor_id FOR UPDATE;
-    accepted := callboard_floor_of(actor_namespace);
-    IF ours > 0 AND accepted < 0 THEN
-        RAISE EXCEPTION '%/%/%: the database has failed over, and may have forgotten fences: hosts join again',
-            actor_namespace, actor_type, actor_id;
-    END IF;
-    IF ours > 0 AND (ours >> 32 <> accepted >> 32 OR (ours >> 32 = newest >> 32 AND ours < newest)) THEN
-        RAISE EXCEPTION '%/%/%: fence % is older than %: another host serves the actor now',
-            actor_namespace, actor_type, actor_id, ours, greatest(newest, accepted);
-    END IF;
-    UPDATE callboard_actor SET fence = ours
-        WHERE namespace = actor_namespace AND type = actor_type AND id = actor_id AND ours > 0;
-END $$;
-CREATE OR REPLACE FUNCTION callboard_commit(
-    actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT, actor_position INTEGER,
-    expected BIGINT, state BYTEA, deletes INTEGER, reminder TEXT, if_token TEXT,
-    next_due_ms BIGINT, next_set_ms BIGINT, next_token TEXT, next_period_ms BIGINT, next_schedule TEXT,
-    next_payload BYTEA
-) RETURNS VOID LANGUAGE plpgsql AS $$
-DECLARE matches BOOLEAN;
-BEGIN
-    IF expected IS NOT NULL THEN
-        PERFORM callboard_fence_check(actor_namespace, actor_type, actor_id, ours);
-    END IF;
-    matches := if_token IS NULL OR EXISTS (
-        SELECT FROM callboard_reminder WHERE (namespace, type, position, id, name, token)
-            = (actor_namespace, actor_type, actor_position, actor_id, reminder, if_token)
-    );
-    IF expected IS NOT NULL THEN
-        IF NOT matches THEN
-            RAISE EXCEPTION '%/%/%: reminder % was already finished, cancelled or redelivered',
-                actor_namespace, actor_type, actor_id, reminder;
-        END IF;
-        UPDATE callboard_actor SET value = CASE deletes WHEN 0 THEN coalesce(state, value) END,
-                version = greatest(version + 1, deletes * {_NOW_MS})
-            WHERE (namespace, type, id, version) = (actor_namespace, actor_type, actor_id, expected);
-        IF NOT FOUND THEN
-            RAISE EXCEPTION '%/%/%: the state was saved meanwhile', actor_namespace, actor_type, actor_id;
-        END IF;
-        DELETE FROM callboard_reminder WHERE deletes = 1
-            AND (namespace, type, position, id) = (actor_namespace, actor_type, actor_position, actor_id);
-    ELSIF matches THEN
-        DELETE FROM callboard_reminder WHERE (namespace, type, position, id, name)
-            = (actor_namespace, actor_type, actor_position, actor_id, reminder);
-        IF next_token IS NOT NULL THEN
-            INSERT INTO callboard_reminder
-                    (namespace, type, position, id, name, due_ms, set_ms, token, period_ms, schedule, payload, attempts)
-                SELECT actor_namespace, actor_type, actor_position, actor_id, reminder,
-                    next_due_ms, next_set_ms, next_token, next_period_ms, next_schedule, next_payload, 0
-                FROM callboard_reminder
-                WHERE (namespace, type, position, id) = (actor_namespace, actor_type, actor_position, actor_id)
-                HAVING count(*) < {REMINDERS_PER_ACTOR_MAX};
-            IF NOT FOUND THEN
-                RAISE EXCEPTION '%/%/% has {REMINDERS_PER_ACTOR_MAX} reminders, the most allowed',
-                    actor_namespace, actor_type, actor_id;
-            END IF;
-        END IF;
-    END IF;
-END $$;
-"""  # noqa: S608
-"""Only adds what a database lacks, and only what hosts of older releases can ignore (see FORMAT).
-
-The history of a database is its system identifier and its timeline: a standby that takes over begins another timeline.
-A floor holds for the history in which it was set; in another one `callboard_floor_of` is -1, which fits no fence.
-
-`callboard_fence_check` writes its row also if the fence stays. Under REPEATABLE READ, a later host that has waited for
-that row then fails; after a mere lock it would go on, and read without the earlier host's last commit."""
-_LACKS_SCHEMA = "SELECT to_regproc('callboard_commit') IS NULL OR to_regclass('callboard_store') IS NULL"
-"""Names the newest part of the schema, and a table that somebody may have dropped to begin anew. Only the first host of
-a release that adds to the schema needs the right to do so."""
 _NO_DSN = (
     "dsn is no address of a database: in a password, write / as %2F, ? as %3F, # as %23 and % as %25; "
     "a port is a number up to 65535"
 )
 _MARK = "callboard.session"
 """A setting of a session that PostgreSQL accepts, and poolers refuse or ignore: so the store recognizes a pooler."""
-_OWNERSHIP = "callboard_floor_of($1)"
 _FAILOVER = f"CASE f.history WHEN callboard_history() THEN '' ELSE '{FAILOVER}' || callboard_history() END"
 """What the store adds to the owner of floor `f`."""
 _SEARCH_TIMEOUT_MS = 300_000
-"""The time limit of a search through all actors: for the highest fence of a namespace, which runs once in the life of a
-store, and for deleted ones."""
-_WHERE = "WHERE namespace = $1 AND type = $2 AND id = $3"
-_OF_ACTOR = "WHERE namespace = $1 AND type = $2 AND position = $3 AND id = $4"
+"""The time limit of the search for the highest fence of a namespace, which runs once in the life of a store."""
+_LOCK_POLL_MS = 50
+_SERVER_FAILURES = ("08", "25", "40003", "53", "57", "58")
+"""SQLSTATE prefixes of errors that no single request causes, or that leave the outcome of the commit unknown."""
+_LIST_ROWS = (
+    "SELECT type, id FROM callboard_actor WHERE namespace = $1 AND (type, id) > ($2, $3) ORDER BY 1, 2 LIMIT $4"
+)
+_LOCK_UNUSED = f"""
+SELECT type, id FROM unnest($2::text[], $3::text[]) AS page (type, id), LATERAL (
+    SELECT FROM callboard_actor a WHERE (a.namespace, a.type, a.id) = ($1, page.type, page.id)
+        AND value IS NULL AND used_ms <= {NOW_MS} - $4 FOR UPDATE SKIP LOCKED
+) locked"""  # noqa: S608
+_FORGET = """
+WITH removed AS (
+    DELETE FROM callboard_actor a USING unnest($2::text[], $3::text[], $4::int[]) AS unused (type, id, position)
+    WHERE (a.namespace, a.type, a.id) = ($1, unused.type, unused.id) AND NOT EXISTS (
+        SELECT FROM callboard_reminder r
+        WHERE (r.namespace, r.type, r.position, r.id) = ($1, unused.type, unused.position, unused.id)
+    ) RETURNING a.type, unused.position, a.fence, a.version
+), kept AS (
+    INSERT INTO callboard_forgotten AS f (namespace, type, position, generation, fence, version)
+    SELECT $1, type, position, fence >> 32, max(fence), max(version) FROM removed GROUP BY 2, 3, 4 ORDER BY 2, 3, 4
+    ON CONFLICT (namespace, type, position, generation) DO UPDATE
+        SET fence = greatest(f.fence, excluded.fence), version = greatest(f.version, excluded.version)
+) SELECT count(*) FROM removed"""
+_encode_json = msgspec.json.Encoder(enc_hook=str.__str__).encode  # the hook converts subclasses of str
 _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
 _sql = partial(render_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", binary="decode('{}', 'hex')")
+
+
+@define
+class _Request:
+    """One access. `fields` is its JSON object for `callboard_batch`."""
+
+    key: ActorKey
+    fence: int
+    fields: bytes
+    state: bytes
 
 
 def _parse_dsn(dsn: str) -> SplitResult:
@@ -275,9 +199,11 @@ class PostgresStore(StateStore):
     statement, and of making a connection. An access waits for a free connection as long as the database answers on the
     others. `rejected` counts accesses under old fences.
 
+    Concurrent loads, commits and reminder accesses share one statement and one commit. Each is checked on its own.
+
     After a failover the store refuses all fences, until the hosts have joined again, which they do by themselves.
 
-    The address may be that of a pooler, as PgBouncer with `pool_mode = transaction`. Then each access is a transaction,
+    The address may be that of a pooler, as PgBouncer with `pool_mode = transaction`. Then each batch is a transaction,
     and keeps nothing in its session.
     """
 
@@ -306,6 +232,9 @@ class PostgresStore(StateStore):
         """Whether each transaction may have another session."""
         self._waiting = Permits("store accesses", WAITING_MAX)
         self._connections = Permits("database connections", connections_max)
+        self._batcher = Batcher(self.name, self._execute_batch, connections=connections_max, timeout_ms=timeout_ms)
+        self._lock_waits = Permits("connections that wait for row locks", connections_max // 2)
+        """Further accesses to locked rows poll instead, so that batches always find a connection."""
         self._answered_s = 0.0
         """When the database last answered an access to its end, by the event loop's clock."""
 
@@ -345,6 +274,8 @@ class PostgresStore(StateStore):
         was_open = self._pool is not None
         if not was_open:
             self._pool = await self._connect()
+            if self._pooler:  # it may have far fewer server connections than this pool has clients
+                self._lock_waits.limit = min(self._lock_waits.limit, 1)
         try:
             async with self._open_transaction() as connection:
                 return await self._prepare_schema(connection)
@@ -400,8 +331,8 @@ class PostgresStore(StateStore):
 
     async def _prepare_schema(self, connection: _Session) -> str:
         await connection.execute("SELECT pg_advisory_xact_lock($1)", _LOCK)
-        if await connection.fetchval(_LACKS_SCHEMA):
-            await connection.execute(_SCHEMA)
+        if await connection.fetchval(LACKS_SCHEMA):
+            await connection.execute(SCHEMA)
         row = await connection.fetchrow("SELECT id, format FROM callboard_store")
         if row is None:
             row = await connection.fetchrow(
@@ -418,7 +349,10 @@ class PostgresStore(StateStore):
 
     async def get_ownership(self, namespace: str) -> StoreOwnership:
         ownership = f"SELECT owner || {_FAILOVER}, fence, lease_ms FROM callboard_floor f WHERE namespace = $1"  # noqa: S608
-        highest = "SELECT coalesce(max(fence), 0) FROM callboard_actor WHERE namespace = $1"
+        highest = (
+            "SELECT greatest(max(fence), (SELECT max(fence) FROM callboard_forgotten WHERE namespace = $1), 0) "
+            "FROM callboard_actor WHERE namespace = $1"
+        )
         async with self._borrow_connection() as connection:
             row = await connection.fetchrow(ownership, namespace)
             if row is not None:
@@ -442,56 +376,48 @@ class PostgresStore(StateStore):
     # -- state -------------------------------------------------------------------------------------------
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
-        # Only the first read under a new fence writes.
         check_key(key)
-        select = f"SELECT value, version, fence, {_OWNERSHIP} AS floor FROM callboard_actor {_WHERE}"  # noqa: S608
-        async with self._borrow_connection() as connection:
-            row = await connection.fetchrow(select, *_unpack_key(key))
-            if fence not in {0, 0 if row is None else row["fence"]}:
-                async with connection.transaction():
-                    await self._check_fence(connection, key, fence)
-                    row = await connection.fetchrow(select, *_unpack_key(key))
-            if row is None:
-                return Stored(None, 0)
-            self._compare(key, fence, row)
-            return Stored(row["value"], row["version"])
+        row = await self._access(_build_request("load", key, fence))
+        return Stored(row["value"], row["version"])
 
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
-        key, changes_reminders = commit.key, commit.delete or bool(commit.reminders)
-        async with self._borrow_connection() as connection:
-            # Most commits change only the state, under a fence that the row already has: one statement suffices.
-            if not changes_reminders and (version := await _update_actor(connection, commit)) is not None:
-                return version
-            async with connection.transaction():
-                found = await self._check_fence(connection, key, commit.fence)
-                if found != commit.expected_version:
-                    raise make_conflict_error(key, found, commit.expected_version)
-                version = await _update_actor(connection, commit)
-                if version is None:  # the row is locked, but another cluster may have taken the store
-                    await self._check_fence(connection, key, commit.fence)
-                    check_row_count(key, 0)
-                assert version is not None
-                if changes_reminders:
-                    for change in select_changes(commit, await _read_tokens(connection, key)):
-                        await _write_reminder(connection, key, change.name, change.reminder)
-        return version
+        kind, expected = "delete" if commit.delete else "commit", commit.expected_version
+        request = _build_request(kind, commit.key, commit.fence, commit.value, commit.reminders, expected=expected)
+        row = await self._access(request)
+        if row["outcome"] == "conflict":
+            raise make_conflict_error(commit.key, row["version"], expected)
+        return expected + 1
 
-    async def forget_deleted(self, namespace: str, *, after_ms: int = DELETED_KEPT_MS) -> int:
-        """Remove id, version and fence of actors that were deleted at least `after_ms` ago. Returns how many.
+    async def forget_unused(self, namespace: str, *, after_ms: int = UNUSED_KEPT_MS) -> int:
+        """Remove the rows of actors that have no state and no reminders, and whose fencing token is unused.
 
-        Until then the fence refuses writes of hosts that were frozen before the deletion. Raises StoreUnavailableError.
+        Deleted actors leave such rows, and so do actors that never stored anything. Stale tokens stay rejected: the
+        store keeps the highest removed token for each hash position. Safe to call while hosts run.
+
+        Args:
+            namespace: The namespace to clean up.
+            after_ms: The minimum time since the actor's last load, commit or fence check. 30 days by default.
+
+        Returns:
+            The number of removed rows.
+
+        Raises:
+            ValueError: `after_ms` is not a whole number, or is negative.
+            StoreUnavailableError: The database failed. Some rows may have been removed.
         """
-        old = f"namespace = $1 AND value IS NULL AND version BETWEEN {DELETED_VERSION_MIN} AND {_NOW_MS} - $2"
-        # An id that was reused may have reminders but no state.
-        reminders = "SELECT 1 FROM callboard_reminder r WHERE r.namespace = $1 AND r.type = a.type AND r.id = a.id"
-        async with self._borrow_connection() as connection:
-            done = await connection.execute(
-                f"DELETE FROM callboard_actor a WHERE {old} AND NOT EXISTS ({reminders})",  # noqa: S608
-                *(namespace, after_ms),
-                timeout_ms=_SEARCH_TIMEOUT_MS,
-            )
-        return int(done.removeprefix("DELETE "))
+        check_retention(after_ms)
+        removed, after = 0, ("", "")
+        while True:
+            async with self._open_transaction() as connection:
+                page = await connection.fetch(_LIST_ROWS, namespace, *after, PAGE_MAX)
+                if not page:
+                    return removed
+                # Two statements: the second must see every reminder that was committed before the rows were locked.
+                rows = await connection.fetch(_LOCK_UNUSED, namespace, *zip(*page, strict=True), after_ms)
+                if actors := [(*row, ActorKey(namespace, *row).position) for row in rows]:
+                    removed += await connection.fetchval(_FORGET, namespace, *zip(*actors, strict=True))
+            after = tuple(page[-1])
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)
@@ -503,64 +429,29 @@ class PostgresStore(StateStore):
             )
         return tuple(row["id"] for row in rows)
 
-    async def _check_fence(self, connection: _Session, key: ActorKey, fence: int) -> int:
-        """The version, after the fence was compared and raised. The row is there, and locked until the commit."""
-        insert = "INSERT INTO callboard_actor (namespace, type, id) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
-        select = f"SELECT version, fence, {_OWNERSHIP} AS floor FROM callboard_actor {_WHERE} FOR UPDATE"  # noqa: S608
-        row = await connection.fetchrow(select, *_unpack_key(key))
-        if row is None:
-            await connection.execute(insert, *_unpack_key(key))
-            row = await connection.fetchrow(select, *_unpack_key(key))
-        self._compare(key, fence, row)
-        if fence not in {0, row["fence"]}:
-            # The row is locked only now: another cluster may have taken the store since the floor was read.
-            write = f"UPDATE callboard_actor SET fence = $4 {_WHERE} AND $4::bigint >> 32 = {_OWNERSHIP} >> 32"  # noqa: S608
-            if await connection.execute(write, *_unpack_key(key), fence) != "UPDATE 1":
-                self._compare(key, fence, await connection.fetchrow(select, *_unpack_key(key)))
-                check_row_count(key, 0)
-        return int(row["version"])
-
-    def _compare(self, key: ActorKey, fence: int, row: Any) -> None:
-        problem = find_fence_error(key, fence, row["fence"], row["floor"])
-        if fence and row["floor"] < 0:
-            text = f"store {self.name} has failed over, and may have forgotten fences: hosts join again"
-            problem = StaleFenceError(f"{key}: {text}")
-        if problem is not None:
-            self.rejected += 1
-            raise problem
-
     # -- reminders ---------------------------------------------------------------------------------------
 
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
         check_reminder(reminder)
-        key = reminder.key
-        async with self._open_transaction() as connection:
-            await self._check_fence(connection, key, fence)
-            tokens = await _read_tokens(connection, key)
-            present = tokens.get(reminder.name)
-            if replaces is not None and present != replaces:
-                return False
-            if present is None and len(tokens) >= REMINDERS_PER_ACTOR_MAX:
-                raise make_reminder_limit_error(key)
-            await _write_reminder(connection, key, reminder.name, reminder)
-        return True
+        return await self._change_reminder(reminder.key, fence, ReminderChange(reminder.name, reminder, replaces))
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
-        actor = (key.namespace, key.actor_type, key.position, key.actor_id)
-        select = f"SELECT {_COLUMNS} FROM callboard_reminder {_OF_ACTOR} AND name = $5"  # noqa: S608
-        async with self._open_transaction() as connection:
-            await self._check_fence(connection, key, fence)
-            row = await connection.fetchrow(select, *actor, name)
-        return None if row is None else Reminder(key, *tuple(row)[1:])
+        row = await self._access(_build_request("load_reminder", key, fence, name=name))
+        if row["reminder"] is None:
+            return None
+        due_ms, period_ms, *rest = msgspec.json.decode(row["reminder"])
+        return Reminder(key, name, due_ms, period_ms, row["value"], *rest)
 
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
-        delete = f"DELETE FROM callboard_reminder {_OF_ACTOR} AND name = $5 AND ($6::text IS NULL OR token = $6)"  # noqa: S608
-        async with self._open_transaction() as connection:
-            await self._check_fence(connection, key, fence)
-            actor = (key.namespace, key.actor_type, key.position, key.actor_id)
-            return bool(await connection.execute(delete, *actor, name, token) == "DELETE 1")
+        return await self._change_reminder(key, fence, ReminderChange(name, None, token))
+
+    async def _change_reminder(self, key: ActorKey, fence: int, change: ReminderChange) -> bool:
+        # A batch can arrive after its caller has given up. Without a token, this write could then undo a later one.
+        request = _build_request("change_reminder", key, fence, changes=(change,))
+        row = await self._access(request, batched=change.if_token is not None)
+        return bool(row["outcome"] == "done")
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
@@ -574,6 +465,65 @@ class PostgresStore(StateStore):
                 *(query.due_before_ms, query.set_after_ms, query.limit),
             )
         return tuple(Reminder(ActorKey(query.namespace, query.actor_type, row[0]), *tuple(row)[1:]) for row in rows)
+
+    # -- batches -----------------------------------------------------------------------------------------
+
+    async def _access(self, request: _Request, *, batched: bool = True) -> Any:
+        """Run a request, waiting for its actor's row if necessary. Returns its row of `callboard_batch`."""
+        size_bytes, deadline_s = len(request.fields) + len(request.state), 0.0
+        while True:
+            row = await (self._batcher.submit(request, size_bytes) if batched else self._execute_alone(request))
+            if row["outcome"] == "locked" and not self._lock_waits.exhausted:
+                with self._lock_waits.hold():
+                    row = await self._execute_alone(request)
+            if row["outcome"] == "locked":
+                now_s = asyncio.get_running_loop().time()
+                deadline_s = deadline_s or now_s + self._lock_timeout_ms / 1000
+                if now_s >= deadline_s:
+                    text = f"lock timeout: another transaction held {request.key} for {self._lock_timeout_ms} ms"
+                    raise StoreUnavailableError(f"store {self.name}: {text}")
+                await asyncio.sleep(_LOCK_POLL_MS / 1000)
+            elif row["outcome"] != "retry":
+                self._compare(request.key, request.fence, row)
+                assert row["outcome"] != "stale", "the database and `find_fence_error` apply the same rule"
+                return row
+
+    def _compare(self, key: ActorKey, fence: int, row: Any) -> None:
+        problem = find_fence_error(key, fence, row["fence"], row["floor"])
+        if fence and row["floor"] < 0:
+            text = f"store {self.name} has failed over, and may have forgotten fences: hosts join again"
+            problem = StaleFenceError(f"{key}: {text}")
+        if problem is not None:
+            self.rejected += 1
+            raise problem
+
+    async def _execute_batch(self, requests: list[_Request]) -> Any:
+        async with self._borrow_connection() as connection:
+            return await self._send(connection, requests, waits=False)
+
+    async def _execute_alone(self, request: _Request) -> Any:
+        """Wait for the row lock, and send COMMIT only while holding it, so that no later write can come first."""
+        try:
+            async with self._open_transaction() as connection:
+                return (await self._send(connection, [request], waits=True))[0]
+        except RolledBackError as error:
+            raise cast("StoreError", error.outcome) from None
+
+    async def _send(self, connection: _Session, requests: list[_Request], *, waits: bool) -> Any:
+        import asyncpg
+
+        fields = b",".join([each.fields for each in requests]).decode()
+        states = b"".join([each.state for each in requests])
+        try:
+            return await connection.fetch("SELECT * FROM callboard_batch($1, $2, $3)", f"[{fields}]", states, waits)
+        except asyncpg.PostgresError as error:
+            if error.severity_en != "ERROR" or error.sqlstate.startswith(_SERVER_FAILURES):
+                raise
+            if error.sqlstate == TOO_MANY_REMINDERS:
+                raise RolledBackError(make_reminder_limit_error(requests[0].key)) from None
+            if isinstance(error, asyncpg.LockNotAvailableError) and not waits:
+                raise RolledBackError({"outcome": "locked"}) from None
+            raise RolledBackError(StoreUnavailableError(f"store {self.name}: {_format_error(error)}")) from None
 
     # -- connections -------------------------------------------------------------------------------------
 
@@ -596,7 +546,7 @@ class PostgresStore(StateStore):
                         await session.execute("; ".join(limits))
                         yield session
             self._answered_s = loop.time()
-        except (StaleFenceError, VersionConflictError):
+        except RolledBackError:
             self._answered_s = loop.time()
             raise
         except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
@@ -637,51 +587,37 @@ class PostgresStore(StateStore):
             return
         pool, self._pool = self._pool, None
         try:
+            await self._batcher.abort()
             async with TimeLimit(self._timeout_ms / 1000):
                 await pool.close()
         except TimeoutError:
             pool.terminate()
 
 
-async def _update_actor(connection: _Session, commit: Commit) -> int | None:
-    """Write the actor's row if its version and fence match. Returns the new version, or None if no row changed."""
-    changes = "value = coalesce($4, value), version = version + 1"
-    if commit.delete:
-        changes = f"value = $4, version = greatest(version + 1, {_NOW_MS})"  # see `forget_deleted`
-    version: int | None = await connection.fetchval(
-        f"UPDATE callboard_actor SET {changes} {_WHERE} AND version = $5 "  # noqa: S608
-        f"AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = {_OWNERSHIP} >> 32)) RETURNING version",
-        *(*_unpack_key(commit.key), commit.value, commit.expected_version, commit.fence),
+def _build_request(
+    kind: str,
+    key: ActorKey,
+    fence: int,
+    state: bytes | None = None,
+    changes: Sequence[ReminderChange] = (),
+    **fields: object,
+) -> _Request:
+    fields.update(
+        kind=kind, namespace=key.namespace, type=key.actor_type, id=key.actor_id, position=key.position, fence=fence
     )
-    return version
+    if state is not None:
+        fields["state_bytes"] = len(state)
+    if changes:
+        fields["changes"] = [_describe_change(change) for change in changes]
+    return _Request(key, fence, _encode_json(fields), state or b"")
 
 
-async def _read_tokens(connection: _Session, key: ActorKey) -> dict[str, str]:
-    actor = (key.namespace, key.actor_type, key.position, key.actor_id)
-    return dict(await connection.fetch(f"SELECT name, token FROM callboard_reminder {_OF_ACTOR}", *actor))  # noqa: S608
-
-
-async def _write_reminder(connection: _Session, key: ActorKey, name: str, reminder: Reminder | None) -> None:
-    """Set a reminder, or delete an existing one if `reminder` is None."""
-    actor = (key.namespace, key.actor_type, key.position, key.actor_id)
-    if reminder is None:
-        status = await connection.execute(f"DELETE FROM callboard_reminder {_OF_ACTOR} AND name = $5", *actor, name)  # noqa: S608
-    else:
-        status = await connection.execute(
-            f"INSERT INTO callboard_reminder (namespace, type, position, {_COLUMNS}) "  # noqa: S608
-            "VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) "
-            "ON CONFLICT (namespace, type, position, id, name) DO UPDATE SET due_ms = excluded.due_ms, "
-            "period_ms = excluded.period_ms, payload = excluded.payload, token = excluded.token, "
-            "schedule = excluded.schedule, attempts = excluded.attempts, unfinished = excluded.unfinished, "
-            "set_ms = excluded.set_ms",
-            *(*actor, reminder.name, reminder.due_at_ms, reminder.period_ms, reminder.payload, reminder.token),
-            *(reminder.schedule, reminder.attempts, reminder.unfinished, reminder.set_ms),
-        )
-    check_row_count(key, int(status.rpartition(" ")[2]))
-
-
-def _unpack_key(key: ActorKey) -> tuple[str, str, str]:
-    return key.namespace, key.actor_type, key.actor_id
+def _describe_change(change: ReminderChange) -> dict[str, object]:
+    fields: dict[str, object] = {"name": change.name, "if_token": change.if_token}
+    if (new := change.reminder) is not None:
+        fields.update(due_ms=new.due_at_ms, period_ms=new.period_ms, payload=bytes(new.payload), token=new.token)
+        fields.update(schedule=new.schedule, attempts=new.attempts, unfinished=new.unfinished, set_ms=new.set_ms)
+    return fields
 
 
 def _format_error(error: BaseException) -> str:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import secrets
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -15,11 +15,11 @@ from time import monotonic, sleep
 from typing import LiteralString, TypeVar
 
 from callboard.core.state.slot_records import StoreOwnership
-from callboard.host.common.errors import StoreUnavailableError
+from callboard.host.common.errors import StoreError, StoreUnavailableError
 from callboard.host.stores.base import (
-    DELETED_KEPT_MS,
-    DELETED_VERSION_MIN,
+    PAGE_MAX,
     REMINDERS_PER_ACTOR_MAX,
+    UNUSED_KEPT_MS,
     WAITING_MAX,
     ActorKey,
     ActorQuery,
@@ -36,6 +36,7 @@ from callboard.host.stores.base import (
     check_key,
     check_page,
     check_reminder,
+    check_retention,
     check_row_count,
     find_fence_error,
     make_conflict_error,
@@ -43,6 +44,7 @@ from callboard.host.stores.base import (
     render_sql,
     select_changes,
 )
+from callboard.host.stores.batching import Batcher, RolledBackError
 from callboard.util.permits import Permits
 
 Result = TypeVar("Result")
@@ -52,12 +54,14 @@ FORMAT = 1
 _ADDED = (
     ("callboard_reminder", "unfinished", "INTEGER NOT NULL DEFAULT 0"),
     ("callboard_reminder", "set_ms", "INTEGER NOT NULL DEFAULT 0"),
+    ("callboard_actor", "used_ms", "INTEGER NOT NULL DEFAULT {now_ms}"),
 )
 """Table, name and type of columns that a host adds to a store that lacks them. Older hosts can ignore them."""
 _NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 _NEW_REMINDERS = (
     "callboard_reminder WHERE (namespace, type, position, id) = (NEW.namespace, NEW.type, NEW.position, NEW.id)"
 )
+_NEW_FORGOTTEN = "callboard_forgotten WHERE (namespace, type, position) = (NEW.namespace, NEW.type, NEW.position)"
 _TOKEN_MATCHES = f"(NEW.if_token IS NULL OR NEW.if_token IN (SELECT token FROM {_NEW_REMINDERS} AND name = NEW.name))"  # noqa: S608
 _SCHEMA = f"""
 CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
@@ -75,33 +79,45 @@ CREATE TABLE IF NOT EXISTS callboard_reminder (
 CREATE TABLE IF NOT EXISTS callboard_floor (
     namespace TEXT PRIMARY KEY, owner TEXT NOT NULL, fence INTEGER NOT NULL, lease_ms INTEGER NOT NULL
 ) WITHOUT ROWID;
-CREATE VIEW IF NOT EXISTS callboard_fence_check AS SELECT namespace, type, id, fence FROM callboard_actor;
-CREATE TRIGGER IF NOT EXISTS callboard_fence_checked INSTEAD OF INSERT ON callboard_fence_check BEGIN
-    SELECT RAISE(ABORT, 'another host serves the actor now: this one has an old fence') WHERE NEW.fence > 0 AND (
+CREATE TABLE IF NOT EXISTS callboard_forgotten (
+    namespace TEXT NOT NULL, type TEXT NOT NULL, position INTEGER NOT NULL,
+    generation INTEGER NOT NULL, fence INTEGER NOT NULL, version INTEGER NOT NULL,
+    PRIMARY KEY (namespace, type, position, generation)
+) WITHOUT ROWID;
+DROP VIEW IF EXISTS callboard_fence_check;
+CREATE VIEW callboard_fence_check (namespace, type, id, fence, position) AS SELECT 0, 0, 0, 0, 0 WHERE 0;
+CREATE TRIGGER callboard_fence_checked INSTEAD OF INSERT ON callboard_fence_check BEGIN
+    SELECT RAISE(ABORT, 'another host serves the actor now: this one has an old fence') FROM (
+        SELECT coalesce(
+            (SELECT nullif(fence, 0) FROM callboard_actor
+                WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id)),
+            (SELECT fence FROM {_NEW_FORGOTTEN} AND generation = NEW.fence >> 32)
+        ) AS newest
+    ) WHERE NEW.fence > 0 AND (
         NEW.fence >> 32 <> coalesce((SELECT fence FROM callboard_floor WHERE namespace = NEW.namespace), 0) >> 32
-        OR EXISTS (
-            SELECT 1 FROM callboard_actor WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id)
-                AND fence >> 32 = NEW.fence >> 32 AND fence > NEW.fence
-        )
+        OR (newest >> 32 = NEW.fence >> 32 AND newest > NEW.fence)
     );
-    INSERT INTO callboard_actor (namespace, type, id, fence) VALUES (NEW.namespace, NEW.type, NEW.id, NEW.fence)
-        ON CONFLICT DO UPDATE SET fence = excluded.fence WHERE excluded.fence > 0;
+    INSERT INTO callboard_actor (namespace, type, id, fence, version, used_ms)
+        SELECT NEW.namespace, NEW.type, NEW.id, NEW.fence, coalesce(max(version), 0), {_NOW_MS} FROM {_NEW_FORGOTTEN}
+        ON CONFLICT DO UPDATE SET fence = excluded.fence, used_ms = excluded.used_ms WHERE excluded.fence > 0;
 END;
-CREATE VIEW IF NOT EXISTS callboard_commit (
+DROP VIEW IF EXISTS callboard_finish;
+DROP VIEW IF EXISTS callboard_commit;
+CREATE VIEW callboard_commit (
     namespace, type, id, fence, position, version, value, deletes, name, if_token,
     due_ms, set_ms, token, period_ms, schedule, payload
 ) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 WHERE 0;
-CREATE TRIGGER IF NOT EXISTS callboard_commit_actor INSTEAD OF INSERT ON callboard_commit
+CREATE TRIGGER callboard_commit_actor INSTEAD OF INSERT ON callboard_commit
 WHEN NEW.version IS NOT NULL BEGIN
-    INSERT INTO callboard_fence_check VALUES (NEW.namespace, NEW.type, NEW.id, NEW.fence);
+    INSERT INTO callboard_fence_check VALUES (NEW.namespace, NEW.type, NEW.id, NEW.fence, NEW.position);
     SELECT RAISE(ABORT, 'the reminder was already finished, cancelled or redelivered') WHERE NOT {_TOKEN_MATCHES};
     UPDATE callboard_actor SET value = CASE NEW.deletes WHEN 0 THEN coalesce(NEW.value, value) END,
-            version = max(version + 1, NEW.deletes * {_NOW_MS})
+            version = version + 1, used_ms = {_NOW_MS}
         WHERE (namespace, type, id, version) = (NEW.namespace, NEW.type, NEW.id, NEW.version);
     SELECT RAISE(ABORT, 'the state was saved meanwhile') WHERE changes() <> 1;
     DELETE FROM {_NEW_REMINDERS} AND NEW.deletes;
 END;
-CREATE TRIGGER IF NOT EXISTS callboard_commit_reminder INSTEAD OF INSERT ON callboard_commit
+CREATE TRIGGER callboard_commit_reminder INSTEAD OF INSERT ON callboard_commit
 WHEN NEW.version IS NULL AND {_TOKEN_MATCHES} BEGIN
     DELETE FROM {_NEW_REMINDERS} AND name = NEW.name;
     INSERT INTO callboard_reminder
@@ -113,6 +129,15 @@ WHEN NEW.version IS NULL AND {_TOKEN_MATCHES} BEGIN
         WHERE NEW.token IS NOT NULL AND changes() <> 1;
 END;
 """  # noqa: S608
+"""The counterpart of `postgres_schema.SCHEMA`, which explains `callboard_forgotten`."""
+_LACKS_SCHEMA = "SELECT count(*) < 2 FROM sqlite_master WHERE name IN ('callboard_forgotten', 'callboard_store')"
+"""Names the newest part of the schema, and a table that somebody may have dropped to start over."""
+_READ_ACTOR = """
+SELECT value, version, a.fence, f.fence FROM (SELECT ? AS namespace, ? AS type, ? AS id)
+    LEFT JOIN callboard_actor a USING (namespace, type, id) LEFT JOIN callboard_floor f USING (namespace)"""
+_READ_FORGOTTEN = """
+SELECT coalesce(max(fence) FILTER (WHERE generation = ? >> 32), 0), coalesce(max(version), 0)
+    FROM callboard_forgotten WHERE namespace = ? AND type = ? AND position = ?"""
 _WHERE = "WHERE namespace = ? AND type = ? AND id = ?"
 _OF_ACTOR = "WHERE namespace = ? AND type = ? AND position = ? AND id = ?"
 _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
@@ -128,6 +153,7 @@ class SqliteStore(StateStore):
         self._timeout_ms = timeout_ms
         self._thread = _create_thread()
         self._waiting = Permits("store accesses", WAITING_MAX)
+        self._batcher = Batcher(str(path), self._execute_batch, connections=1, timeout_ms=timeout_ms)
         self._connection: sqlite3.Connection | None = None
         self._file: tuple[Path, os.stat_result] | None = None
         """The file that is open: its absolute path, and what identifies it."""
@@ -206,12 +232,14 @@ class SqliteStore(StateStore):
             raise StoreUnavailableError(text)
         self._use_wal(connection)
         connection.execute("PRAGMA synchronous = FULL")
-        connection.executescript(_SCHEMA)
+        if connection.execute(_LACKS_SCHEMA).fetchone()[0]:
+            connection.executescript(f"BEGIN IMMEDIATE; {_SCHEMA} COMMIT")
         connection.execute("BEGIN IMMEDIATE")
         try:
+            (now_ms,) = connection.execute(f"SELECT {_NOW_MS}").fetchone()
             for table, column, kind in _ADDED:
                 if (column,) not in connection.execute("SELECT name FROM pragma_table_info(?)", (table,)).fetchall():
-                    connection.execute(f"ALTER TABLE {table} ADD {column} {kind}")
+                    connection.execute(f"ALTER TABLE {table} ADD {column} {kind.format(now_ms=now_ms)}")
             row = connection.execute("SELECT id FROM callboard_store").fetchone()
             if row is None:
                 row = (f"sqlite-{secrets.token_hex(8)}",)
@@ -246,13 +274,16 @@ class SqliteStore(StateStore):
 
         def load(connection: sqlite3.Connection) -> Stored:
             value, version, _ = self._check_fence(connection, key, fence)
+            if fence and value is None:
+                touch = f"UPDATE callboard_actor SET used_ms = {_NOW_MS} {_WHERE}"  # noqa: S608
+                connection.execute(touch, (key.namespace, key.actor_type, key.actor_id))
             return Stored(value, version)
 
-        return await self._run_in_transaction(load)
+        return await self._run_in_batch(load)
 
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
-        return await self._run_in_transaction(partial(self._apply_commit, commit))
+        return await self._run_in_batch(partial(self._apply_commit, commit), commit.size_bytes)
 
     def _apply_commit(self, commit: Commit, connection: sqlite3.Connection) -> int:
         key = commit.key
@@ -260,14 +291,12 @@ class SqliteStore(StateStore):
         if version != commit.expected_version:
             raise make_conflict_error(key, version, commit.expected_version)
         version += 1
-        if commit.delete:  # see `forget_deleted`
-            version = max(version, int(connection.execute(f"SELECT {_NOW_MS}").fetchone()[0]))
         write = (
-            "INSERT OR REPLACE INTO callboard_actor (namespace, type, id, value, version, fence) "
-            "VALUES (?, ?, ?, ?, ?, ?)"
+            "INSERT OR REPLACE INTO callboard_actor (namespace, type, id, value, version, fence, used_ms) "  # noqa: S608
+            f"VALUES (?, ?, ?, ?, ?, ?, {_NOW_MS})"
         )
         if commit.value is None and not commit.delete:
-            write += " ON CONFLICT DO UPDATE SET version = excluded.version"
+            write += " ON CONFLICT DO UPDATE SET version = excluded.version, used_ms = excluded.used_ms"
         row = (key.namespace, key.actor_type, key.actor_id, commit.value, version, newest)
         written = connection.execute(write, row)
         check_row_count(key, written.rowcount)
@@ -278,21 +307,15 @@ class SqliteStore(StateStore):
                 _write_reminder(connection, key, change.name, change.reminder)
         return version
 
-    async def forget_deleted(self, namespace: str, *, after_ms: int = DELETED_KEPT_MS) -> int:
-        """Remove id, version and fence of actors that were deleted at least `after_ms` ago. Returns how many.
-
-        Until then the fence refuses writes of hosts that were frozen before the deletion. Raises StoreUnavailableError.
-        """
-        old = f"namespace = ? AND value IS NULL AND version BETWEEN {DELETED_VERSION_MIN} AND {_NOW_MS} - ?"
-        # An id that was reused may have reminders but no state.
-        delete = (
-            "DELETE FROM callboard_actor WHERE (namespace, type, id) IN ("  # noqa: S608
-            f"SELECT namespace, type, id FROM callboard_actor WHERE {old} "
-            "EXCEPT SELECT namespace, type, id FROM callboard_reminder)"
-        )
-        return await self._run_in_transaction(
-            lambda connection: connection.execute(delete, (namespace, after_ms)).rowcount
-        )
+    async def forget_unused(self, namespace: str, *, after_ms: int = UNUSED_KEPT_MS) -> int:
+        """Remove the rows of unused actors without state or reminders. See `PostgresStore.forget_unused`."""
+        check_retention(after_ms)
+        removed, after = 0, ("", "")
+        while page := await self._run_in_transaction(partial(_list_rows, namespace, after), begin="BEGIN"):
+            if keys := [ActorKey(namespace, actor_type, actor_id) for actor_type, actor_id, empty in page if empty]:
+                removed += await self._run_in_transaction(partial(_forget_rows, keys, after_ms))
+            after = page[-1][:2]
+        return removed
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)
@@ -308,21 +331,23 @@ class SqliteStore(StateStore):
     def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
         """Value, version and newest fence, after `fence` was compared and stored."""
         identity = (key.namespace, key.actor_type, key.actor_id)
-        row = connection.execute(f"SELECT value, version, fence FROM callboard_actor {_WHERE}", identity).fetchone()  # noqa: S608
-        value, version, newest = row or (None, 0, 0)
-        (ownership,) = connection.execute(
-            "SELECT max(fence) FROM callboard_floor WHERE namespace = ?", identity[:1]
-        ).fetchone()
-        problem = find_fence_error(key, fence, newest, ownership or 0)
+        value, version, own, floor = connection.execute(_READ_ACTOR, identity).fetchone()
+        newest = own = own or 0
+        if version is None or (fence and not own):
+            place = (fence, key.namespace, key.actor_type, key.position)
+            newest, first_version = connection.execute(_READ_FORGOTTEN, place).fetchone()
+            version = first_version if version is None else version
+        problem = find_fence_error(key, fence, newest, floor or 0)
         if problem is not None:
             self.rejected += 1
             raise problem
-        if fence in {0, newest}:
-            return value, version, newest
+        if fence in {0, own}:
+            return value, version, own
         written = connection.execute(
-            "INSERT INTO callboard_actor (namespace, type, id, fence) VALUES (?, ?, ?, ?) "
-            "ON CONFLICT DO UPDATE SET fence = excluded.fence",
-            (*identity, fence),
+            "INSERT INTO callboard_actor (namespace, type, id, fence, version, used_ms) "  # noqa: S608
+            f"VALUES (?, ?, ?, ?, ?, {_NOW_MS}) "
+            "ON CONFLICT DO UPDATE SET fence = excluded.fence, used_ms = excluded.used_ms",
+            (*identity, fence, version),
         )
         check_row_count(key, written.rowcount)
         return value, version, fence
@@ -346,7 +371,7 @@ class SqliteStore(StateStore):
             _write_reminder(connection, key, reminder.name, reminder)
             return True
 
-        return await self._run_in_transaction(save)
+        return await self._run_in_batch(save, len(reminder.payload))
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
@@ -355,7 +380,7 @@ class SqliteStore(StateStore):
             self._check_fence(connection, key, fence)
             return _parse_reminder(connection, key, name)
 
-        return await self._run_in_transaction(load)
+        return await self._run_in_batch(load)
 
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
@@ -368,7 +393,7 @@ class SqliteStore(StateStore):
             )
             return deleted.rowcount == 1
 
-        return await self._run_in_transaction(delete)
+        return await self._run_in_batch(delete)
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
@@ -391,6 +416,24 @@ class SqliteStore(StateStore):
         return await self._run_in_transaction(page, begin="BEGIN")
 
     # -- the connection ----------------------------------------------------------------------------------
+
+    def _run_in_batch(self, work: Callable[[sqlite3.Connection], Result], size_bytes: int = 0) -> Awaitable[Result]:
+        return self._batcher.submit(work, size_bytes)
+
+    async def _execute_batch(self, batch: list[Callable[[sqlite3.Connection], object]]) -> list[object]:
+        return await self._run_in_transaction(lambda connection: [self._attempt(work, connection) for work in batch])
+
+    def _attempt(self, work: Callable[[sqlite3.Connection], object], connection: sqlite3.Connection) -> object:
+        """Return the result or rejection of one access. A savepoint for each would double the number of statements."""
+        changes = connection.total_changes
+        try:
+            return work(connection)
+        except StoreError as error:
+            if connection.total_changes == changes:
+                return error
+            raise RolledBackError(error) from None
+        except Exception as error:  # noqa: BLE001 - reported to the caller of this access only
+            raise RolledBackError(StoreUnavailableError(f"store {self.path}: {error}")) from None
 
     async def _run_in_transaction(
         self, work: Callable[[sqlite3.Connection], Result], *, begin: str = "BEGIN IMMEDIATE"
@@ -429,6 +472,7 @@ class SqliteStore(StateStore):
         if self._connection is not None:
             connection, self._connection = self._connection, None
             await asyncio.get_running_loop().run_in_executor(self._thread, connection.close)
+        await self._batcher.abort()
         self._thread.shutdown()
         self._thread = _create_thread()
 
@@ -452,9 +496,40 @@ def _read_ownership(connection: sqlite3.Connection, namespace: str) -> StoreOwne
     if row is not None:
         return StoreOwnership(*row)
     (highest,) = connection.execute(
-        "SELECT max(fence) FROM callboard_actor WHERE namespace = ?", (namespace,)
+        "SELECT max(fence) FROM (SELECT namespace, fence FROM callboard_actor "
+        "UNION ALL SELECT namespace, fence FROM callboard_forgotten) WHERE namespace = ?",
+        (namespace,),
     ).fetchone()
     return StoreOwnership(fence=highest or 0)
+
+
+def _list_rows(namespace: str, after: tuple[str, str], connection: sqlite3.Connection) -> list[tuple[str, str, bool]]:
+    """Return a page of actors: type, id, and whether the actor has no state."""
+    return connection.execute(
+        "SELECT type, id, value IS NULL FROM callboard_actor WHERE namespace = ? AND (type, id) > (?, ?) "
+        "ORDER BY type, id LIMIT ?",
+        (namespace, *after, PAGE_MAX),
+    ).fetchall()
+
+
+def _forget_rows(keys: list[ActorKey], after_ms: int, connection: sqlite3.Connection) -> int:
+    """Remove those of the actors that are unused, and return their number."""
+    delete = (
+        f"DELETE FROM callboard_actor {_WHERE} AND value IS NULL AND used_ms <= {_NOW_MS} - ? "  # noqa: S608
+        f"AND NOT EXISTS (SELECT 1 FROM callboard_reminder {_OF_ACTOR}) RETURNING fence >> 32, fence, version"
+    )
+    removed = []
+    for key in keys:
+        place = (key.namespace, key.actor_type, key.position)
+        arguments = (key.namespace, key.actor_type, key.actor_id, after_ms, *place, key.actor_id)
+        removed += [(*place, *row) for row in connection.execute(delete, arguments)]
+    connection.executemany(
+        "INSERT INTO callboard_forgotten (namespace, type, position, generation, fence, version) "
+        "VALUES (?, ?, ?, ?, ?, ?) "
+        "ON CONFLICT DO UPDATE SET fence = max(fence, excluded.fence), version = max(version, excluded.version)",
+        removed,
+    )
+    return len(removed)
 
 
 def _write_reminder(connection: sqlite3.Connection, key: ActorKey, name: str, reminder: Reminder | None) -> None:

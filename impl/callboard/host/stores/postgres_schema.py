@@ -1,0 +1,290 @@
+"""The tables and server-side functions of `PostgresStore`."""
+
+from __future__ import annotations
+
+from callboard.host.stores.base import REMINDERS_PER_ACTOR_MAX
+
+TOO_MANY_REMINDERS = "CB001"
+"""An SQLSTATE of `callboard_batch`."""
+_BATCH_LOCK_TIMEOUT_MS = 10
+"""Bounds the waits that SKIP LOCKED cannot avoid, such as for a row that another transaction is inserting."""
+_LOADED_BYTES_MAX = 8 * 1024 * 1024
+"""Once a batch has loaded this much state, its remaining loads are deferred."""
+NOW_MS = "floor(date_part('epoch', statement_timestamp()) * 1000)::bigint"
+_ACTOR = "(a.namespace, a.type, a.id) = (request.namespace, request.type, request.id)"
+_READ_ACTOR = f"SELECT a.fence, a.version INTO fence, version FROM callboard_actor a WHERE {_ACTOR}"  # noqa: S608
+_POSITION = "(r.namespace, r.type, r.position) = (request.namespace, request.type, request.position)"
+_REMINDERS = f"callboard_reminder r WHERE {_POSITION} AND r.id = request.id"
+_SUPPRESSED = (
+    "RAISE EXCEPTION '%/%/%: a write affected 0 rows instead of 1, and was rolled back', "
+    "request.namespace, request.type, request.id"
+)
+_BATCH_FUNCTIONS = f"""
+CREATE OR REPLACE FUNCTION callboard_change_reminders(request RECORD) RETURNS BOOLEAN LANGUAGE plpgsql AS $$
+DECLARE change RECORD; present TEXT; changed BOOLEAN := false; added BOOLEAN := false;
+BEGIN
+    FOR change IN SELECT * FROM json_to_recordset(request.changes) AS (
+        name TEXT, if_token TEXT, due_ms BIGINT, period_ms BIGINT, payload TEXT, token TEXT, schedule TEXT,
+        attempts INTEGER, unfinished INTEGER, set_ms BIGINT
+    ) LOOP
+        SELECT r.token INTO present FROM {_REMINDERS} AND r.name = change.name;
+        CONTINUE WHEN coalesce(change.if_token, present) IS DISTINCT FROM present
+            OR (present IS NULL AND change.token IS NULL);
+        IF change.token IS NULL THEN
+            DELETE FROM {_REMINDERS} AND r.name = change.name;
+        ELSIF present IS NULL THEN
+            added := true;
+            INSERT INTO callboard_reminder (
+                namespace, type, position, id, name,
+                due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms
+            ) VALUES (
+                request.namespace, request.type, request.position, request.id, change.name,
+                change.due_ms, change.period_ms, decode(change.payload, 'base64'), change.token, change.schedule,
+                change.attempts, change.unfinished, change.set_ms
+            );
+        ELSE
+            UPDATE callboard_reminder r
+                SET due_ms = change.due_ms, period_ms = change.period_ms, payload = decode(change.payload, 'base64'),
+                    token = change.token, schedule = change.schedule, attempts = change.attempts,
+                    unfinished = change.unfinished, set_ms = change.set_ms
+                WHERE {_POSITION} AND r.id = request.id AND r.name = change.name;
+        END IF;
+        IF NOT FOUND THEN {_SUPPRESSED}; END IF;
+        changed := true;
+    END LOOP;
+    IF added THEN
+        IF (SELECT count(*) FROM {_REMINDERS}) > {REMINDERS_PER_ACTOR_MAX} THEN
+            RAISE EXCEPTION 'too many reminders' USING ERRCODE = '{TOO_MANY_REMINDERS}';
+        END IF;
+    END IF;
+    RETURN changed;
+END $$;
+CREATE OR REPLACE FUNCTION callboard_batch(requests JSON, states BYTEA, waits BOOLEAN)
+RETURNS TABLE (outcome TEXT, fence BIGINT, floor BIGINT, version BIGINT, value BYTEA, reminder JSON)
+LANGUAGE plpgsql AS $$
+DECLARE
+    request RECORD; stored BOOLEAN; raises BOOLEAN; state BYTEA; floor_namespace TEXT; ignored TEXT;
+    state_start INTEGER := 1; loaded_bytes INTEGER := 0;
+BEGIN
+    IF NOT waits THEN
+        ignored := set_config('lock_timeout', '{_BATCH_LOCK_TIMEOUT_MS}', true);
+    END IF;
+    FOR request IN SELECT * FROM json_to_recordset(requests) AS (
+        kind TEXT, namespace TEXT, type TEXT, id TEXT, position INTEGER, fence BIGINT,
+        expected BIGINT, state_bytes INTEGER, name TEXT, changes JSON
+    ) LOOP
+        state := substr(states, state_start, request.state_bytes);
+        state_start := state_start + coalesce(request.state_bytes, 0);
+        outcome := 'done'; value := NULL; reminder := NULL;
+        <<access>> BEGIN
+            -- 1. Find the row. Lock it, unless this is a load that leaves the fence unchanged.
+            IF request.kind = 'load' THEN
+                IF loaded_bytes > {_LOADED_BYTES_MAX} THEN outcome := 'retry'; EXIT access; END IF;
+                SELECT a.fence, a.version, a.value INTO fence, version, value FROM callboard_actor a WHERE {_ACTOR};
+                loaded_bytes := loaded_bytes + coalesce(length(value), 0);
+            END IF;
+            IF request.kind <> 'load' OR (FOUND AND request.fence NOT IN (0, fence)) THEN
+                value := NULL;
+                IF waits THEN {_READ_ACTOR} FOR UPDATE;
+                ELSE {_READ_ACTOR} FOR UPDATE SKIP LOCKED;
+                END IF;
+                IF NOT FOUND THEN
+                    PERFORM FROM callboard_actor a WHERE {_ACTOR};
+                    IF FOUND THEN outcome := 'locked'; EXIT access; END IF;
+                ELSIF request.kind = 'load' THEN
+                    SELECT a.value INTO value FROM callboard_actor a WHERE {_ACTOR};
+                END IF;
+            END IF;
+            stored := FOUND;
+
+            -- 2. Check fence and version. A fence of another generation may come from a takeover during this batch.
+            IF floor_namespace IS DISTINCT FROM request.namespace OR (fence <> 0 AND fence >> 32 <> floor >> 32) THEN
+                floor := callboard_floor_of(request.namespace);
+                floor_namespace := request.namespace;
+            END IF;
+            raises := request.fence NOT IN (0, coalesce(fence, 0));
+            IF NOT stored OR (raises AND fence = 0) THEN
+                SELECT coalesce(max(r.fence) FILTER (WHERE r.generation = request.fence >> 32), 0),
+                        coalesce(callboard_batch.version, max(r.version), 0)
+                    INTO fence, version FROM callboard_forgotten r WHERE {_POSITION};
+            END IF;
+            IF request.fence <> 0 AND (
+                request.fence >> 32 <> floor >> 32 OR (request.fence >> 32 = fence >> 32 AND request.fence < fence)
+            ) THEN outcome := 'stale'; EXIT access; END IF;
+            IF request.expected <> version THEN outcome := 'conflict'; EXIT access; END IF;
+
+            -- 3. Write the row.
+            IF stored AND (raises OR request.expected IS NOT NULL) THEN
+                UPDATE callboard_actor a
+                    SET value = CASE WHEN request.kind <> 'delete' THEN coalesce(state, a.value) END,
+                        version = coalesce(request.expected + 1, a.version),
+                        fence = CASE WHEN raises THEN request.fence ELSE a.fence END, used_ms = DEFAULT
+                    WHERE {_ACTOR};
+                IF NOT FOUND THEN {_SUPPRESSED}; END IF;
+            ELSIF NOT stored AND (raises OR request.kind NOT IN ('load', 'load_reminder')) THEN
+                INSERT INTO callboard_actor (namespace, type, id, value, version, fence) VALUES (
+                    request.namespace, request.type, request.id,
+                    state, coalesce(request.expected + 1, version), request.fence
+                ) ON CONFLICT DO NOTHING;
+                IF NOT FOUND THEN
+                    PERFORM FROM callboard_actor a WHERE {_ACTOR};
+                    IF NOT FOUND THEN {_SUPPRESSED}; END IF;
+                    outcome := 'retry'; EXIT access;
+                END IF;
+            ELSIF request.kind = 'load' AND request.fence <> 0 AND value IS NULL THEN
+                PERFORM FROM callboard_actor a WHERE {_ACTOR} FOR UPDATE SKIP LOCKED;
+                IF FOUND THEN UPDATE callboard_actor a SET used_ms = DEFAULT WHERE {_ACTOR}; END IF;
+            END IF;
+
+            -- 4. Reminders. The actor's row lock protects them.
+            IF request.changes IS NOT NULL THEN
+                IF NOT callboard_change_reminders(request) THEN outcome := 'unchanged'; END IF;
+            ELSIF request.kind = 'load_reminder' THEN
+                SELECT r.payload,
+                        json_build_array(r.due_ms, r.period_ms, r.token, r.schedule, r.attempts, r.unfinished, r.set_ms)
+                    INTO value, reminder FROM {_REMINDERS} AND r.name = request.name;
+            ELSIF request.kind = 'delete' THEN
+                DELETE FROM {_REMINDERS};
+                PERFORM FROM {_REMINDERS};
+                IF FOUND THEN {_SUPPRESSED}; END IF;
+            END IF;
+        END;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+"""  # noqa: S608
+"""`callboard_batch` runs accesses in order, and returns a row for each with the fence and version that it found.
+
+`states` is the concatenation of the new states. The outcomes `stale`, `conflict`, `locked` and `retry` change nothing.
+They are decided before the first write, so a batch needs no subtransactions, which slow down the whole server when a
+transaction has more than 64. `unchanged` is a success in which no reminder change took effect."""
+SCHEMA = f"""
+CREATE OR REPLACE FUNCTION callboard_history() RETURNS TEXT LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (pg_control_system()).system_identifier || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8);
+END $$;
+CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS callboard_actor (
+    namespace TEXT COLLATE "C" NOT NULL, type TEXT COLLATE "C" NOT NULL, id TEXT COLLATE "C" NOT NULL,
+    value BYTEA, version BIGINT NOT NULL DEFAULT 0, fence BIGINT NOT NULL DEFAULT 0,
+    PRIMARY KEY (namespace, type, id)
+);
+CREATE TABLE IF NOT EXISTS callboard_reminder (
+    namespace TEXT COLLATE "C" NOT NULL, type TEXT COLLATE "C" NOT NULL, position INTEGER NOT NULL,
+    id TEXT COLLATE "C" NOT NULL, name TEXT COLLATE "C" NOT NULL,
+    due_ms BIGINT NOT NULL, period_ms BIGINT, payload BYTEA NOT NULL, token TEXT NOT NULL,
+    schedule TEXT, attempts INTEGER NOT NULL,
+    PRIMARY KEY (namespace, type, position, id, name)
+);
+CREATE TABLE IF NOT EXISTS callboard_floor (
+    namespace TEXT COLLATE "C" PRIMARY KEY, owner TEXT NOT NULL, fence BIGINT NOT NULL, lease_ms BIGINT NOT NULL
+);
+CREATE TABLE IF NOT EXISTS callboard_forgotten (
+    namespace TEXT COLLATE "C" NOT NULL, type TEXT COLLATE "C" NOT NULL, position INTEGER NOT NULL,
+    generation BIGINT NOT NULL, fence BIGINT NOT NULL, version BIGINT NOT NULL,
+    PRIMARY KEY (namespace, type, position, generation)
+);
+ALTER TABLE callboard_actor ADD IF NOT EXISTS used_ms BIGINT NOT NULL DEFAULT {NOW_MS};
+ALTER TABLE callboard_reminder
+    ADD IF NOT EXISTS unfinished INTEGER NOT NULL DEFAULT 0, ADD IF NOT EXISTS set_ms BIGINT NOT NULL DEFAULT 0;
+ALTER TABLE callboard_store ADD IF NOT EXISTS history TEXT NOT NULL DEFAULT callboard_history();
+ALTER TABLE callboard_floor ADD IF NOT EXISTS history TEXT NOT NULL DEFAULT callboard_history();
+CREATE OR REPLACE FUNCTION callboard_floor_of(actor_namespace TEXT) RETURNS BIGINT LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN coalesce(
+        (SELECT CASE history WHEN callboard_history() THEN greatest(fence, 0) ELSE -1 END
+            FROM callboard_floor WHERE namespace = actor_namespace),
+        (SELECT CASE history WHEN callboard_history() THEN 0 ELSE -1 END FROM callboard_store)
+    );
+END $$;
+CREATE OR REPLACE FUNCTION callboard_fence_check(
+    actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT, actor_position INTEGER
+) RETURNS VOID LANGUAGE plpgsql AS $$
+DECLARE newest BIGINT; accepted BIGINT;
+BEGIN
+    -- Lock first: if forget_unused is removing the row, the insert must see what that leaves behind.
+    SELECT fence INTO newest
+        FROM callboard_actor WHERE namespace = actor_namespace AND type = actor_type AND id = actor_id FOR UPDATE;
+    IF NOT FOUND THEN
+        INSERT INTO callboard_actor AS a (namespace, type, id, version)
+            SELECT actor_namespace, actor_type, actor_id, coalesce(max(version), 0)
+            FROM callboard_forgotten WHERE (namespace, type, position) = (actor_namespace, actor_type, actor_position)
+            ON CONFLICT (namespace, type, id) DO UPDATE SET fence = a.fence RETURNING fence INTO STRICT newest;
+    END IF;
+    IF newest = 0 THEN
+        SELECT coalesce(max(fence), 0) INTO newest FROM callboard_forgotten
+            WHERE (namespace, type, position, generation) = (actor_namespace, actor_type, actor_position, ours >> 32);
+    END IF;
+    accepted := callboard_floor_of(actor_namespace);
+    IF ours > 0 AND accepted < 0 THEN
+        RAISE EXCEPTION '%/%/%: the database has failed over, and may have forgotten fences: hosts join again',
+            actor_namespace, actor_type, actor_id;
+    END IF;
+    IF ours > 0 AND (ours >> 32 <> accepted >> 32 OR (ours >> 32 = newest >> 32 AND ours < newest)) THEN
+        RAISE EXCEPTION '%/%/%: fence % is older than %: another host serves the actor now',
+            actor_namespace, actor_type, actor_id, ours, greatest(newest, accepted);
+    END IF;
+    UPDATE callboard_actor SET fence = ours, used_ms = DEFAULT
+        WHERE namespace = actor_namespace AND type = actor_type AND id = actor_id AND ours > 0;
+END $$;
+CREATE OR REPLACE FUNCTION callboard_commit(
+    actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT, actor_position INTEGER,
+    expected BIGINT, state BYTEA, deletes INTEGER, reminder TEXT, if_token TEXT,
+    next_due_ms BIGINT, next_set_ms BIGINT, next_token TEXT, next_period_ms BIGINT, next_schedule TEXT,
+    next_payload BYTEA
+) RETURNS VOID LANGUAGE plpgsql AS $$
+DECLARE matches BOOLEAN;
+BEGIN
+    IF expected IS NOT NULL THEN
+        PERFORM callboard_fence_check(actor_namespace, actor_type, actor_id, ours, actor_position);
+    END IF;
+    matches := if_token IS NULL OR EXISTS (
+        SELECT FROM callboard_reminder WHERE (namespace, type, position, id, name, token)
+            = (actor_namespace, actor_type, actor_position, actor_id, reminder, if_token)
+    );
+    IF expected IS NOT NULL THEN
+        IF NOT matches THEN
+            RAISE EXCEPTION '%/%/%: reminder % was already finished, cancelled or redelivered',
+                actor_namespace, actor_type, actor_id, reminder;
+        END IF;
+        UPDATE callboard_actor SET value = CASE deletes WHEN 0 THEN coalesce(state, value) END,
+                version = version + 1, used_ms = DEFAULT
+            WHERE (namespace, type, id, version) = (actor_namespace, actor_type, actor_id, expected);
+        IF NOT FOUND THEN
+            RAISE EXCEPTION '%/%/%: the state was saved meanwhile', actor_namespace, actor_type, actor_id;
+        END IF;
+        DELETE FROM callboard_reminder WHERE deletes = 1
+            AND (namespace, type, position, id) = (actor_namespace, actor_type, actor_position, actor_id);
+    ELSIF matches THEN
+        DELETE FROM callboard_reminder WHERE (namespace, type, position, id, name)
+            = (actor_namespace, actor_type, actor_position, actor_id, reminder);
+        IF next_token IS NOT NULL THEN
+            INSERT INTO callboard_reminder
+                    (namespace, type, position, id, name, due_ms, set_ms, token, period_ms, schedule, payload, attempts)
+                SELECT actor_namespace, actor_type, actor_position, actor_id, reminder,
+                    next_due_ms, next_set_ms, next_token, next_period_ms, next_schedule, next_payload, 0
+                FROM callboard_reminder
+                WHERE (namespace, type, position, id) = (actor_namespace, actor_type, actor_position, actor_id)
+                HAVING count(*) < {REMINDERS_PER_ACTOR_MAX};
+            IF NOT FOUND THEN
+                RAISE EXCEPTION '%/%/% has {REMINDERS_PER_ACTOR_MAX} reminders, the most allowed',
+                    actor_namespace, actor_type, actor_id;
+            END IF;
+        END IF;
+    END IF;
+END $$;
+{_BATCH_FUNCTIONS}
+"""  # noqa: S608
+"""Only adds what a database lacks, and only what hosts of older releases can ignore (see `postgres.FORMAT`).
+
+The history of a database is its system identifier and its timeline: a standby that takes over begins another timeline.
+A floor holds for the history in which it was set; in another one `callboard_floor_of` is -1, which fits no fence.
+
+`callboard_forgotten` has the highest fence and version of the rows that `forget_unused` removed, for each position. The
+actors of a position share a slot, and therefore their fences. An actor without a fence of its own inherits that one.
+
+`callboard_fence_check` writes its row also if the fence stays. Under REPEATABLE READ, a later host that has waited for
+that row then fails; after a mere lock it would go on, and read without the earlier host's last commit."""
+LACKS_SCHEMA = "SELECT to_regproc('callboard_batch') IS NULL OR to_regclass('callboard_store') IS NULL"
+"""Names the newest part of the schema, and a table that somebody may have dropped to begin anew. Only the first host of
+a release that adds to the schema needs the right to do so."""
