@@ -146,6 +146,16 @@ class Standby(PostgresServer):
         self.run_sql("ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
         self.await_true("SELECT count(*) = 0 FROM pg_stat_wal_receiver")
 
+    def switch_over(self) -> None:
+        """Take the primary's place without losing a commit. The primary keeps running, read-only."""
+        self._primary.run_sql("ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()")
+        self._primary.await_true(
+            "SELECT current_setting('default_transaction_read_only')::boolean AND count(*) = 0 FROM pg_stat_activity "
+            "WHERE backend_xid IS NOT NULL OR xact_start < pg_conf_load_time()"
+        )
+        self.cut_off()
+        assert self.run_sql("SELECT pg_promote()") == "t", "the standby was not promoted"
+
     def take_over(self) -> None:
         """Stop the primary, and take its place, on a new timeline."""
         self._primary.stop()

@@ -13,6 +13,7 @@
     server      replicas around the core
     engine      the embedded Raft engine
     resources   permits, shared dials and reused ids
+    local       disks, log pipes and lifetime limits
 
 `python -m tests.seeded_bugs` lets finders look for bugs; `python -m harness.simulation --bug NAME` simulates a
 cluster that has one, and `pytest -m control` starts real processes with some. The package knows nothing of them.
@@ -27,6 +28,7 @@ from harness.seeded_bugs import (
     connection,
     engine,
     handoff,
+    local,
     membership,
     resources,
     server,
@@ -53,6 +55,7 @@ PARTS = (
     server,
     engine,
     resources,
+    local,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}
 assert len(BUGS) == sum(len(part.BUGS) for part in PARTS), "two bugs have one name"

@@ -69,6 +69,29 @@ def votes_in_a_known_term_are_not_synced(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Journal, "setCurrentTerm", set_term)
 
 
+@bug(*LOST)
+def rollback_goes_unnoticed(patched: pytest.MonkeyPatch) -> None:
+    """A replica on an older copy of its directory rejoins the group."""
+    patched.setattr(GuardedRaft, "_reject_rollback", lambda *_: None)
+
+
+@bug(*LOST, origin="PostgreSQL's fsyncgate: a second fsync succeeds without writing")
+def failed_sync_is_repeated_at_start(patched: pytest.MonkeyPatch) -> None:
+    """A restarted replica syncs its journal instead of rewriting it."""
+    original = Journal.open
+
+    def open_in_place(disk: Any, directory_id: str) -> Journal:
+        content, size = journal._read(disk, directory_id)
+        if content.end < size:
+            return original(disk, directory_id)
+        opened, handle = Journal(disk, directory_id, content), disk.append(journal.JOURNAL_FILE)
+        handle.sync()
+        opened._handle, opened._next_sequence = handle, disk.read(journal.JOURNAL_FILE).count(journal._START)
+        return opened
+
+    patched.setattr(Journal, "open", open_in_place)
+
+
 @bug(*LOST, "Convergence", origin="etcd #14370: acknowledged before it is on disk")
 def journal_not_synced(patched: pytest.MonkeyPatch) -> None:
     """Appended frames of the journal are not synced."""

@@ -94,7 +94,7 @@ def high_water_mark_is_lost(patch: pytest.MonkeyPatch) -> None:
 
     def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, CommandResult]:
         state, result = original(state, command)
-        return evolve(state, deleted_namespaces={}), result
+        return evolve(state, deleted={}), result
 
     patch.setattr(membership, "_delete_namespace", mutant)
 

@@ -4,6 +4,7 @@ The rules are those of POSIX read strictly. Bytes of a file are durable after a 
 renaming or removal of a name is durable after a sync of its directory. When the power fails, of the unsynced writes to
 a file either the first few survive, the last of them torn, or an arbitrary subset (the page cache writes in any order);
 of the unsynced changes of names the first few survive. When only the process is killed, everything written survives.
+As on Linux, the bytes of a failed sync stay readable, but no later sync writes them.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ class _File:
     durable: bytes = b""
     unsynced: list[tuple[int, bytes]] = field(factory=list)
     """Offset, and the bytes written there."""
+    dropped: list[tuple[int, bytes]] = field(factory=list)
+    """Writes whose sync failed."""
 
     def append(self, data: bytes) -> None:
         self.unsynced.append((len(self.content), data))
@@ -35,12 +38,16 @@ class _File:
 
     def sync(self) -> None:
         if self.unsynced:
-            self.durable = bytes(self.content)
+            durable = bytearray(self.content)
+            for offset, data in self.dropped:
+                durable[offset : offset + len(data)] = bytes(len(data))
+            self.durable = bytes(durable)
             self.unsynced.clear()
 
     def lose_power(self, choice: random.Random) -> None:
-        if not self.unsynced:
+        if not self.unsynced and not self.dropped:
             return
+        self.dropped.clear()
         if choice.random() < 0.5:
             kept = self.unsynced[: choice.randint(0, len(self.unsynced))]
             if kept and kept[-1][1]:
@@ -207,7 +214,7 @@ class SimDisk:
         return SimHandle(self, file)
 
     def append(self, name: str) -> SimHandle:
-        """See `Disk`."""
+        """Open an existing file for appending."""
         self._begin("append", name)
         return SimHandle(self, self._get_file(name))
 
@@ -225,7 +232,12 @@ class SimDisk:
 
     def sync(self, file: _File) -> None:
         """Make durable what an open file holds."""
-        if self._change("sync", file.name):
+        try:
+            dies = self._change("sync", file.name)
+        except OSError:
+            file.dropped += file.unsynced
+            raise
+        if dies:
             self._die()
         file.sync()
 

@@ -66,6 +66,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Each write of {{ $labels.instance }} to its disk takes {{ $value | humanizeDuration }}.
+      - alert: CallboardDiskStalled
+        expr: callboard_disk_stalled_seconds{job="callboard"} > 10
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is stalled. This replica does not count towards the quorum.
+      - alert: CallboardLogBlocked
+        expr: callboard_stderr_blocked_seconds{job="callboard"} > 5 or increase(callboard_stderr_dropped_lines_total{job="callboard"}[5m]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} cannot write to standard error. It keeps serving, but loses log lines.
       - alert: CallboardManyOpenFiles
         expr: process_open_fds{job="callboard"} / process_max_fds > 0.8
         for: 1m

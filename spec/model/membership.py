@@ -74,6 +74,8 @@ class Log:
     sessions: dict[int, Session] = field(default_factory=dict)
     namespaces: dict[str, Namespace] = field(default_factory=dict)
     watermarks: dict[str, Version] = field(default_factory=dict)
+    watermarks_max: int = 64
+    floor: Version = (0, 0)
     operators: list[tuple[str, object, Result]] = field(default_factory=list)
     """Id, what was asked, and what was answered."""
 
@@ -149,18 +151,21 @@ class Log:
         """A namespace starts above everything that a namespace of that name ever was."""
         if name in self.namespaces:
             return "unchanged", wire(self.namespaces[name].version)
-        version = max(self.watermarks.pop(name, (0, 0)), (self.generation, 0))
+        version = max(self.watermarks.get(name, (0, 0)), self.floor, (self.generation, 0))
         self.namespaces[name] = Namespace(version)
         return "ok", wire(version)
 
     def delete(self, name: str) -> Result:
-        """Only without members. Its version stays behind as a floor."""
+        """Only without members. Its version stays behind: under its name, or in the floor that all names share."""
         if name not in self.namespaces:
             return "not_found", 0
         if self.namespaces[name].hosts:
             return "conflict", 0
-        self.watermarks[name] = self.namespaces.pop(name).version
-        return "ok", wire(self.watermarks[name])
+        version = self.watermarks[name] = self.namespaces.pop(name).version
+        if len(self.watermarks) > self.watermarks_max:
+            _, lowest = min((kept, each) for each, kept in self.watermarks.items())
+            self.floor = max(self.floor, self.watermarks.pop(lowest))
+        return "ok", wire(version)
 
     def batch(self, epoch: int, name: str, upserts: Collection[Host], removals: Mapping[str, int]) -> Result:
         """Removals (name -> incarnation meant), then upserts, as one change. A deposed leader's has no effect, nor has

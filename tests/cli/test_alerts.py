@@ -227,6 +227,13 @@ async def test_alerts_of_slow_disks_and_failing_work() -> None:
     syncs, seconds = (min(name for name in well if f"_log_{part}" in name) for part in ("syncs", "sync_seconds"))
     for each_s, alerts in ((0.09, set()), (0.11, {"CallboardDiskSlow"})):
         assert find_firing_after([well | {syncs: minute, seconds: each_s * minute} for minute in range(12)]) == alerts
+    for metric, alert in (
+        ("disk_stalled", "DiskStalled"),
+        ("stderr_blocked", "LogBlocked"),
+        ("stderr_dropped", "LogBlocked"),
+    ):
+        series = min(name for name in well if metric in name)
+        assert find_firing_after([well | {series: 60 * minute} for minute in range(4)]) == {f"Callboard{alert}"}
 
 
 async def test_rules_and_dashboard_ask_for_metrics_that_replicas_and_hosts_have() -> None:

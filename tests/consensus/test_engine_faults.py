@@ -10,6 +10,8 @@ import asyncio
 import errno
 import pickle
 from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,6 +21,7 @@ from attrs import evolve
 
 from callboard.consensus.interface import ApplyResult, EngineLimits, EngineStartError, Leadership, OutcomeUnknown
 from callboard.consensus.pysyncobj_engine import codec
+from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.testing.virtual_time import compute, run
 from harness.seeded_bugs import BUGS, engine, inject_bug
 from harness.simulation.disk import no_fault
@@ -247,6 +250,54 @@ async def test_what_a_killed_replica_had_written_is_synced_before_it_counts() ->
             await cluster.start(follower)
             await cluster.start(away)
             assert await settled(cluster) == [b"x"]
+
+
+async def test_an_entry_whose_sync_failed_is_rewritten_before_it_counts() -> None:
+    async with EngineCluster() as cluster:
+        leader = await cluster.leader()
+        follower, away = cluster.others(leader)
+        await settled(cluster)
+        await cluster.kill(away)
+        cluster.group.disks[follower].fail_next("sync", errno.EIO)
+        (proposal,) = cluster.propose(leader, [b"x"])
+        await eventually(lambda: follower in cluster.failures, "the follower stops")
+        assert not proposal.done()
+        del cluster.failures[follower]
+        await cluster.kill(follower)
+        await cluster.start(follower)
+        assert await settled(cluster) == [b"x"]
+        await cluster.lose_power(follower)
+        await cluster.kill(leader)
+        await cluster.start(follower)
+        await cluster.start(away)
+        assert await settled(cluster) == [b"x"]
+
+
+async def test_a_replica_on_a_rolled_back_disk_stops_until_it_is_replaced() -> None:
+    def roll_back(journal: bytes, directory: Path) -> None:
+        (directory / JOURNAL_FILE).write_bytes(journal)
+
+    for missed in (0, 50):  # with more, the leader has only a snapshot to send
+        async with EngineCluster(settings=SMALL) as cluster:
+            leader = await cluster.leader()
+            victim = cluster.others(leader)[0]
+            await settled(cluster)
+            old = cluster.group.disks[victim].read(JOURNAL_FILE)
+            await cluster.append(b"x")
+            await settled(cluster)
+            await cluster.kill(victim)
+            for command in numbered(missed):
+                await cluster.append(command)
+            cluster.group.operate(victim, partial(roll_back, old))
+            await cluster.start(victim)
+            await eventually(partial(cluster.failures.__contains__, victim), "the replica stops")
+            assert "the data directory was rolled back" in str(cluster.failures.pop(victim))
+            await cluster.kill(victim)
+            with pytest.raises(EngineStartError, match="the data directory was rolled back"):
+                await cluster.start(victim)
+            await cluster.replace_disk(victim, cluster.others(victim), live=True)
+            await cluster.start(victim)
+            assert await settled(cluster) == [b"x", *numbered(missed)]
 
 
 async def test_a_group_that_was_killed_while_it_formed_survives_a_power_cut_later() -> None:
@@ -526,6 +577,8 @@ CAUGHT_BY: dict[str, Story] = {
     "votes_are_forgotten": test_a_replica_votes_once_in_a_term,
     "votes_not_persisted": test_a_replica_votes_once_in_a_term,
     "votes_in_a_known_term_are_not_synced": test_a_replica_votes_once_in_a_term,
+    "rollback_goes_unnoticed": test_a_replica_on_a_rolled_back_disk_stops_until_it_is_replaced,
+    "failed_sync_is_repeated_at_start": test_an_entry_whose_sync_failed_is_rewritten_before_it_counts,
     "journal_not_synced": test_acknowledged_commands_survive_a_power_cut_at_any_write,
     "replies_leave_before_the_sync": test_acknowledged_commands_survive_a_power_cut_at_any_write,
     "followers_cut_first": test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages,

@@ -20,6 +20,7 @@ from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory, open_real_directory
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 from harness.checkers.violation import PropertyViolation
+from harness.seeded_bugs import BUGS
 from harness.simulation.disk import SimDisk
 from tests.consensus.conformance import eventually, settled
 from tests.consensus.engine_cluster import SETTINGS, EngineCluster
@@ -74,6 +75,7 @@ async def test_a_leader_that_accepts_a_replacement_forgets_what_was_acknowledged
     """One that went on leading would soon let the successor vote, which lacks an entry that counts as committed."""
     if not forgets:
         monkeypatch.setattr(Core, "forget_peers", lambda _core: None)
+        BUGS["rollback_goes_unnoticed"].prepare(monkeypatch)  # or the successor would stop first
     with nullcontext() if forgets else pytest.raises(PropertyViolation, match="LeaderCompleteness"):
         for messages in range(2, 12):
             await _leader_dies_while_the_successor_catches_up(messages)

@@ -154,20 +154,13 @@ def test_slot_bits(bits: int, fits: bool) -> None:
         assert f"slot bits {bits} are not between 4 and 16" in result.detail
 
 
-def test_each_name_that_was_ever_used_counts_once_towards_the_limit_of_namespaces(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(membership, "NAMESPACES_MAX", 5)
+def test_only_existing_namespaces_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(membership, "NAMESPACES_MAX", 3)
     log = two_namespaces()
-    for command in (CreateNamespace("a"), CreateHostNamespace("b", Policy.EVENTUAL, 4)):
-        for again in (command, DeleteNamespace(command.namespace), command):
-            assert log.add(again).code is ResultCode.OK
-    assert {**log.state.deleted_namespaces, **log.state.deleted_native} == {}
-    for change in (CreateNamespace("c"), DeleteNamespace("a"), DeleteNamespace("b")):
-        assert log.add(change).code is ResultCode.OK
-    log.rejected(CreateNamespace("d"), ResultCode.LIMIT, "more than 5 namespaces, deleted ones included")
-    for command in (CreateNamespace("b"), CreateHostNamespace("a", Policy.EVENTUAL, 4)):
+    for command in (CreateNamespace("a"), CreateHostNamespace("b", Policy.EVENTUAL, 4), CreateNamespace("c")):
         assert log.add(command).code is ResultCode.OK
+        log.rejected(CreateNamespace("d"), ResultCode.LIMIT, "more than 3 namespaces")
+        assert log.add(DeleteNamespace(command.namespace)).code is ResultCode.OK
 
 
 def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:

@@ -61,11 +61,11 @@ ASKED = encode_request(Request(DeleteNamespace("x"), operator=OperatorRequest("o
 @pytest.mark.parametrize(
     ("entry", "error", "words"),
     [
-        (b"\x97\x02\xaasplit_slot\x00\x00\x01\xc0\x80", UnknownCommandError, "'split_slot'"),
+        (b"\x97\x03\xaasplit_slot\x00\x00\x01\xc0\x80", UnknownCommandError, "'split_slot'"),
         (b"\x97\x09\xaasplit_slot\x00\x00\x01\xc0\x80", UnknownCommandError, "encoding version 9"),
-        (b"\x97\x02\xabCommitBatch\x00\x00\x01\xc0\x91\x01", MalformedCommandError, "CommitBatch command: "),
-        (b"\x97\x02\xabCommitBatch\x00\x00\x01\xc0\xc0", MalformedCommandError, "CommitBatch command: "),
-        (b"\x97\x02\xabCommitBatch\x00\x00\x01\xc0\x81\xa5epoch\xc0", MalformedCommandError, "CommitBatch command: "),
+        (b"\x97\x03\xabCommitBatch\x00\x00\x01\xc0\x91\x01", MalformedCommandError, "CommitBatch command: "),
+        (b"\x97\x03\xabCommitBatch\x00\x00\x01\xc0\xc0", MalformedCommandError, "CommitBatch command: "),
+        (b"\x97\x03\xabCommitBatch\x00\x00\x01\xc0\x81\xa5epoch\xc0", MalformedCommandError, "CommitBatch command: "),
         (ASKED.replace(b"\xa3one", b"\x07"), MalformedCommandError, "DeleteNamespace command: "),
         (b"\x96" + ASKED[1:-10], MalformedCommandError, "is not a command"),
         (b"\x87" + bytes(range(1, 15)), MalformedCommandError, "is not a command"),

@@ -94,7 +94,7 @@ def test_versions_on_the_wire() -> None:
 
 def test_no_cluster_is_more_than_ten_years_ahead_of_the_clock_or_beyond_the_numbers_of_sql() -> None:
     assert latest_generation(1_000_000_000_999) == 1_000_000_000 + 10 * 365 * 24 * 3600
-    assert latest_generation(1000 << 31) == (1 << 31) - 1
+    assert latest_generation(1000 << 33) == (1 << 31) - 1
 
 
 # ---- snapshots
@@ -102,7 +102,7 @@ def test_no_cluster_is_more_than_ten_years_ahead_of_the_clock_or_beyond_the_numb
 
 def test_a_snapshot_begins_with_magic_format_and_checksum() -> None:
     written = encode_state(ReplicatedState(epoch=3))
-    assert written.startswith(b"callboard-state\n\x02")
+    assert written.startswith(b"callboard-state\n\x03")
     body = written[len(MAGIC) + 17 :]
     assert written[len(MAGIC) + 1 : len(MAGIC) + 17] == hashlib.blake2b(body, digest_size=16).digest()
     assert snapshot.digest(ReplicatedState(epoch=3)) == hashlib.blake2b(body, digest_size=16).hexdigest()
@@ -150,7 +150,7 @@ def test_what_is_no_snapshot() -> None:
         with pytest.raises(SnapshotError, match=f"snapshot of {len(bad)} bytes is damaged"):
             decode_state(bad)
     other_format = good[: len(MAGIC)] + b"\x01" + good[len(MAGIC) + 1 :]
-    with pytest.raises(SnapshotError, match="format version 1; this callboard knows 2"):
+    with pytest.raises(SnapshotError, match="format version 1; this callboard knows 3"):
         decode_state(other_format)
 
 
@@ -158,7 +158,7 @@ def test_what_is_no_snapshot() -> None:
 def test_a_snapshot_of_nonsense_with_the_right_checksum(body: bytes) -> None:
     checksum = hashlib.blake2b(body, digest_size=16).digest()
     with pytest.raises(SnapshotError, match="snapshot holds no state"):
-        decode_state(MAGIC + b"\x02" + checksum + body)
+        decode_state(MAGIC + b"\x03" + checksum + body)
 
 
 # ---- settings and marks

@@ -168,7 +168,7 @@ async def test_an_interrupted_move_goes_on_without_the_former_group_and_in_no_ot
             await asyncio.to_thread(restored, file, third, new.state.awaiting)
         assert third.state.is_new
         assert (await resized(former, new, file))[0] == 0
-        assert new.state.deleted_namespaces == former.state.deleted_namespaces
+        assert new.state.deleted == former.state.deleted
 
 
 async def test_no_cluster_moves_to_a_part_of_a_group(tmp_path: Path) -> None:

@@ -176,12 +176,10 @@ async def test_generations_that_fit_no_fence_are_refused_with_their_origin(monke
     async with serving() as target:
         with pytest.raises(RestoreRejectedError, match="generation 2147483648, from --at-least-generation, is above"):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 1 << 31)
-        monkeypatch.setattr("time.time_ns", lambda: 2**31 * 10**9)
-        with pytest.raises(
-            RestoreRejectedError, match="generation 2147483648, from the clock of this replica, is above"
-        ):
+        monkeypatch.setattr("time.time_ns", lambda: 2**33 * 10**9)
+        with pytest.raises(RestoreRejectedError, match=r"generation \d+, from the clock of this replica, is above"):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 0)
-        with pytest.raises(EngineStartError, match="the clock of this computer is at 2147483648 s since 1970, above"):
+        with pytest.raises(EngineStartError, match="the system clock is at 8589934592 s since 1970, beyond"):
             Replica(memory_settings())
 
 

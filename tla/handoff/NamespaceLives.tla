@@ -4,8 +4,9 @@
 (* and no fence is used twice, and nobody serves beside a host of an earlier *)
 (* life of the namespace.                                                    *)
 (*                                                                           *)
-(* The log keeps the floor of a deleted namespace: its highest version and   *)
-(* fence.  A new cluster knows neither floors nor hosts of the former one.   *)
+(* The log keeps the watermark of a deleted namespace: its highest version   *)
+(* and fence.  To free the name, it merges the watermark into a floor that   *)
+(* all names share.  A new cluster knows neither these nor the former hosts. *)
 (* It has a higher generation, and each of its namespaces begins with one    *)
 (* tombstone, Former, that stands for all hosts that served before.          *)
 (*                                                                           *)
@@ -20,7 +21,7 @@
 (* one slot here, which the only member owns, and a host whose lease has run *)
 (* out does not come back.                                                   *)
 (*                                                                           *)
-(* In the code: create and delete in core/state/slot_membership.py.            *)
+(* In the code: core/state/deleted_namespaces.py and slot_membership.py.     *)
 EXTENDS Naturals, TLC
 
 CONSTANTS
@@ -34,7 +35,8 @@ VARIABLES
   generation,
   exists,             \* whether the cluster has the namespace
   version, fence,     \* the highest that the namespace has used
-  watermark,              \* what the log keeps of the deleted namespace
+  watermark,          \* what the log keeps under the name of the deleted namespace
+  floor,              \* what it keeps for all names that it has forgotten
   owner,              \* the member that owns the slot, or Nobody
   tombs,              \* tombstones: the slot is granted when there are none
   issued,             \* incarnations that were ever members
@@ -49,7 +51,7 @@ VARIABLES
   \* @owner: ghost
   tables              \* every version with its owner
 
-vars == <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, lease, former,
+vars == <<generation, exists, version, fence, watermark, floor, owner, tombs, issued, grant, lease, former,
           old, grants, tables>>
 
 Nobody == "nobody"
@@ -58,12 +60,13 @@ NoWatermark == [version |-> 0, fence |-> 0]
 
 First(g) == g * Numbers
 Highest(a, b) == IF a > b THEN a ELSE b
+Merge(a, b) == [version |-> Highest(a.version, b.version), fence |-> Highest(a.fence, b.fence)]
 
 \* The slot is granted to its owner when no earlier owner can serve any more.
 Grants(o, t, f) == IF o # Nobody /\ t = {} THEN {[to |-> o, fence |-> f]} ELSE {}
 
 Init ==
-    /\ generation = 0 /\ exists = FALSE /\ version = 0 /\ fence = 0 /\ watermark = NoWatermark
+    /\ generation = 0 /\ exists = FALSE /\ version = 0 /\ fence = 0 /\ watermark = NoWatermark /\ floor = NoWatermark
     /\ owner = Nobody /\ tombs = {} /\ issued = {}
     /\ grant = [h \in Hosts |-> 0] /\ lease = [h \in Hosts |-> "none"]
     /\ former = {} /\ old = {} /\ grants = {} /\ tables = {}
@@ -73,11 +76,10 @@ Init ==
 Create ==
     /\ ~exists
     /\ exists' = TRUE
-    /\ version' = Highest(watermark.version, First(generation))
-    /\ fence' = Highest(watermark.fence, First(generation))
-    /\ watermark' = NoWatermark
+    /\ version' = Highest(Merge(watermark, floor).version, First(generation))
+    /\ fence' = Highest(Merge(watermark, floor).fence, First(generation))
     /\ tombs' = IF generation > 0 THEN {Former} ELSE {}
-    /\ UNCHANGED <<generation, owner, issued, grant, lease, former, old, grants, tables>>
+    /\ UNCHANGED <<generation, watermark, floor, owner, issued, grant, lease, former, old, grants, tables>>
 
 \* Only a namespace without members and tombstones can be deleted: nobody serves it any more.
 \* @actor: server
@@ -88,7 +90,16 @@ Delete ==
     /\ exists' = FALSE
     /\ watermark' = [version |-> version, fence |-> fence]
     /\ version' = 0 /\ fence' = 0
-    /\ UNCHANGED <<generation, owner, tombs, issued, grant, lease, former, old, grants, tables>>
+    /\ UNCHANGED <<generation, floor, owner, tombs, issued, grant, lease, former, old, grants, tables>>
+
+\* The log forgets this name, or another one, whose numbers may be lower or higher.
+\* @actor: server
+Forget ==
+    /\ ~exists \* only Create reads the result
+    /\ generation = 0 \* keeps the model small: later generations behave alike
+    /\ \/ floor' = Merge(floor, watermark) /\ watermark' = NoWatermark
+       \/ floor' = Merge(floor, [version |-> 1, fence |-> 0]) /\ UNCHANGED watermark
+    /\ UNCHANGED <<generation, exists, version, fence, owner, tombs, issued, grant, lease, former, old, grants, tables>>
 
 \* @actor: server
 Join(h) ==
@@ -100,7 +111,7 @@ Join(h) ==
     /\ version' = version + 1 /\ fence' = fence + 1
     /\ grants' = grants \cup Grants(h, tombs, fence + 1)
     /\ tables' = tables \cup {[version |-> version + 1, owner |-> h]}
-    /\ UNCHANGED <<generation, exists, watermark, tombs, grant, lease, former, old>>
+    /\ UNCHANGED <<generation, exists, watermark, floor, tombs, grant, lease, former, old>>
 
 \* @actor: server
 Remove ==
@@ -109,7 +120,7 @@ Remove ==
     /\ tombs' = tombs \cup {owner}
     /\ version' = version + 1
     /\ tables' = tables \cup {[version |-> version + 1, owner |-> Nobody]}
-    /\ UNCHANGED <<generation, exists, fence, watermark, issued, grant, lease, former, old, grants>>
+    /\ UNCHANGED <<generation, exists, fence, watermark, floor, issued, grant, lease, former, old, grants>>
 
 \* The leader has waited for as long as a lease can run (module Leases).  Former is waited for from the start of the new
 \* cluster: every lease that was given before has run out, unless a former cluster has renewed it.
@@ -119,7 +130,7 @@ WaitRunsOut(t) ==
     /\ IF t = Former THEN old = {} ELSE lease[t] # "running"
     /\ tombs' = tombs \ {t}
     /\ grants' = grants \cup Grants(owner, tombs', fence)
-    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, issued, grant, lease, former, old, tables>>
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, floor, owner, issued, grant, lease, former, old, tables>>
 
 \* @actor: host h
 Accept(h) ==
@@ -127,7 +138,7 @@ Accept(h) ==
            /\ m.to = h
            /\ m.fence > grant[h]
            /\ grant' = [grant EXCEPT ![h] = m.fence]
-    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, lease, former, old,
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, floor, owner, tombs, issued, lease, former, old,
                    grants, tables>>
 
 -----------------------------------------------------------------------------
@@ -136,7 +147,7 @@ LeaseStarts(h) ==
     /\ h = owner
     /\ lease[h] = "none"
     /\ lease' = [lease EXCEPT ![h] = "running"]
-    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, former, old,
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, floor, owner, tombs, issued, grant, former, old,
                    grants, tables>>
 
 \* @actor: environment
@@ -144,7 +155,7 @@ LeaseRunsOut(h) ==
     /\ lease[h] = "running"
     /\ lease' = [lease EXCEPT ![h] = "over"]
     /\ old' = old \ {h}
-    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, former, grants, tables>>
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, floor, owner, tombs, issued, grant, former, grants, tables>>
 
 \* A former cluster that was not stopped renews the lease of one of its members.
 \* @actor: environment
@@ -152,7 +163,7 @@ FormerRenews(h) ==
     /\ ~FormerClusterStops
     /\ h \in former \cap old
     /\ old' = old \ {h}
-    /\ UNCHANGED <<generation, exists, version, fence, watermark, owner, tombs, issued, grant, lease, former,
+    /\ UNCHANGED <<generation, exists, version, fence, watermark, floor, owner, tombs, issued, grant, lease, former,
                    grants, tables>>
 
 \* A new cluster takes over, of a generation that no cluster had before.  Grants of the former one may still arrive.
@@ -160,14 +171,14 @@ FormerRenews(h) ==
 Restore(g) ==
     /\ g > generation
     /\ generation' = g
-    /\ exists' = FALSE /\ version' = 0 /\ fence' = 0 /\ watermark' = NoWatermark
+    /\ exists' = FALSE /\ version' = 0 /\ fence' = 0 /\ watermark' = NoWatermark /\ floor' = NoWatermark
     /\ owner' = Nobody /\ tombs' = {}
     /\ former' = former \cup ({owner} \ {Nobody})
     /\ old' = {h \in Hosts : lease[h] = "running"}
     /\ UNCHANGED <<issued, grant, lease, grants, tables>>
 
 Next ==
-    \/ Create \/ Delete \/ Remove
+    \/ Create \/ Delete \/ Forget \/ Remove
     \/ \E h \in Hosts : Join(h) \/ Accept(h) \/ LeaseStarts(h) \/ LeaseRunsOut(h) \/ FormerRenews(h)
     \/ \E t \in Hosts \cup {Former} : WaitRunsOut(t)
     \/ \E g \in Generations : Restore(g)

@@ -212,7 +212,7 @@ def inspect(file: Path, output: str) -> None:
     "--at-least-generation",
     type=click.IntRange(0, MAX_GENERATION),
     default=0,
-    help="Begin in this generation or a later one. By default the generation is at least the time in seconds.",
+    help="Begin in this generation or a later one. By default the generation comes from the clock.",
 )
 @click.option(
     "--take-store",

@@ -12,6 +12,7 @@ import click
 from callboard import __version__
 from callboard.transport.listener import AddressError, check_can_bind
 from callboard.util.addresses import LOOPBACK
+from callboard.util.stderr import queue_stderr
 
 PORT = 50005
 CONSOLE_PORT = 8080
@@ -48,6 +49,7 @@ def dev(
 
     Example: callboard dev -- python app.py
     """
+    queue_stderr()
     try:
         check_can_bind("--port", LOOPBACK, port)
         check_can_bind("--console-port", LOOPBACK, console_port or 0)

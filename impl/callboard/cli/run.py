@@ -30,6 +30,7 @@ from callboard.host.supervisor import MESSAGE_BYTES_MAX, VARIABLE, HostRegistrat
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.transport.tls import CertificateReloader, TlsFiles
+from callboard.util.stderr import queue_stderr
 
 PR_SET_CHILD_SUBREAPER = 36
 SI_KERNEL = 0x80
@@ -60,6 +61,7 @@ def run(settle_ms: int, command: tuple[str, ...]) -> None:
 
     Example: callboard run -- python app.py
     """
+    queue_stderr()
     sys.exit(asyncio.run(Parent(settle_ms).run(command)))
 
 

@@ -24,7 +24,6 @@ from callboard.cli.config import CONFIG_FLAG
 from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, build_sentry_settings, build_sidecar_settings
 from callboard.cli.host_flags import HOST_FLAGS, build_host_service_settings
 from callboard.cli.logs import LEVELS, configure_logging
-from callboard.cli.stderr import drain_stderr, queue_stderr
 from callboard.cli.types import (
     Decorator,
     DurationMs,
@@ -49,6 +48,7 @@ from callboard.transport.tls import TlsFiles
 from callboard.transport.tls_terminator import FILES_PER_CLIENT
 from callboard.util.addresses import find_exposed_host, is_ip_address, is_loopback, is_unspecified
 from callboard.util.signals import on_signal
+from callboard.util.stderr import drain_stderr, queue_stderr
 
 log = structlog.get_logger(__name__)
 

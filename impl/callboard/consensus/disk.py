@@ -56,9 +56,6 @@ class Disk(Protocol):
     def create(self, name: str) -> Handle:
         """A new empty file; an old one of that name is emptied."""
 
-    def append(self, name: str) -> Handle:
-        """An existing file, to be continued at its end."""
-
     def rename(self, old: str, new: str) -> None:
         """Rename atomically; `new` is replaced."""
 
@@ -103,10 +100,8 @@ class RealDisk:
         return (self._directory / name).read_bytes()
 
     def create(self, name: str) -> Handle:
-        return self._open(name, os.O_CREAT | os.O_TRUNC)
-
-    def append(self, name: str) -> Handle:
-        return self._open(name, 0)
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC
+        return _RealHandle(os.open(self._directory / name, flags, 0o600))
 
     def rename(self, old: str, new: str) -> None:
         (self._directory / old).rename(self._directory / new)
@@ -116,10 +111,6 @@ class RealDisk:
 
     def sync_directory(self) -> None:
         os.fsync(self._descriptor)
-
-    def _open(self, name: str, flags: int) -> Handle:
-        path = self._directory / name
-        return _RealHandle(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | flags, 0o600))
 
 
 def replace_file(disk: Disk, name: str, data: bytes) -> Handle:

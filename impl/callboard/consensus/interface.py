@@ -178,6 +178,8 @@ class EngineStatus:
     """How many seconds that took in all."""
     last_syncs_s: float = 0.0
     """Each of the last few syncs took at least so many seconds."""
+    disk_stalled_s: float = 0.0
+    """For how many seconds a stalled sync has kept this replica out of its group; 0 if none does."""
     needs: str = ""
     """Condition for a quorum, as half a sentence; empty: a majority of the replicas has to run."""
     cluster_id: str = ""

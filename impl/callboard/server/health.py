@@ -26,6 +26,7 @@ from callboard.transport.identity import PLACEMENT, ReplicaIdentity
 from callboard.transport.listener import descriptor_limit
 from callboard.transport.tls import check_certificate_dates, check_own_certificate
 from callboard.util.addresses import join_host_port
+from callboard.util.stderr import count_dropped_lines, measure_blocked_s
 from callboard.version import VERSION
 
 OPEN_FILES = Path("/proc/self/fd")
@@ -93,6 +94,8 @@ class HealthReporter:
 
     def list_lost_files(self) -> list[str]:
         """Name the replica's files that somebody has deleted. The replica still writes to them without an error."""
+        if self._engine.status().disk_stalled_s:  # a stat could hang too
+            return []
         return [str(path) for path in self.files if not path.exists()]
 
     def list_file_problems(self) -> list[str]:
@@ -124,6 +127,8 @@ class HealthReporter:
             failing_work=[*self._failing.list_persistent(), *self._contact.list_persistent()],
             epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
             sync_ms=int(1000 * status.last_syncs_s),
+            disk_stalled_ms=int(1000 * status.disk_stalled_s),
+            stderr_blocked_ms=int(1000 * measure_blocked_s()),
             rejections=self._rejected.list_recent(),
             lost_files=self.list_lost_files(),
             open_files_max=descriptor_limit(),
@@ -132,7 +137,7 @@ class HealthReporter:
         if OPEN_FILES.is_dir():  # Linux
             report.open_files = sum(1 for _ in OPEN_FILES.iterdir())
         directory = settings.engine.data_dir
-        if directory is not None and directory.is_dir():
+        if directory is not None and not status.disk_stalled_s and directory.is_dir():
             usage = shutil.disk_usage(directory)
             report.data_dir, report.disk_bytes, report.disk_free_bytes = str(directory), usage.total, usage.free
         return report
@@ -140,6 +145,8 @@ class HealthReporter:
 
 def explain_missing_leader(settings: ServerSettings, status: EngineStatus) -> str:
     """Say which peers a replica without a leader waits for, and why they are missing if it knows."""
+    if status.disk_stalled_s:
+        return f"the disk of {settings.engine.data_dir} has been stalled for {status.disk_stalled_s:.0f} s"
     if status.needs:  # the engine's quorum is not one of replicas
         return f"an election: {status.needs}"
     peers = [peer.replica_id for peer in settings.engine.peers if peer.replica_id != settings.replica_id]
@@ -183,6 +190,12 @@ class HealthCollector(Collector):
         yield GaugeMetricFamily("callboard_disk_free_bytes", "Free bytes on that file system", free)
         yield CounterMetricFamily("callboard_log_syncs", "How often the log was made durable", status.syncs)
         yield CounterMetricFamily("callboard_log_sync_seconds", "Seconds that this took in all", status.sync_s)
+        what = "Age of the stalled sync that keeps this replica out of its group; else 0"
+        yield GaugeMetricFamily("callboard_disk_stalled_seconds", what, status.disk_stalled_s)
+        what = "Age of the current write to standard error; else 0"
+        yield GaugeMetricFamily("callboard_stderr_blocked_seconds", what, now.stderr_blocked_ms / 1000)
+        what = "Log lines that could not be written to standard error"
+        yield CounterMetricFamily("callboard_stderr_dropped_lines", what, count_dropped_lines())
 
 
 def _make_gauge(name: str, what: str, values: Mapping[str, float], label: str) -> Metric:

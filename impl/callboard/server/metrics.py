@@ -63,6 +63,13 @@ class Metrics:
     def _make_counter(self, name: str, what: str, labels: tuple[str, ...] = ()) -> Counter:
         return Counter(name, what, labels, registry=self.registry)
 
+    def remove_namespace(self, name: str) -> None:
+        """Remove all series of a deleted namespace."""
+        for gauge in (self.runtimes, self.actor_runtimes):
+            gauge.remove_by_labels({"host_namespace": name})
+        for metric in (self.joins, self.removals, self.hosts_not_acking, self.cut_streams, self.round_seconds):
+            metric.remove_by_labels({"namespace": name})
+
     def exposition(self) -> bytes:
         """The Prometheus text format."""
         return generate_latest(self.registry)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from typing import Any, ClassVar
 
 import asyncpg
@@ -26,6 +27,7 @@ from callboard.host.common.errors import StoreNotYetError
 from callboard.testing import ActorTestCluster
 from harness.cluster.postgres import PostgresServer, Standby
 from harness.cluster.processes import wait_until
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.host.stores.test_fence_check import context
 
 KEY = ActorKey("shop", "Cart", "ada")
@@ -88,7 +90,8 @@ async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_acto
 
 async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: PostgresServer) -> None:
     """The former primary keeps running, read-only. A store that only reads gets no error from it."""
-    with Standby(primary) as standby:
+    async with AsyncExitStack() as stack:
+        standby = stack.enter_context(Standby(primary))
         dsn = f"postgresql://application@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/shop"
         reader, writer = stores = [PostgresStore(dsn, connections_max=3, timeout_ms=60_000) for _ in range(2)]
 
@@ -98,12 +101,10 @@ async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: Postg
 
         for store in stores:
             await store.open()
+            stack.push_async_callback(store.close)
             await store.set_ownership("shop", StoreOwnership("ours", 1 << 32, 6000), replaces="")
             assert await read_owners(store) == {"ours"}
-        primary.run_sql("ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()")
-        primary.await_true("SELECT current_setting('default_transaction_read_only')::boolean")
-        standby.cut_off()
-        assert standby.run_sql("SELECT pg_promote()") == "t"
+        standby.switch_over()
 
         commit = Commit(KEY, b"v", expected_version=0, fence=0)
         await reader.get_ownership("shop")
@@ -114,8 +115,12 @@ async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: Postg
             assert FAILOVER in owner
         assert await writer.commit(commit) == 1
         assert (await reader.load(KEY, 0)).value == b"v"
-        for store in stores:
-            await store.close()
+
+
+@pytest.mark.slow
+async def test_the_bug_pool_stays_on_former_primary_is_caught(primary: PostgresServer) -> None:
+    with inject_bug(BUGS["pool_stays_on_former_primary"]), pytest.raises(AssertionError, match="before failover"):
+        await test_one_access_after_a_switchover_moves_the_whole_pool(primary)
 
 
 async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: PostgresServer) -> None:

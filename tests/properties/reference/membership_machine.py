@@ -16,7 +16,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule
 
-from callboard.core.state import commands, membership, snapshot
+from callboard.core.state import commands, deleted_namespaces, membership, snapshot
 from callboard.core.state.commands import (
     AwaitState,
     BeginRestore,
@@ -106,7 +106,8 @@ class MembershipMachine(SideBySide):
         self.log: list[bytes] = []
         self.first, self.lagging = Replica(), Replica()
         sessions, idle, replies, operators = LIMITS.values()
-        self.model = Log(sessions, idle, replies, operators)
+        self.model = Log(sessions, idle, replies, operators, watermarks_max=1)
+        self.names_kept, deleted_namespaces.NAMES_KEPT = deleted_namespaces.NAMES_KEPT, 1
         self.history: dict[str, list[tuple[Version, frozenset[Host]]]] = {}
         self.next_sequence: dict[int, int] = {}
         self.protected: list[Request] = []
@@ -394,8 +395,9 @@ class MembershipMachine(SideBySide):
         try:
             super().teardown()
         finally:
-            for name, limit in self.limits.items():
-                setattr(membership, name, limit)
+            deleted_namespaces.NAMES_KEPT = self.names_kept
+        for name, limit in self.limits.items():
+            setattr(membership, name, limit)
 
 
 TestMembership = MembershipMachine.TestCase

@@ -36,6 +36,8 @@ from callboard.server.hosts.views import UNSERVED_TYPES_MAX
 SERVES = "The cluster serves:"
 SLOW_SYNC_MS = 100
 """As in the alert CallboardDiskSlow."""
+BLOCKED_LOG_MS = 5000
+"""As in the alert CallboardLogBlocked."""
 CLOCK_SKEW_MS = 1000
 NOTES_MAX = 5
 """Of one kind."""
@@ -65,9 +67,17 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
     """All problems, the worst first."""
     if separate := list(_check_separate_clusters(found)):  # the other rules would mix what several clusters say
         return [*separate, *_check_silent_replicas(found)]
-    may_cost_the_quorum = (_check_silent_replicas, check_links, _check_etcd, _check_restore, _check_certificates)
+    may_cost_the_quorum = (
+        _check_stalled_disks,
+        _check_silent_replicas,
+        check_links,
+        _check_etcd,
+        _check_restore,
+        _check_certificates,
+    )
     others = (
         _check_disks,
+        _check_logs,
         _check_open_files,
         check_hosts,
         _check_rejected_callers,
@@ -408,6 +418,26 @@ def _check_disks(found: DiagnosticReport) -> Iterator[Finding]:
                 f"The disk of replica {name} is slow: each of its last writes to {health.data_dir} took "
                 f"{health.sync_ms:,} ms or longer. Leases and changes wait for the disks of a majority.",
                 "See what else uses that disk, or move the data directory to a faster one.",
+            )
+
+
+def _check_stalled_disks(found: DiagnosticReport) -> Iterator[Finding]:
+    for name, reply in sorted(found.replies.items()):
+        if stalled_ms := reply.health.disk_stalled_ms:
+            yield Finding(
+                f"The disk of replica {name} has been stalled for {stalled_ms // 1000:,} s. The replica acknowledges "
+                "nothing, and does not count towards the quorum.",
+                "Check the volume and the kernel log. The replica rejoins by itself when the disk responds.",
+            )
+
+
+def _check_logs(found: DiagnosticReport) -> Iterator[Finding]:
+    for name, reply in sorted(found.replies.items()):
+        if (blocked_ms := reply.health.stderr_blocked_ms) > BLOCKED_LOG_MS:
+            yield Finding(
+                f"The standard error of replica {name} has been blocked for {blocked_ms // 1000:,} s. The replica "
+                "keeps serving, but drops log lines once its queue is full.",
+                "Check the log collector, or the disk of the log file.",
             )
 
 

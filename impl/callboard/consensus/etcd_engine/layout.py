@@ -86,7 +86,7 @@ class Manifest:
     sha256: bytes
 
 
-FORMAT = 2
+FORMAT = 3
 """Version of the layout. A replica refuses a prefix with another one."""
 
 

@@ -71,6 +71,8 @@ class Append(_Record, frozen=True, tag="append"):
     previous_index: Index
     previous_term: Count
     entries: list[Entry]
+    acknowledged: tuple[Count, Count] = (0, 0)
+    """Index and term of the last entry that the receiver has acknowledged to this leader; 0 where unknown."""
 
 
 class SnapshotChunk(_Record, frozen=True, tag="snapshot"):
@@ -83,6 +85,8 @@ class SnapshotChunk(_Record, frozen=True, tag="snapshot"):
     offset: Count
     last: bool
     data: bytes
+    acknowledged: tuple[Count, Count] = (0, 0)
+    """As in `Append`."""
 
 
 class Acknowledge(_Record, frozen=True, tag="ack"):

@@ -207,7 +207,7 @@ class Core:
             self._settle()
 
     def forget_peers(self) -> None:
-        """Forget the acknowledgements and votes of all peers, because one of them has a new directory."""
+        """Step down, and forget the acknowledgements and votes of all peers. Does not touch the journal."""
         with self._enter():
             self._outbox.take()
             self._raft.forget_peers()

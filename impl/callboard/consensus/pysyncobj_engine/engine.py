@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import logging
 from collections.abc import Callable
 
 from callboard.consensus.common import LeadershipFeed
-from callboard.consensus.disk import Disk
+from callboard.consensus.disk import Disk, RealDisk
 from callboard.consensus.interface import (
     NOT_JOINED,
     ApplyResult,
@@ -26,19 +27,24 @@ from callboard.consensus.interface import (
 from callboard.consensus.pysyncobj_engine import replace
 from callboard.consensus.pysyncobj_engine.core import Core, CoreView, JoinState
 from callboard.consensus.pysyncobj_engine.environment import Environment
+from callboard.consensus.pysyncobj_engine.guards import RolledBackError
 from callboard.consensus.pysyncobj_engine.identity import Directory
 from callboard.consensus.pysyncobj_engine.journal import JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
 from callboard.util.futures import TimeLimit, await_shielded, resolve
+from callboard.util.threads import DaemonWorker
 
 logger = logging.getLogger(__name__)
+
+DISK_STALL_S = 3.0
+"""How long a sync may block the event loop. By then the other replicas have given up on this one."""
 
 
 class PysyncobjEngine:
     """An `Engine` over PySyncObj: callboard.consensus.interface describes its methods. It runs in one event loop, which
-    each sync of the disk blocks (for about a millisecond on an SSD).
+    each sync of the disk blocks (for about a millisecond on an SSD), but for `DISK_STALL_S` at most.
 
     `Core` restores the state from snapshot and journal, and refuses to start from damaged ones. When this replica loses
     leadership, `Core` ends proposals that are in the log with OutcomeUnknown, and those still queued with NotLeader.
@@ -61,6 +67,8 @@ class PysyncobjEngine:
         self._core: Core | None = None
         self._ticker: asyncio.Task[None] | None = None
         self._failed: asyncio.Future[EngineFailed] | None = None
+        self._disk_worker: DaemonWorker | None = None
+        self._stalled_since_s: float | None = None
         self._started = False
         self._stopped = False
 
@@ -92,10 +100,14 @@ class PysyncobjEngine:
             never_met=self._list_unseen_peers(),
             cluster_id=self._directory.identity.cluster_id if self._directory is not None else "",
             non_voting=self._directory is not None and self._directory.identity.joining,
+            disk_stalled_s=self._measure_stall_s(),
             syncs=core.journal.stats.syncs if core is not None else 0,
             sync_s=core.journal.stats.sync_s if core is not None else 0.0,
             last_syncs_s=min(core.journal.stats.last_s) if core is not None else 0.0,
         )
+
+    def _measure_stall_s(self) -> float:
+        return 0.0 if self._stalled_since_s is None else asyncio.get_running_loop().time() - self._stalled_since_s
 
     def _list_unseen_peers(self) -> tuple[str, ...]:
         identity = self._directory.identity if self._directory is not None else None
@@ -123,6 +135,8 @@ class PysyncobjEngine:
         except EngineStartError:
             await self._release()
             raise
+        if isinstance(self._disk, RealDisk):  # a simulation must stay on one thread
+            self._disk_worker = DaemonWorker("callboard-journal")
         self._ticker = asyncio.ensure_future(self._run())
 
     async def stop(self) -> None:
@@ -138,10 +152,17 @@ class PysyncobjEngine:
             self._ticker.cancel()
         if self._links is not None:
             self._links.abort()
-        if self._core is not None:
-            self._core.close()
-        if self._unlock is not None:
-            self._unlock()
+        if self._stalled_since_s is None:
+            if self._core is not None:
+                self._core.close()
+            if self._unlock is not None:
+                self._unlock()
+        elif self._disk_worker is not None and self._core is not None and self._unlock is not None:
+            # The stalled write may still land, so no successor may open the directory before it returns.
+            self._disk_worker.submit(self._core.journal.close)
+            self._disk_worker.submit(self._unlock)
+        if self._disk_worker is not None:
+            self._disk_worker.close()
         self._feed.publish(Leadership(leader=None, term=self._feed.current.term, is_local=False))
 
     async def wait_failed(self) -> EngineFailed:
@@ -231,6 +252,8 @@ class PysyncobjEngine:
         self._run_guarded(lambda core: core.on_disconnected(peer_id))
 
     def on_message(self, peer_id: str, payload: bytes) -> None:
+        if self._stalled_since_s is not None:
+            return  # the worker is using the journal; Raft repeats lost messages
         self._run_guarded(lambda core: core.receive(peer_id, payload))
         self._wake.set()
 
@@ -298,6 +321,7 @@ class PysyncobjEngine:
         while not self._stopped:
             self._wake.clear()
             self._form_group()
+            await self._sync_journal()
             self._run_guarded(_tick)
             if self._core is not None and self._core.busy:
                 self._wake.set()
@@ -309,12 +333,41 @@ class PysyncobjEngine:
             # First let all ready tasks deliver their messages and proposals, so that these share one sync.
             await asyncio.sleep(0)
 
+    async def _sync_journal(self) -> None:
+        """Sync on the worker thread. If the disk stalls, withdraw from the group until the sync returns.
+
+        The core is not thread-safe, so the event loop normally blocks meanwhile. During a stall it runs again, to
+        report the stall and to let the process stop, but the core gets no messages and no ticks.
+        """
+        if self._stopped or self._disk_worker is None or self._core is None or not self._core.journal.dirty:
+            return
+        started_s, sync = asyncio.get_running_loop().time(), self._disk_worker.submit(self._core.journal.sync)
+        try:
+            if concurrent.futures.wait([sync], DISK_STALL_S).not_done:
+                logger.error("the disk of %s is stalled: this replica acknowledges nothing", self._options.data_dir)
+                self._stalled_since_s = started_s
+                self._run_guarded(Core.forget_peers)
+                await asyncio.wrap_future(sync)
+                logger.warning("the disk responds again after %.1f s", self._measure_stall_s())
+                self._stalled_since_s = None
+            sync.result()
+        except OSError as error:
+            self._stalled_since_s = None
+            self._fail(EngineFailed(f"the disk failed: {error}"))
+
     def _run_guarded(self, action: Callable[[Core], None]) -> None:
         core = self._core
         if core is None or self._stopped:
             return
         try:
             action(core)
+        except RolledBackError as failure:
+            assert self._directory is not None
+            try:
+                self._directory.mark_rolled_back(str(failure))
+            except OSError as error:
+                logger.error("cannot record the rollback, so the next start may not detect it: %s", error)
+            self._fail(failure)
         except EngineFailed as failure:
             self._fail(failure)
 

@@ -41,6 +41,10 @@ HEARTBEAT = 2
 """Next index in an acknowledgement that says nothing about the log."""
 
 
+class RolledBackError(EngineFailed):
+    """This replica's log lacks entries that it has acknowledged."""
+
+
 @define
 class _Follower:
     """A leader's record of one follower, beside the library's own."""
@@ -191,6 +195,8 @@ class GuardedRaft(LibraryRaft):
     def _send_append(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         self._sequence += 1
         term = message["term"]
+        matched = self.match_index(node)
+        acknowledged = matched, self._journal.term_at(matched) or 0
         if "serialized" in message:
             chunk: OutgoingChunk = message["serialized"][0]
             if chunk.is_last:
@@ -198,7 +204,14 @@ class GuardedRaft(LibraryRaft):
             elif not chunk.data:
                 self.pause(node)
             outgoing: codec.Message = codec.SnapshotChunk(
-                self._sequence, term, chunk.base.index, chunk.base.term, chunk.offset, chunk.is_last, chunk.data
+                self._sequence,
+                term,
+                chunk.base.index,
+                chunk.base.term,
+                chunk.offset,
+                chunk.is_last,
+                chunk.data,
+                acknowledged,
             )
             return self._core.transmit(node.id, outgoing, durable_first=False)
         previous = message["prevLogIdx"]
@@ -207,7 +220,7 @@ class GuardedRaft(LibraryRaft):
         # The library cuts an entry that is larger than a batch into pickled pieces. It goes out whole, with the first.
         entries = [self._journal.entry_at(previous + 1)] if "transmission" in message else message["entries"]
         outgoing = codec.Append(
-            self._sequence, term, message["commit_index"], previous, message["prevLogTerm"], entries
+            self._sequence, term, message["commit_index"], previous, message["prevLogTerm"], entries, acknowledged
         )
         sent = self._core.transmit(node.id, outgoing, durable_first=False)
         if not sent and entries:
@@ -239,6 +252,7 @@ class GuardedRaft(LibraryRaft):
         if message.term < self.term():
             self._reply_to_stale_leader(node, message.sequence)
             return
+        self._reject_rollback(node, *message.acknowledged)
         self._on_leader_contact(node, message.term)
         self._answering = message.sequence
         self._verified = None
@@ -266,6 +280,20 @@ class GuardedRaft(LibraryRaft):
         )
         self._verified = None
 
+    def _reject_rollback(self, node: ReplicaNode, index: int, term: int) -> None:
+        """Stop the engine if its log lacks the entry that it has acknowledged to the current leader.
+
+        Entries are synced before they are acknowledged, and only the leader of a later term can remove them. So no
+        crash, delay or reordering leads here.
+        """
+        journal = self._journal
+        if journal.last_index < index or journal.last_term < term:
+            raise RolledBackError(
+                f"the data directory was rolled back: this replica acknowledged entry {index} to {node.id}, but its "
+                f"log ends with entry {journal.last_index} of term {journal.last_term}. It may have forgotten votes "
+                "too, so replace it (see `callboard replica --help`)"
+            )
+
     def _reject_divergence(self, previous: int, message: codec.Append, entries: list[codec.Entry]) -> None:
         """Stop the engine if the leader contradicts committed entries: some replica has lost its log."""
         committed = self.commit_index()
@@ -284,6 +312,7 @@ class GuardedRaft(LibraryRaft):
         if message.term < self.term():
             self._reply_to_stale_leader(node, message.sequence)
             return
+        self._reject_rollback(node, *message.acknowledged)
         self._on_leader_contact(node, message.term)
         self._answering = message.sequence
         # V2: the library would move the commit index for every chunk. It sees only a heartbeat without one.
@@ -345,8 +374,6 @@ class GuardedRaft(LibraryRaft):
         # V8: one reset at a time. Answers to messages from before the last rewind would undo it.
         reset = message.reset and message.sequence >= follower.rewound_at
         sent_up_to = self.next_index(node)
-        if reset and not message.success and message.next_index <= self.match_index(node):
-            logger.error("%s lost entries that it had acknowledged: it asks for %d", node.id, message.next_index)
         self.deliver(node, type="next_node_idx", next_node_idx=message.next_index, reset=reset, success=message.success)
         if reset:
             follower.rewound_at = self._sequence + 1

@@ -35,8 +35,8 @@ from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 
 IDENTITY_FILE = IDENTITY_FILES["pysyncobj"]
-FORMAT_VERSION = 2
-PROTOCOL_VERSION = 2
+FORMAT_VERSION = 3
+PROTOCOL_VERSION = 3
 """Both rise with the log format, so that older directories and peers are rejected before any entry is applied."""
 PROTOCOL_NAME = "callboard-raft"
 TICKET_END = "."
@@ -71,6 +71,8 @@ class RaftIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A replacement that has no vote yet."""
     floor_index: int = 0
     """A joining replica must hold at least this many entries before it may vote."""
+    rolled_back: str = ""
+    """The error with which the replica found that it had lost entries. A later leader could not tell."""
 
     @property
     def formed(self) -> bool:
@@ -157,6 +159,8 @@ class Directory:
         else:
             identity = decode(disk.read(IDENTITY_FILE))
         _check_owner(identity, replica_id, replicas)
+        if identity.rolled_back:
+            raise EngineStartError(identity.rolled_back)
         directory = cls(disk, identity)
         if not identity.formed:
             directory._reject_old_journal(names)
@@ -243,6 +247,10 @@ class Directory:
         """Record that this replica has a vote again."""
         self._save(msgspec.structs.replace(self.identity, joining=False, floor_index=0))
 
+    def mark_rolled_back(self, error: str) -> None:
+        """Make every later start fail with `error`. Raises OSError."""
+        self._save(msgspec.structs.replace(self.identity, rolled_back=error))
+
     def _check_group(self, hello: LinkHello) -> None:
         own = self.identity
         if (hello.protocol, hello.version) != (PROTOCOL_NAME, PROTOCOL_VERSION):
@@ -261,8 +269,7 @@ class Directory:
         if JOURNAL_FILE not in names:
             return
         # A crash while forming leaves an empty journal behind; anything else had a formed identity once.
-        journal = Journal.open(self._disk, self.identity.directory_id)
-        journal.close()
+        journal = Journal.read(self._disk, self.identity.directory_id)
         if journal.last_index > 1 or journal.getCurrentTerm() > 0 or journal.base.index > 0:
             raise EngineStartError(f"the journal holds entries, but {IDENTITY_FILE} says that the group never met")
 

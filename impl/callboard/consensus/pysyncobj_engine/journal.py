@@ -84,7 +84,6 @@ class _Content:
     term: int
     voted_for: str | None
     commit_index: int
-    next_sequence: int
     end: int
     """End of the last good frame. A crash has torn the bytes after it."""
 
@@ -158,7 +157,6 @@ def _read_frames(data: bytes) -> _Content:
         content = _replay(content, payload, sequence)
         content.end = at = end
         sequence += 1
-        content.next_sequence = sequence
     if content is None:
         raise JournalCorrupt("the journal is empty")
     return content
@@ -176,7 +174,7 @@ def _replay(content: _Content | None, payload: bytes, sequence: int) -> _Content
             raise EngineStartError(
                 f"the journal has format {frame.opening.version}; this version of callboard reads {FORMAT_VERSION}"
             )
-        content = _Content(frame.opening, [], 0, None, 1, 0, 0)
+        content = _Content(frame.opening, [], 0, None, 1, 0)
     entries = content.entries
     if entries:
         del entries[max(0, frame.keep_through - entries[0][1] + 1) :]
@@ -229,7 +227,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
     Methods with the library's names take positions in the list; our own methods take log indexes.
     """
 
-    def __init__(self, disk: Disk, directory_id: str, content: _Content, handle: Handle | None) -> None:
+    def __init__(self, disk: Disk, directory_id: str, content: _Content) -> None:
         self._disk = disk
         self._directory_id = directory_id
         self.base = Base(content.opening.base_index, content.opening.base_term)
@@ -238,8 +236,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
         self._term = content.term
         self._voted_for = content.voted_for
         self._commit_index = content.commit_index
-        self._next_sequence = content.next_sequence
-        self._handle = handle
+        self._next_sequence = 0
+        self._handle: Handle | None = None
         self._dirty_from: int | None = None
         self._meta_dirty = False
         self.entry_bytes = sum(len(entry[0]) for entry in content.entries)
@@ -252,8 +250,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
     @classmethod
     def create(cls, disk: Disk, directory_id: str) -> Journal:
         """A new empty journal, durably in place. It replaces any that was there."""
-        content = _Content(_FileHeader(FORMAT_VERSION, directory_id, 0, 0), [(KIND_NOTHING, 1, 0)], 0, None, 1, 0, 0)
-        journal = cls(disk, directory_id, content, None)
+        content = _Content(_FileHeader(FORMAT_VERSION, directory_id, 0, 0), [(KIND_NOTHING, 1, 0)], 0, None, 1, 0)
+        journal = cls(disk, directory_id, content)
         journal._rewrite(journal.base, journal._entries)
         return journal
 
@@ -261,7 +259,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
     def open(cls, disk: Disk, directory_id: str) -> Journal:
         """The journal that is there; a torn tail is cut.
 
-        Everything that was read is durable afterwards: a process that was killed may have left it without a sync.
+        Everything that was read is rewritten, and so durable afterwards. A sync would not suffice: after a failed one,
+        Linux keeps the unwritten pages readable but marks them clean.
 
         Raises:
             JournalCorrupt: missing, damaged, or written in another directory.
@@ -271,13 +270,14 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
         if content.end < size:
             cut = size - content.end
             logger.warning("the last write to the journal was not finished: %d bytes behind its end are dropped", cut)
-            journal = cls(disk, directory_id, content, None)
-            journal._rewrite(journal.base, journal._entries)
-            return journal
-        handle = disk.append(JOURNAL_FILE)
-        handle.sync()
-        disk.sync_directory()
-        return cls(disk, directory_id, content, handle)
+        journal = cls(disk, directory_id, content)
+        journal._rewrite(journal.base, journal._entries)
+        return journal
+
+    @classmethod
+    def read(cls, disk: Disk, directory_id: str) -> Journal:
+        """Return the journal for inspection only, without writing anything. Raises as `open` does."""
+        return cls(disk, directory_id, _read(disk, directory_id)[0])
 
     # For the engine.
 

@@ -98,7 +98,7 @@ def make_ticket(survivor: Path, replica_id: str) -> Ticket:
     """On a stopped survivor: decide on a new directory id for `replica_id`. Changes nothing. Raises EngineStartError if
     it cannot be replaced from here."""
     with open_directory(survivor) as (disk, own):
-        return propose_ticket(own, replica_id, _open_journal(disk, own).getRaftCommitIndex())
+        return propose_ticket(own, replica_id, Journal.read(disk, own.directory_id).getRaftCommitIndex())
 
 
 def propose_ticket(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
@@ -133,7 +133,7 @@ def accept(survivor: Path, ticket: Ticket) -> bool:
         changed = apply_ticket(own, ticket)
         if changed is None:
             return False
-        _open_journal(disk, own)
+        Journal.read(disk, own.directory_id)
         write_atomically(disk, IDENTITY_FILE, identity.encode(changed))
         return True
 
@@ -204,9 +204,3 @@ def _has_never_joined(disk: Disk, replica_id: str) -> bool:
     """Whether the directory is that of `replica_id`, and has never been part of a group, and so has never voted."""
     own = identity.decode(disk.read(IDENTITY_FILE))
     return own.replica_id == replica_id and not own.formed
-
-
-def _open_journal(disk: Disk, own: RaftIdentity) -> Journal:
-    journal = Journal.open(disk, own.directory_id)
-    journal.close()
-    return journal

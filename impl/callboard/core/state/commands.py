@@ -20,7 +20,7 @@ from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, Cause, HandoffSettings, HostMark, HostRecord
 from callboard.core.state.versions import Policy
 
-ENCODING_VERSION = 2
+ENCODING_VERSION = 3
 
 NO_SESSION = 0
 """Session number of a request that needs no protection against repetition."""

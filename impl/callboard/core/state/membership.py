@@ -257,8 +257,8 @@ def _check_new_namespace(state: ReplicatedState, name: str, policy: Policy) -> C
         if existing.policy is policy:
             return CommandResult(ResultCode.UNCHANGED, existing.version.wire)
         return CommandResult(ResultCode.CONFLICT, detail=f"namespace {name} exists with policy {existing.policy.value}")
-    if len({name, *state.namespaces, *state.native, *state.deleted_namespaces, *state.deleted_native}) > NAMESPACES_MAX:
-        return CommandResult(ResultCode.LIMIT, detail=f"more than {NAMESPACES_MAX} namespaces, deleted ones included")
+    if len(state.namespaces) + len(state.native) >= NAMESPACES_MAX:
+        return CommandResult(ResultCode.LIMIT, detail=f"more than {NAMESPACES_MAX} namespaces")
     return None
 
 

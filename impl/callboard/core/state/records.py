@@ -9,7 +9,6 @@ from attrs import Factory, evolve, field, frozen
 
 from callboard.core.state.sidecar_records import SidecarNamespace
 from callboard.core.state.slot_records import HighWaterMark, HostNamespace
-from callboard.core.state.versions import Version
 
 NAME_LENGTH_MAX = 255
 """In characters; of hosts, namespaces, application ids and actor types."""
@@ -94,8 +93,8 @@ class ReplicatedState:
     """The replicated state: all that the log decides. `apply` maps it and a command to the next one.
 
     `entries_applied` counts commands (log positions may skip numbers). `namespaces` holds the namespaces of sidecars,
-    `native` those of native hosts; no name is in both. `deleted_namespaces` keeps the version floor of namespaces that
-    were deleted, so that a namespace created again under the name starts above it. `restored_from` is the digest of the
+    `native` those of native hosts; no name is in both. `deleted` and `deleted_floor` keep the highest numbers of
+    deleted namespaces, so that a namespace created again starts above them. `restored_from` is the digest of the
     backup that this state continues, if any; `restoring` says that not all of it is there yet. `operator_answers` are
     in the order of the log. `leader_service` is that of the newest leader that announced one. Of a move into another
     group: `awaiting` is the name under which a new group awaits a state, `arrived` are the first parts of it, and
@@ -117,9 +116,9 @@ class ReplicatedState:
     last_backup_ms: int = 0
     sessions: dict[int, Session] = Factory(dict)
     namespaces: dict[str, SidecarNamespace] = Factory(dict)
-    deleted_namespaces: dict[str, Version] = Factory(dict)
     native: dict[str, HostNamespace] = Factory(dict)
-    deleted_native: dict[str, HighWaterMark] = Factory(dict)
+    deleted: dict[str, HighWaterMark] = Factory(dict)
+    deleted_floor: HighWaterMark = Factory(HighWaterMark)
     operator_answers: tuple[OperatorResult, ...] = ()
     leader_service: LeaderService | None = None
     awaiting: str = ""
@@ -130,9 +129,7 @@ class ReplicatedState:
     @property
     def is_new(self) -> bool:
         """Whether nobody has used this cluster yet, and no backup was restored."""
-        return not (
-            self.restored_from or self.namespaces or self.native or self.deleted_namespaces or self.deleted_native
-        )
+        return not (self.restored_from or self.namespaces or self.native or self.deleted)
 
     def advance_to(self, index: int) -> ReplicatedState:
         """The same state after log position `index`."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from attrs import evolve
 
 from callboard.core.state.commands import CommitBatch, CreateNamespace, encoded_bytes
+from callboard.core.state.deleted_namespaces import find_start, record_deletion
 from callboard.core.state.records import (
     ACTOR_TYPES_PER_HOST_MAX,
     HOST_RECORD_BYTES_MAX,
@@ -18,19 +19,16 @@ from callboard.core.state.records import (
     ResultCode,
 )
 from callboard.core.state.sidecar_records import SidecarMember, SidecarNamespace, SidecarRecord
-from callboard.core.state.versions import Version
+from callboard.core.state.slot_records import HighWaterMark
 
 MEMBERS_MAX = 20_000
 
 
 def create(state: ReplicatedState, command: CreateNamespace) -> tuple[ReplicatedState, CommandResult]:
     """Create a namespace. The caller has checked its name and the limits."""
-    watermarks = dict(state.deleted_namespaces)
-    version = max(watermarks.pop(command.namespace, Version()), Version(state.generation, 0))
-    if command.namespace in state.deleted_native:
-        version = max(version, state.deleted_native[command.namespace].version)
+    version = find_start(state, command.namespace).version
     namespaces = {**state.namespaces, command.namespace: SidecarNamespace(version)}
-    state = evolve(state, namespaces=namespaces, deleted_namespaces=watermarks)
+    state = evolve(state, namespaces=namespaces)
     return state, CommandResult(ResultCode.OK, version.wire)
 
 
@@ -42,8 +40,7 @@ def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandR
             ResultCode.CONFLICT, detail=f"namespace {name} still has {len(namespace.members)} members"
         )
     namespaces = {key: kept for key, kept in state.namespaces.items() if key != name}
-    watermarks = {**state.deleted_namespaces, name: namespace.version}
-    state = evolve(state, namespaces=namespaces, deleted_namespaces=watermarks)
+    state = record_deletion(evolve(state, namespaces=namespaces), name, HighWaterMark(namespace.version))
     return state, CommandResult(ResultCode.OK, namespace.version.wire)
 
 

@@ -23,6 +23,7 @@ from callboard.core.state.commands import (
     TakeStore,
     encoded_bytes,
 )
+from callboard.core.state.deleted_namespaces import find_start, record_deletion
 from callboard.core.state.host_history import record_history
 from callboard.core.state.records import (
     ACTOR_TYPES_PER_HOST_MAX,
@@ -50,7 +51,7 @@ from callboard.core.state.slot_records import (
 )
 from callboard.core.state.store_owners import claim_stores, find_ownership_problem, find_store_problem
 from callboard.core.state.table_view import changed_slots
-from callboard.core.state.versions import Policy, Version
+from callboard.core.state.versions import Policy
 
 _Span = TypeVar("_Span", SlotSpan, FenceSpan)
 
@@ -72,16 +73,13 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
         problem = f"slot bits {command.slot_bits} are not between {SLOT_BITS_MIN} and {SLOT_BITS_MAX}"
     if problem is not None:
         return state, CommandResult(ResultCode.INVALID, detail=f"namespace {command.namespace}: {problem}")
-    first = Version(state.generation, 0)
-    watermarks = dict(state.deleted_native)
-    watermark = watermarks.pop(command.namespace, HighWaterMark(first, first.wire))
-    of_sidecars = state.deleted_namespaces.get(command.namespace, first)
+    start = find_start(state, command.namespace)
     namespace = HostNamespace(
         policy=command.policy,
-        version=max(watermark.version, first, of_sidecars),
+        version=start.version,
         slot_bits=command.slot_bits,
         settings=command.settings,
-        fence=max(watermark.fence, first.wire),
+        fence=start.fence,
         restored_store_id=command.restored_store_id,
         cluster_id=state.cluster_id,
         may_take_store=command.may_take_store,
@@ -92,7 +90,7 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
         namespace = evolve(namespace, tombstones={incarnation: Tombstone(FORMER_LIFE)})
         incarnation += 1
     host_namespaces = dict(sorted({**state.native, command.namespace: namespace}.items()))
-    state = evolve(state, native=host_namespaces, deleted_native=watermarks, next_incarnation=incarnation)
+    state = evolve(state, native=host_namespaces, next_incarnation=incarnation)
     return state, CommandResult(ResultCode.OK, namespace.version.wire)
 
 
@@ -107,11 +105,8 @@ def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandR
         text = f"namespace {name} waits for the leases of hosts that have left: try again in a few minutes"
         return state, CommandResult(ResultCode.CONFLICT, detail=text)
     host_namespaces = {key: kept for key, kept in state.native.items() if key != name}
-    watermark = HighWaterMark(namespace.version, namespace.fence)
-    watermarks = dict(sorted({**state.deleted_native, name: watermark}.items()))
-    return evolve(state, native=host_namespaces, deleted_native=watermarks), CommandResult(
-        ResultCode.OK, namespace.version.wire
-    )
+    state = record_deletion(state, name, HighWaterMark(namespace.version, namespace.fence))
+    return evolve(state, native=host_namespaces), CommandResult(ResultCode.OK, namespace.version.wire)
 
 
 # -- batches ---------------------------------------------------------------------------------------------

@@ -332,7 +332,7 @@ class HostNamespace:
 
 @frozen
 class HighWaterMark:
-    """The highest numbers of a deleted native namespace: one created again under the name starts above them."""
+    """The highest numbers of a deleted namespace: one created again under the name starts above them."""
 
-    version: Version
-    fence: int
+    version: Version = Factory(Version)
+    fence: int = 0

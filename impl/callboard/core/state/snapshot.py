@@ -129,7 +129,7 @@ def _decode_runs(runs: Runs, slots: int) -> tuple[int, ...]:
 MAGIC = b"callboard-state\n"
 
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 
 
 CHECKSUM_BYTES = 16
@@ -190,9 +190,8 @@ def _canonical_bytes(state: ReplicatedState) -> bytes:
     changed = {
         "sessions": sessions,
         "namespaces": namespaces,
-        "deleted_namespaces": dict(sorted(state.deleted_namespaces.items())),
         "native": {name: to_stored(namespace) for name, namespace in sorted(state.native.items())},
-        "deleted_native": dict(sorted(state.deleted_native.items())),
+        "deleted": dict(sorted(state.deleted.items())),
     }
     names = sorted(field.name for field in fields(ReplicatedState))
     content = {name: changed[name] if name in changed else getattr(state, name) for name in names}

@@ -15,16 +15,31 @@ MAX_GENERATION = (1 << COUNTER_BITS) - 1
 MAX_NEW_GENERATION = (1 << (COUNTER_BITS - 1)) - 1
 """The largest generation that is begun: fences of later ones do not fit the signed 64-bit numbers of SQL."""
 
-_AHEAD_S = 10 * 365 * 24 * 3600
+SLOWDOWN_AT_S = 1_900_000_000
+"""March 2030. Until then a generation is the time in seconds, which would pass `MAX_NEW_GENERATION` in 2038."""
+SLOW_GENERATION_MS = 10_000
+"""The length of later generations. They last until 2108."""
+
+_AHEAD_MS = 10 * 365 * 24 * 3600 * 1000
+
+
+def generation_at(wall_ms: int) -> int:
+    """Return the generation of a cluster that begins at `wall_ms`, in milliseconds since 1970."""
+    return min(wall_ms // 1000, SLOWDOWN_AT_S + (wall_ms - SLOWDOWN_AT_S * 1000) // SLOW_GENERATION_MS)
+
+
+def generation_remaining_ms(wall_ms: int) -> int:
+    """Return the time until `generation_at` rises. A new cluster waits so long, so that its successor's is higher."""
+    length_ms = 1000 if wall_ms < SLOWDOWN_AT_S * 1000 else SLOW_GENERATION_MS
+    return length_ms - wall_ms % length_ms
 
 
 def latest_generation(wall_ms: int) -> int:
     """The latest generation that a placement cluster can be in at `wall_ms`, in milliseconds since 1970.
 
-    Generations count up from 0, or from the time in seconds at which a cluster began. One that lies ten years ahead
-    comes from a wrong clock, a damaged number or an attacker: a cluster that followed it would come near the last
-    generation."""
-    return min(wall_ms // 1000 + _AHEAD_S, MAX_NEW_GENERATION)
+    Generations count up from 0, or from the time at which a cluster began. One that lies ten years ahead comes from
+    a wrong clock, a damaged number or an attacker: a cluster that followed it would come near the last generation."""
+    return min(generation_at(wall_ms + _AHEAD_MS), MAX_NEW_GENERATION)
 
 
 @frozen(order=True)

@@ -13,6 +13,7 @@ from attrs import define, field
 from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError
 from callboard.host.common.remote_errors import format_traceback
 from callboard.util.log_throttle import RejectionThrottle
+from callboard.util.stderr import write_stderr
 
 WARNINGS_PER_MINUTE = 60
 
@@ -34,7 +35,7 @@ def get_logger(name: str) -> Any:
 
 class _LastResort(logging.Handler):
     """Prints callboard's warnings with time and level while the application has set up no handler. Python's own last
-    resort prints the bare message."""
+    resort prints the bare message, and blocks on a full pipe."""
 
     def emit(self, record: logging.LogRecord) -> None:
         logger: logging.Logger | None = logging.getLogger(record.name)
@@ -45,7 +46,9 @@ class _LastResort(logging.Handler):
         if logging.lastResort is not None:
             at = dt.datetime.fromtimestamp(record.created, dt.UTC)
             line = f"{at:%Y-%m-%dT%H:%M:%S}.{at.microsecond // 1000:03}Z {record.levelname} {record.getMessage()}"
-            logging.lastResort.handle(logging.makeLogRecord(record.__dict__ | {"msg": line, "args": ()}))
+            stamped = logging.makeLogRecord(record.__dict__ | {"msg": line, "args": ()})
+            if not write_stderr(f"{self.format(stamped)}\n"):
+                logging.lastResort.handle(stamped)
 
 
 logging.getLogger("callboard").addHandler(_LastResort(logging.WARNING))

@@ -237,6 +237,8 @@ class Health(_message.Message):
     NEVER_MET_FIELD_NUMBER: _builtins.int
     FAILING_WORK_FIELD_NUMBER: _builtins.int
     SYNC_MS_FIELD_NUMBER: _builtins.int
+    DISK_STALLED_MS_FIELD_NUMBER: _builtins.int
+    STDERR_BLOCKED_MS_FIELD_NUMBER: _builtins.int
     REJECTIONS_FIELD_NUMBER: _builtins.int
     LOST_FILES_FIELD_NUMBER: _builtins.int
     EPOCH_WRITES_FAIL_FIELD_NUMBER: _builtins.int
@@ -255,6 +257,10 @@ class Health(_message.Message):
     disk_free_bytes: _builtins.int
     sync_ms: _builtins.int
     """each of the last syncs of its log took at least so long"""
+    disk_stalled_ms: _builtins.int
+    """age of the stalled sync that keeps it out of its group; else 0"""
+    stderr_blocked_ms: _builtins.int
+    """age of its current write to standard error; else 0"""
     epoch_writes_fail: _builtins.bool
     """`failing_work` includes the log entries on which all leases depend"""
     @_builtins.property
@@ -300,13 +306,15 @@ class Health(_message.Message):
         never_met: _abc.Iterable[_builtins.str] | None = ...,
         failing_work: _abc.Iterable[_builtins.str] | None = ...,
         sync_ms: _builtins.int = ...,
+        disk_stalled_ms: _builtins.int = ...,
+        stderr_blocked_ms: _builtins.int = ...,
         rejections: _abc.Iterable[Global___Rejection] | None = ...,
         lost_files: _abc.Iterable[_builtins.str] | None = ...,
         epoch_writes_fail: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "rejections", b"rejections", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_stalled_ms", b"disk_stalled_ms", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "rejections", b"rejections", "stderr_blocked_ms", b"stderr_blocked_ms", "sync_ms", b"sync_ms", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

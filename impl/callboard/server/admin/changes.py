@@ -165,7 +165,7 @@ class AdminChanges:
         def command(_: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
             state = self._group.state
             known = request.name in state.namespaces or request.name in state.native
-            if not known and (request.name in state.deleted_namespaces or request.name in state.deleted_native):
+            if not known and request.name in state.deleted:
                 return admin_pb2.ChangeReply(text=f"namespace {request.name} was deleted before")
             return DeleteNamespace(request.name)
 

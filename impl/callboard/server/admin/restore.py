@@ -6,6 +6,8 @@ to its last nobody may join or change anything, whoever leads.
 
 from __future__ import annotations
 
+import asyncio
+
 from attrs import evolve
 
 from callboard.consensus.interface import ProposalError
@@ -24,7 +26,7 @@ from callboard.core.state.commands import (
 from callboard.core.state.records import CommandResult
 from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.snapshot import decode_state, digest
-from callboard.core.state.versions import latest_generation
+from callboard.core.state.versions import generation_at, generation_remaining_ms, latest_generation
 from callboard.protos.generated.admin_pb2 import RestoreReply
 from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch
@@ -58,7 +60,7 @@ class Restorer:
         """Restore `content`, as `Backup` wrote it, into this empty cluster. Leader only.
 
         The new generation lies above the backup's and this cluster's, is at least `at_least_generation`, and at least
-        the time in seconds, so restoring the same file twice gives two generations. A backup's generation more than ten
+        that of the clock, so restoring the same file twice gives two generations. A backup's generation more than ten
         years ahead, from a wrong clock, does not count. The group for which a former one ended goes on in the
         generation of the backup. `successor`: the name of that group, if no other may take the backup.
         `take_store`: whether each namespace may take its state store from the cluster that owns it.
@@ -92,9 +94,9 @@ class Restorer:
         if found.restored_before:
             return found  # complete, and hosts have come and gone since
         wall_ms = self._clock.wall_ms()
-        now_s, latest = wall_ms // 1000, latest_generation(wall_ms)
+        latest = latest_generation(wall_ms)
         after_backup = backup.generation + 1 if backup.generation < latest else 0  # else a clock was wrong
-        generation = max(self._group.state.generation + 1, after_backup, at_least_generation, now_s)
+        generation = max(self._group.state.generation + 1, after_backup, at_least_generation, generation_at(wall_ms))
         if generation > latest:
             origin = "--at-least-generation" if generation == at_least_generation else "the clock of this replica"
             text = f"generation {generation}, from {origin}, is above the largest, {latest}"
@@ -119,6 +121,8 @@ class Restorer:
         for name, host_namespace in backup.native.items():
             await self._restore_host_namespace(name, host_namespace, take_store=take_store)
         await self._propose(RecordBackup(backup.last_backup_ms))
+        # Admit nobody while another restore could still take the same generation from the clock.
+        await asyncio.sleep(generation_remaining_ms(wall_ms) / 1000)
         await self._propose(CompleteRestore(source))
         await self._wait_for_leader_epoch()
         found.generation = result.number

@@ -26,6 +26,7 @@ from callboard.core.state.records import LeaderService, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace
 from callboard.core.state.slot_records import Cause, HostNamespace
 from callboard.core.state.tracing import TraceSink
+from callboard.core.state.versions import generation_at, generation_remaining_ms
 from callboard.protos.generated import admin_pb2
 from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
@@ -138,11 +139,10 @@ class LeaderEpoch:
         await proposer.open()
         if not engine.status().durable and state_machine.state.generation == 0:
             # The engine has forgotten its earlier runs, whose versions must be lower than ours: so the generation is
-            # the time in seconds. Wait until this second is over, so that no later run can take the same one.
+            # taken from the clock. Wait until the clock has passed it, so that no later run can take the same one.
             now_ms = system.clock.wall_ms()
-            generation = now_ms // 1000
-            await asyncio.sleep(1 - now_ms % 1000 / 1000)
-            await proposer.propose(RaiseGeneration(generation))
+            await asyncio.sleep(generation_remaining_ms(now_ms) / 1000)
+            await proposer.propose(RaiseGeneration(generation_at(now_ms)))
             log.info("this engine forgets each run; new namespaces wait once for leases of an earlier one")
         state = state_machine.state
         if settings.await_restore and state.is_new and not state.awaiting:

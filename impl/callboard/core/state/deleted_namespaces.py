@@ -1,0 +1,35 @@
+"""Keeps a recreated namespace above its former versions and fencing tokens, in bounded space (NamespaceLives.tla).
+
+The highest marks are kept by name. The others are merged into one floor, at which every new namespace starts. Merging
+all of them would let one damaged store, which dictates its namespace's fences, spoil every later namespace.
+"""
+
+from __future__ import annotations
+
+from attrs import evolve
+
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import HighWaterMark
+from callboard.core.state.versions import Version
+
+NAMES_KEPT = 64
+
+
+def find_start(state: ReplicatedState, name: str) -> HighWaterMark:
+    """Return the version and the fence at which a new namespace of this name starts."""
+    first = Version(state.generation, 0)
+    return _merge(HighWaterMark(first, first.wire), state.deleted_floor, state.deleted.get(name, HighWaterMark()))
+
+
+def record_deletion(state: ReplicatedState, name: str, mark: HighWaterMark) -> ReplicatedState:
+    """Return the state with the last version and fence of a namespace that is being deleted."""
+    deleted = {**state.deleted, name: _merge(mark, state.deleted.get(name, mark))}
+    floor = state.deleted_floor
+    if len(deleted) > NAMES_KEPT:
+        lowest = min(deleted, key=lambda each: (deleted[each].fence, deleted[each].version, each))
+        floor = _merge(floor, deleted.pop(lowest))
+    return evolve(state, deleted=deleted, deleted_floor=floor)
+
+
+def _merge(*marks: HighWaterMark) -> HighWaterMark:
+    return HighWaterMark(max(each.version for each in marks), max(each.fence for each in marks))

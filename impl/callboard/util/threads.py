@@ -1,0 +1,56 @@
+"""Threads for system calls that may never return."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from queue import SimpleQueue
+
+
+def start_daemon(name: str, target: Callable[[], None]) -> threading.Thread:
+    """Start a daemon thread that receives no signals: `callboard run` needs them blocked in every thread.
+
+    Raises:
+        RuntimeError: The interpreter is shutting down, or the system has no thread left.
+    """
+    thread = threading.Thread(target=target, name=name, daemon=True)
+    if not hasattr(signal, "pthread_sigmask"):  # Windows
+        thread.start()
+        return thread
+    former = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        thread.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, former)
+    return thread
+
+
+class DaemonWorker:
+    """Runs calls in order on one thread. Unlike with `ThreadPoolExecutor`, the process can exit while a call hangs."""
+
+    def __init__(self, name: str) -> None:
+        self._calls = SimpleQueue[tuple[Callable[[], None], Future[None]] | None]()
+        start_daemon(name, self._run)
+
+    def submit(self, call: Callable[[], None]) -> Future[None]:
+        """Queue a call, and return its future, which cannot be cancelled."""
+        future = Future[None]()
+        future.set_running_or_notify_cancel()
+        self._calls.put((call, future))
+        return future
+
+    def close(self) -> None:
+        """End the thread after the calls that are queued. Does not wait."""
+        self._calls.put(None)
+
+    def _run(self) -> None:
+        while queued := self._calls.get():
+            call, future = queued
+            try:
+                call()
+            except Exception as error:  # noqa: BLE001  # the future raises it
+                future.set_exception(error)
+            else:
+                future.set_result(None)

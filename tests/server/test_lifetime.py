@@ -1,0 +1,148 @@
+"""A cluster outlives any number of namespaces, and the year 2038, without repeating a fencing token."""
+
+from __future__ import annotations
+
+import datetime as dt
+from itertools import pairwise
+
+import pytest
+from attrs import evolve
+
+from callboard.consensus.memory import MemorySettings
+from callboard.core.state import deleted_namespaces, membership
+from callboard.core.state.commands import CreateHostNamespace, CreateNamespace, DeleteNamespace
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import FORMER_LIFE, HighWaterMark, StoreOwnership
+from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.core.state.store_owners import FENCE_MAX
+from callboard.core.state.versions import SLOWDOWN_AT_S, Policy, generation_at, generation_remaining_ms
+from callboard.host import Actor, method, persistent
+from callboard.protos.generated import admin_pb2
+from callboard.server.replica import Replica
+from callboard.testing import ActorTestCluster
+from callboard.testing.cluster import NAMESPACE
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.core.log_driver import LogDriver
+from tests.server.support import OnlyLifeSettings
+
+pytestmark = pytest.mark.virtual_time
+
+REPLICA = "replica-1"
+
+
+class Counter(Actor):
+    count = persistent(int)
+
+    @method
+    async def add(self) -> tuple[int, int]:
+        self.count += 1
+        return self.count, self.context.fence
+
+
+def set_year(cluster: ActorTestCluster, year: int) -> None:
+    cluster.clock.ahead_ms += int(dt.datetime(year, 1, 1, tzinfo=dt.UTC).timestamp() * 1000) - cluster.clock.wall_ms()
+
+
+async def delete_namespace(cluster: ActorTestCluster) -> None:
+    for host in list(cluster.hosts):
+        await cluster.stop(host)
+    await cluster.until(lambda: not cluster.replicas[REPLICA].state.native[NAMESPACE].members)
+    await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
+
+
+def test_more_namespaces_come_and_go_than_can_exist_together() -> None:
+    log = LogDriver()
+    for number in range(membership.NAMESPACES_MAX + 100):
+        name = f"preview-{number}"
+        assert log.add(
+            CreateNamespace(name) if number % 2 else CreateHostNamespace(name, Policy.EXCLUSIVE, 4)
+        ).succeeded
+        assert log.add(DeleteNamespace(name)).succeeded
+    assert len(log.state.deleted) == deleted_namespaces.NAMES_KEPT
+
+
+def test_a_damaged_fence_does_not_spread_to_other_names() -> None:
+    state = deleted_namespaces.record_deletion(ReplicatedState(), "damaged", HighWaterMark(fence=FENCE_MAX))
+    for fence in range(200):
+        state = deleted_namespaces.record_deletion(state, str(fence), HighWaterMark(fence=fence))
+    state = decode_state(encode_state(state))
+    assert all(fence <= deleted_namespaces.find_start(state, str(fence)).fence < 200 for fence in range(200))
+    assert deleted_namespaces.find_start(state, "damaged").fence == FENCE_MAX
+
+
+async def test_a_deleted_namespace_leaves_only_a_floor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deleted_namespaces, "NAMES_KEPT", 0)
+    async with ActorTestCluster([Counter]) as cluster:
+        replica, label = cluster.replicas[REPLICA], f'namespace="{NAMESPACE}"'.encode()
+        _, fence = await cluster.client.actor(Counter, "a").add()
+        for policy in ("barrier", "exclusive"):
+            assert label in replica.metrics.exposition()
+            if NAMESPACE in replica.state.native:
+                await delete_namespace(cluster)
+            else:
+                await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
+            assert label not in replica.metrics.exposition()
+            await cluster.operate("CreateNamespace", admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy=policy))
+        assert replica.state.native[NAMESPACE].fence >= fence
+
+
+@pytest.mark.parametrize("bug", ["forgotten_name_leaves_no_floor", "metrics_outlive_their_namespace"])
+async def test_a_bug_of_deletion_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with inject_bug(BUGS[bug]), pytest.raises(AssertionError):
+        await test_a_deleted_namespace_leaves_only_a_floor(monkeypatch)
+
+
+def test_a_generation_ends_exactly_when_its_wait_does() -> None:
+    for now_ms in range(SLOWDOWN_AT_S * 1000 - 25_000, SLOWDOWN_AT_S * 1000 + 25_000, 250):
+        end_ms = now_ms + generation_remaining_ms(now_ms)
+        assert generation_at(now_ms) == generation_at(end_ms - 1) == generation_at(end_ms) - 1
+
+
+@pytest.mark.parametrize("year", [2039, 2100])
+async def test_a_late_restore_takes_an_old_store_after_its_leases(year: int) -> None:
+    async with ActorTestCluster([Counter]) as cluster:
+        await cluster.client.actor(Counter, "a").add()
+        replica = cluster.replicas[REPLICA]
+        backup = encode_state(replica.state)
+        await delete_namespace(cluster)
+        old = StoreOwnership("r1/n1/3", 1_800_000_000 << 32, 20_000)  # of a cluster that was restored in 2027
+        await cluster.store.set_ownership(NAMESPACE, old, replaces=(await cluster.store.get_ownership(NAMESPACE)).owner)
+        set_year(cluster, year)
+        await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0, take_store=True)))
+        restored_ms = cluster.clock.now_ms()
+        await cluster.add_host()
+        count, fence = await cluster.client.actor(Counter, "a", timeout_ms=60_000).add()
+        assert count == 2
+        assert old.fence < fence <= FENCE_MAX
+        assert cluster.clock.now_ms() - restored_ms >= old.lease_ms
+
+
+@pytest.mark.parametrize("restores", [True, False], ids=["restore", "memory-engine"])
+@pytest.mark.parametrize("year", [2027, 2039])
+async def test_clusters_in_quick_succession_have_rising_fences(year: int, restores: bool) -> None:
+    async with ActorTestCluster([Counter]) as cluster:
+        first = cluster.replicas[REPLICA]
+        set_year(cluster, year)
+
+        async def start_successor(port: int) -> int:
+            engine = OnlyLifeSettings() if restores else MemorySettings()
+            replica = Replica(evolve(first.settings, engine=engine, port=port), first.system)
+            await replica.start()
+            epoch = await replica.wait_for_leader_epoch()
+            if restores:
+                await replica.admin.restorer.restore(encode_state(first.state), 0)
+            else:
+                await epoch.leader_runner(NAMESPACE)
+            await replica.stop()
+            namespace = replica.state.native[NAMESPACE]
+            assert [each.name for each in namespace.tombstones.values()] == [FORMER_LIFE]
+            return namespace.fence
+
+        fences = [await cluster.run(cluster.processes[REPLICA].start(start_successor(port))) for port in (1, 2, 3)]
+    assert all(before < after <= FENCE_MAX for before, after in pairwise(fences)), "fences repeat"
+
+
+@pytest.mark.parametrize("restores", [True, False])
+async def test_the_bug_generation_used_twice_is_caught(restores: bool) -> None:
+    with inject_bug(BUGS["generation_used_twice"]), pytest.raises(AssertionError, match="fences repeat"):
+        await test_clusters_in_quick_succession_have_rising_fences(2039, restores)

@@ -1,0 +1,118 @@
+"""A replica on a real disk whose syncs hang or fail."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from callboard.cli.main import main
+from callboard.consensus.disk import DirectoryLock
+from callboard.consensus.interface import EngineStartError, ProposalError
+from callboard.consensus.pysyncobj_engine import engine
+from callboard.core.state.commands import CreateNamespace, Request, encode_request
+from callboard.server.replica import Replica
+from harness.cluster.processes import DEADLINE_S
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.server.support import on_disk, serving, until
+
+
+class FaultyDisk:
+    """Makes this process's syncs hang while `responds` is clear, and then fail if `fails` is set."""
+
+    def __init__(self) -> None:
+        self.responds = threading.Event()
+        self.responds.set()
+        self.hang_s = DEADLINE_S
+        self.fails = False
+        self._sync = os.fdatasync
+
+    def sync(self, descriptor: int) -> None:
+        self.responds.wait(self.hang_s)
+        if self.fails:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        self._sync(descriptor)
+
+
+@pytest.fixture
+def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyDisk]:
+    faulty = FaultyDisk()
+    monkeypatch.setattr(os, "fdatasync", faulty.sync)
+    monkeypatch.setattr(engine, "DISK_STALL_S", 0.3)
+    yield faulty
+    faulty.responds.set()
+
+
+async def write(replica: Replica) -> None:
+    await replica.engine.propose(encode_request(Request(CreateNamespace("new"))), timeout_ms=60_000)
+
+
+async def stall(replica: Replica, disk: FaultyDisk) -> None:
+    disk.responds.clear()
+    with pytest.raises(ProposalError):
+        await write(replica)
+    assert "new" not in replica.state.namespaces
+
+
+async def test_a_stall_is_named_until_the_disk_responds(disk: FaultyDisk, tmp_path: Path) -> None:
+    async with serving(on_disk(tmp_path)) as replica:
+        await stall(replica, disk)
+        assert not replica.leads()
+        assert f"the disk of {tmp_path} has been stalled" in str(replica.explain_not_ready())
+        assert replica.metrics.registry.get_sample_value("callboard_disk_stalled_seconds")
+        disk.responds.set()
+        await until(lambda: replica.explain_not_ready() is None, "the replica is ready")
+        await write(replica)
+        assert replica.metrics.registry.get_sample_value("callboard_disk_stalled_seconds") == 0
+
+
+@pytest.mark.slow
+async def test_doctor_names_a_stall(disk: FaultyDisk, tmp_path: Path) -> None:
+    async with serving(on_disk(tmp_path)) as replica:
+        await stall(replica, disk)
+        command = ["doctor", f"--address=127.0.0.1:{replica.grpc_port}", "--timeout=3s"]
+        result = await asyncio.to_thread(CliRunner().invoke, main, command)
+        assert "The disk of replica r1 has been stalled" in result.output
+
+
+async def test_a_stalled_replica_stops_but_keeps_its_lock_while_a_write_can_land(
+    disk: FaultyDisk, tmp_path: Path
+) -> None:
+    def is_unlocked() -> bool:
+        with suppress(EngineStartError):
+            (lock := DirectoryLock(tmp_path)).acquire()
+            lock.release()
+            return True
+        return False
+
+    async with serving(on_disk(tmp_path)) as replica:
+        await stall(replica, disk)
+    assert not is_unlocked()
+    disk.responds.set()
+    await until(is_unlocked, "the directory is unlocked")
+
+
+@pytest.mark.parametrize("stalls", [False, True])
+async def test_a_failed_sync_ends_the_replica_unacknowledged(disk: FaultyDisk, tmp_path: Path, stalls: bool) -> None:
+    async with serving(on_disk(tmp_path)) as replica:
+        disk.fails = True
+        if stalls:
+            disk.responds.clear()
+        with pytest.raises(ProposalError):
+            await write(replica)
+        disk.responds.set()
+        assert "the disk failed" in await replica.wait_failed()
+        assert "new" not in replica.state.namespaces
+
+
+async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, tmp_path: Path) -> None:
+    disk.hang_s = 0.6
+    with inject_bug(BUGS["stalled_disk_blocks_the_loop"]), pytest.raises(pytest.fail.Exception):
+        await test_a_stall_is_named_until_the_disk_responds(disk, tmp_path)
