@@ -22,7 +22,7 @@ from callboard.transport import StatusError
 from harness.checkers.membership import MEMBERS
 from harness.cluster.etcd import EtcdCluster, EtcdMember
 from harness.cluster.hosts import HostProcess
-from harness.cluster.postgres import PostgresServer
+from harness.cluster.postgres import PostgresServer, Standby
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ServerProcess, kill_all, wait_until
 from harness.faults.links import STORE, Link, heal, run_proxies
 from harness.faults.postgres_log import install_access_log
@@ -53,13 +53,15 @@ class FaultCluster:
     minority: set[str] = Factory(set)
     """The replicas that a partition now separates from every quorum."""
     postgres: PostgresServer | None = None
+    """The current primary."""
+    standby: Standby | None = None
     _etcd: EtcdCluster = field(init=False)
     _cleanup: AsyncExitStack = Factory(AsyncExitStack)
 
     def __attrs_post_init__(self) -> None:
         bug = self.schedule.bug
         launched = ("harness.faults.launcher", *(("--bug", bug) if bug else ()), "--witness", "replica")
-        is_launched = bug or any(fault.kind == "tail_loss" for fault in self.schedule.faults)
+        is_launched = bug or any(fault.kind in {"tail_loss", "hung_disk"} for fault in self.schedule.faults)
         self.group = Cluster(
             self.schedule.replicas,
             self.schedule.engine,
@@ -111,6 +113,8 @@ class FaultCluster:
             if self.schedule.store == "postgres":
                 self.postgres = stack.enter_context(PostgresServer())
                 await install_access_log(self.postgres)
+                if any(fault.kind == "switchover" for fault in self.schedule.faults):
+                    self.standby = stack.enter_context(Standby(self.postgres))
             lease = PortLease(self.schedule.hosts)
             stack.callback(lease.release)
             addresses = {
@@ -188,8 +192,9 @@ class FaultCluster:
             return HostProcess(name, port, self.directory, module=module, options=options, environment=WARN)
         options |= {"policy": self.schedule.policy, "store": str(self.directory / "state.db")}
         if self.postgres:
+            standby = f",{HOST}:{self.standby.port}" if self.standby else ""
             options["store"] = self.postgres.dsn("postgres").replace(
-                f"{HOST}:{self.postgres.port}", self.dial_address(name, STORE)
+                f"{HOST}:{self.postgres.port}", self.dial_address(name, STORE) + standby
             )
         if self.schedule.web_server:
             return WebServer(self.schedule.web_server, name, port, self.directory, options | {"bug": bug})

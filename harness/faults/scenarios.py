@@ -89,6 +89,16 @@ SCENARIOS = (
         "everything",
     ),
     Schedule(
+        "disk-hangs",
+        53,
+        24,
+        (on("replicas", "hung_disk", "leader", 1, 20),),
+        "The leader's disk hangs, with default timeouts: it says so, the others serve, and it rejoins after the heal "
+        "(etcd #15247)",
+        times=HandoffSettings(),
+        require=("failover",),
+    ),
+    Schedule(
         "disk-power-fails-everywhere",
         51,
         24,
@@ -175,6 +185,15 @@ SCENARIOS = (
             on("network", "store_outage", "all", 19, 5),
         ),
         "Writes reach PostgreSQL after their host's lease, commits go unacknowledged, and the database is unreachable",
+        store="postgres",
+    ),
+    Schedule(
+        "postgres-switchover",
+        54,
+        18,
+        (on("network", "switchover", "all", 1, 2),),
+        "A planned switchover leaves the former primary running: hosts follow within 15 s, and no write is lost",
+        times=HandoffSettings(),
         store="postgres",
     ),
     Schedule(

@@ -52,9 +52,9 @@ def install(path: Path) -> None:
 
 def _wrap_sync(real: Callable[[Any], None], memory: mmap.mmap) -> Callable[[Any], None]:
     def sync(descriptor: Any) -> None:
-        (slow_ms,) = _SLOW.unpack_from(memory, 0)
-        if slow_ms:
-            time.sleep(slow_ms / 1000)
+        started_s = time.monotonic()
+        while (left_s := started_s + _SLOW.unpack_from(memory, 0)[0] / 1000 - time.monotonic()) > 0:
+            time.sleep(min(left_s, 0.05))  # in steps, so that a heal ends a hang
         size = os.fstat(descriptor).st_size
         real(descriptor)
         found = os.fstat(descriptor)

@@ -1,4 +1,4 @@
-"""Faults of a replica's disk: without what was not synced, and full."""
+"""Faults of a replica's disk: without what was not synced, full, and hung."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ LOST_BYTES_MAX = 6000
 ROOM_BYTES = 2000
 SMALLEST_LIMIT = 24 * 1024
 FULL_DEADLINE_S = 40.0
+HANG_MS = 3_600_000
 
 
 def journal_path(replica: ServerProcess) -> Path:
@@ -117,6 +118,26 @@ async def full_disk(spec: FaultSpec, world: World) -> Course:
             replica.kill()
             replica.may_end = False
             replica.log_path.write_bytes(log + replica.log_path.read_bytes())
+
+
+@Nemesis(hits="replicas", single=True, find_problem=_require_journal)
+async def hung_disk(spec: FaultSpec, world: World) -> Course:
+    """The replica's syncs do not return until the heal. Its /readyz must name the disk."""
+    async with world.reserve(spec.target, world.cluster.replicas) as replicas:
+        yield join_names(replicas)
+        replica, path = replicas[0], world.cluster.witness_path(replicas[0])
+
+        async def reports_stall() -> bool:
+            with suppress(TimeoutError):
+                return "stalled" in (await replica.http_get("/readyz"))[1]
+            return False
+
+        witness.slow_down(path, HANG_MS)
+        try:
+            await wait_until(reports_stall, what="/readyz names the stalled disk")
+            yield "its /readyz names the stalled disk"
+        finally:
+            witness.slow_down(path, 0)
 
 
 @contextmanager

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+
 from harness.faults.links import BOTH_WAYS, DOWNSTREAM, STORE, UPSTREAM, Link, to_each
 from harness.faults.nemesis.network import degrade, filter_responsive, find_links, wait_responsive
 from harness.faults.nemesis.registry import Choice, Course, Nemesis, NoEffectError
@@ -10,6 +13,8 @@ from harness.faults.world import World, join_names
 
 LATE_MS = 1500
 """Late writes arrive so long after the host's failure timeout."""
+SWITCHOVER_S = 15.0
+"""Hosts must write to the new primary within this time after its promotion."""
 
 
 def _find_problem(spec: FaultSpec, schedule: Schedule) -> str:
@@ -45,3 +50,28 @@ async def store_outage(spec: FaultSpec, world: World) -> Course:
             if await filter_responsive(links):
                 raise NoEffectError("PostgreSQL still answers")
             yield "PostgreSQL answered through these hosts' links, and no longer does"
+
+
+def _find_switchover_problem(spec: FaultSpec, schedule: Schedule) -> str:
+    if sum(each.kind in {"switchover", "store_outage"} for each in schedule.faults) > 1:
+        return "this fault must be the only one that hits the store: there is one standby, without a proxy"
+    return _find_problem(spec, schedule)
+
+
+@Nemesis(hits="links", find_problem=_find_switchover_problem)
+async def switchover(spec: FaultSpec, world: World) -> Course:
+    """PostgreSQL's standby is promoted, and the former primary keeps running, read-only. Each target host must write
+    to the new primary within 15 s."""
+    async with world.reserve(spec.target, world.cluster.hosts) as hosts:
+        yield join_names(hosts)
+        standby = world.cluster.standby
+        assert standby is not None
+        await asyncio.to_thread(standby.switch_over)
+        world.cluster.postgres, promoted_s = standby, time.time()
+        query = f"SELECT DISTINCT entry->>5 FROM access WHERE (entry->>0)::bigint > {promoted_s * 1000}"  # noqa: S608
+        waiting = {host.name for host in hosts}
+        while waiting := waiting - set((await asyncio.to_thread(standby.run_sql, query)).split()):
+            if time.time() > promoted_s + SWITCHOVER_S:
+                raise NoEffectError(f"{', '.join(sorted(waiting))} saved nothing within {SWITCHOVER_S:g} s")
+            await asyncio.sleep(0.25)
+        yield f"each host saved to the new primary within {time.time() - promoted_s:.1f} s"
