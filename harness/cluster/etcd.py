@@ -123,9 +123,9 @@ class EtcdCluster:
                 return number
         raise AssertionError("no member leads")
 
-    def call_gateway(self, path: str, body: dict[str, Any], *, member: int = 0) -> Any:
+    def call_gateway(self, path: str, body: dict[str, Any], *, member: int = 0, token: str = "") -> Any:
         """POST to etcd's JSON gateway and return what it answers."""
-        headers = {"Content-Type": "application/json"}
+        headers = {"Content-Type": "application/json"} | ({"Authorization": token} if token else {})
         url = f"{self._scheme}://{self.members[member].endpoint}{path}"
         request = urllib.request.Request(url, json.dumps(body).encode(), headers)  # noqa: S310 - our own address
         opener = urllib.request.build_opener(
@@ -141,11 +141,19 @@ class EtcdCluster:
         self.call_gateway("/v3/auth/user/grant", {"user": "root", "role": "root"})
         self.call_gateway("/v3/auth/user/add", {"name": user, "password": password})
         self.call_gateway("/v3/auth/role/add", {"name": "keeper"})
-        start, end = prefix.encode(), prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
-        permission = {"permType": "READWRITE", "key": _base64(start), "range_end": _base64(end)}
-        self.call_gateway("/v3/auth/role/grant", {"name": "keeper", "perm": permission})
+        self._grant("READWRITE", prefix)
         self.call_gateway("/v3/auth/user/grant", {"user": user, "role": "keeper"})
         self.call_gateway("/v3/auth/enable", {})
+
+    def make_read_only(self, *, prefix: str, root_password: str) -> None:
+        """Take the permission to write from the user of `add_user`."""
+        login = self.call_gateway("/v3/auth/authenticate", {"name": "root", "password": root_password})
+        self._grant("READ", prefix, login["token"])
+
+    def _grant(self, access: str, prefix: str, token: str = "") -> None:
+        start, end = prefix.encode(), prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
+        permission = {"permType": access, "key": _base64(start), "range_end": _base64(end)}
+        self.call_gateway("/v3/auth/role/grant", {"name": "keeper", "perm": permission}, token=token)
 
     def compact(self) -> None:
         """Forget all history, as an operator or another program may do at any time."""

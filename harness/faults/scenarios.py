@@ -10,7 +10,7 @@ from attrs import evolve
 
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
-from harness.faults.schedules import FaultSpec, Schedule
+from harness.faults.schedules import ENGINES, FaultSpec, Schedule
 from harness.faults.verdicts import HEADLINE
 from harness.faults.web_servers import SERVERS
 
@@ -211,15 +211,30 @@ SCENARIOS = (
         "Slicing, a bandwidth limit, latency around the lease, one-way partitions and a bridge",
         require=HEADLINE,
     ),
-    Schedule(
-        "slow-leader",
-        34,
-        36,
-        (on("network", "slow", "leader", 1, 33, latency_ms=1500),),
-        "Round trips to the leader take 1.5 s longer, with default timeouts and two healthy followers",
-        times=HandoffSettings(),
-        require=("failover",),
-        expected_failure="a slow leader keeps its leadership, although requests and renewals time out",
+    *(
+        Schedule(
+            f"{name}-on-{engine}",
+            34,
+            36,
+            (fault,),
+            f"{what}, with default timeouts: a healthy follower has to take over",
+            engine=engine,
+            times=HandoffSettings(),
+            require=("failover",),
+        )
+        for name, fault, what in (
+            (
+                "slow-leader",
+                on("network", "slow", "leader", 1, 33, latency_ms=1500),
+                "Round trips to the leader take 1.5 s longer",
+            ),
+            (
+                "blocked-leader-port",
+                on("network", "blocked_port", "leader", 1, 33),
+                "Only the leader's client port is blocked",
+            ),
+        )
+        for engine in ENGINES
     ),
     *(
         Schedule(

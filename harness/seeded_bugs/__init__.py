@@ -11,6 +11,7 @@
     stores      state stores, and who owns them
     values      encoding of state, arguments and results
     server      replicas around the core
+    fitness     leaders that step down
     engine      the embedded Raft engine
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
@@ -27,6 +28,7 @@ from harness.seeded_bugs import (
     client,
     connection,
     engine,
+    fitness,
     handoff,
     local,
     membership,
@@ -53,6 +55,7 @@ PARTS = (
     stores,
     values,
     server,
+    fitness,
     engine,
     resources,
     local,

@@ -36,6 +36,7 @@ class CountingNetwork(Network):
         """By sender and receiver."""
         self.dialled: Counter[tuple[object, object]] = Counter()
         """Attempts to connect, by client and server; not those of operators, who connect anew for each request."""
+        self.replica_names: Sequence[str] = ()
         self.replica_bytes = 0
         """Of the messages of streams that replicas have read and written."""
         self.tcp = Tcp(self)
@@ -46,8 +47,12 @@ class CountingNetwork(Network):
         super().on_opened(connection)
         if OPERATOR not in connection.nodes:
             self.dialled[connection.processes] += 1
-            if self.dialled[connection.processes] > 1:
+            if self.dialled[connection.processes] > self._count_needed(connection.nodes):
                 self._wasted(Waste.DIALLED, " to ".join(connection.nodes))
+
+    def _count_needed(self, nodes: tuple[str, str]) -> int:
+        """A replica has one connection to a peer for relaying and one for probes."""
+        return 2 if nodes[0] in self.replica_names else 1
 
     def on_failed(self, client: str, address: str, status: Status) -> None:
         """See `Network`."""
@@ -58,7 +63,7 @@ class CountingNetwork(Network):
     def find_duplicate_connections(self) -> list[tuple[str, str]]:
         """Return the clients and servers that have several open connections with each other now."""
         counts = Counter(each.nodes for each in self._connections if each.server is not None)
-        return [nodes for nodes, count in counts.items() if count > 1 and OPERATOR not in nodes]
+        return [nodes for nodes, count in counts.items() if count > self._count_needed(nodes) and OPERATOR not in nodes]
 
     def reset(self, one: str, other: str) -> int:
         """See `Network`."""

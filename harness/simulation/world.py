@@ -244,6 +244,7 @@ class World:
         self.perturbations = loop.perturbations = Perturbations(self.random("perturbations"), self.plan.delay_ms)
         self.quiet, self.meter = RetryChecker(self), Meter(self)
         self.network = self.network_type(self.random("network"), self.quiet.record_waste)
+        self.network.replica_names = [*self._first_replicas, *NEW_REPLICAS]
         self.store = SharedStore(f"store-{self.plan.seed}")
         if self.plan.embedded is None:
             self.log = SharedLog(self.random("log"), self.replica_names, self.reachable, self.plan.log)

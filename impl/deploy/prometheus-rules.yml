@@ -120,6 +120,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Replica {{ $labels.instance }} repeats work that fails each time; callboard doctor names it.
+      - alert: CallboardReplicaUnfit # certificates have their own alert
+        expr: callboard_replica_unfit{job="callboard", condition!~"certificate_.*"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} is unfit to lead ({{ $labels.condition }}), and leads only if no other replica is fit.
       - alert: CallboardLeaderFlaps
         expr: sum(increase(callboard_leadership_lost_total{job="callboard"}[15m])) > 3.5
         labels: {severity: warning}

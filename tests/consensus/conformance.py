@@ -467,6 +467,27 @@ class EngineConformance:
         await cluster.start_all()
         assert list(dict.fromkeys(await settled(cluster))) == before
 
+    async def test_leadership_moves_to_the_only_eligible_replica(self, cluster: Cluster) -> None:
+        needs(cluster, replicas=3)
+        clients = Clients(cluster)
+        for chosen in reversed(cluster.replica_ids):
+            for name, engine in cluster.engines.items():
+                engine.set_eligible(name == chosen)
+            await cluster.leader([chosen])
+            await clients.progress()
+        await clients.stop()
+
+    async def test_ineligible_replicas_lead_as_a_last_resort(self, cluster: Cluster) -> None:
+        leader = await cluster.leader()
+        for name, engine in cluster.engines.items():
+            engine.set_eligible(name == leader)
+        await cluster.append(b"before")
+        cluster.engines[leader].set_eligible(False)
+        await cluster.append(b"nobody is eligible")
+        if len(cluster.replica_ids) >= 3:
+            await cluster.stop(await cluster.leader())
+            await cluster.append(b"after an election")
+
     async def test_outcomes_stay_true_while_leaders_come_and_go(self, cluster: Cluster) -> None:
         needs(cluster, Ability.DURABLE, Ability.ISOLATE, replicas=3)
         clients = Clients(cluster)

@@ -289,12 +289,14 @@ class Joiner:
 
 def test_a_replacement_neither_votes_nor_stands() -> None:
     joiner = Joiner()
+    joiner.core.tick()
+    assert joiner.sent == [(peer, codec.Eligibility(eligible=False)) for peer in ("r1", "r3")]
     assert joiner.hear(codec.RequestVote(5, 10, 4)) == []
     assert joiner.hear(codec.RequestPreVote(5, 10, 4)) == [codec.PreVote(5, 0, granted=False)]
     for _ in range(100):
         joiner.now += 1
         joiner.core.tick()
-    assert all(isinstance(message, codec.PreVote) for _, message in joiner.sent)
+    assert all(isinstance(message, codec.PreVote | codec.Eligibility) for _, message in joiner.sent)
     assert joiner.core.inspect().term == 0
 
 

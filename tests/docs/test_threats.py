@@ -381,6 +381,11 @@ async def at_ports(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator
     yield (
         AS_REPLICA,
         replica_identity("r2"),
+        calling(address, "/callboard.relays.v1.Probes/Probe", relays_pb2.ProbeRequest()),
+    )
+    yield (
+        AS_REPLICA,
+        replica_identity("r2"),
         calling(address, "/callboard.console.v1.Console/Ask", console_pb2.Question()),
     )
     usual = HostSettings(metrics="127.0.0.1:0", stop_grace_ms=0, linger_ms=0)

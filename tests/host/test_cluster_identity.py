@@ -198,6 +198,7 @@ async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None
         for method, request in (
             ("console.v1.Console/Ask", console_pb2.Question(method="state", cluster_id="p")),
             ("relays.v1.Upgrade/Report", relays_pb2.KnownLevel(cluster_id="p")),
+            ("relays.v1.Probes/Probe", relays_pb2.ProbeRequest(cluster_id="p")),
         ):
             with pytest.raises(StatusError, match="this address belongs to cluster"):
                 await channel.unary(f"/callboard.{method}", request.SerializeToString(), timeout_ms=1000)

@@ -250,6 +250,8 @@ EpochStarted(r) ==
 -----------------------------------------------------------------------------
 (* Faults. *)
 
+\* A leadership transfer needs no action of its own: to step down is Kill followed
+\* by Apply of the same entries, and the successor may take Timeout at any time.
 \* @actor: environment
 Kill(r) ==
   /\ role[r] # "follower" \/ applied[r] # 0

@@ -31,8 +31,8 @@ TIMEOUTS_MS = sorted(
     }
 )
 """Generated latencies, which jitter spreads to both sides of each timeout."""
-GRAY_DURATIONS_S = (4.5, 8.0)
-"""Below the failover bound: callboard does not replace a leader that is slow or only partly reachable."""
+GRAY_DURATIONS_S = (4.5, 8.0, 30.0)
+"""The longest exceeds the failover bound, so a leader that is slow or only partly reachable has to step down."""
 
 
 async def pick_targets(spec: FaultSpec, world: World) -> list[str]:
@@ -167,6 +167,22 @@ async def one_way(spec: FaultSpec, world: World) -> Course:
         if any(await asyncio.gather(*(link.ping() for link in asked))):
             raise NoEffectError("pings still return through links that are cut")
         yield f"pings returned, and now return through none of {len(asked)} links"
+
+
+@Nemesis(
+    hits="links",
+    parameters={"style": Choice(("black_hole", "refuse"))},
+    generate={"network": ("leader", "follower")},
+    durations_s=GRAY_DURATIONS_S,
+)
+async def blocked_port(spec: FaultSpec, world: World) -> Course:
+    """Nobody reaches the targets' gRPC ports. Their outgoing connections and consensus links still work."""
+    hit = await pick_targets(spec, world)
+    links = [link for link in world.cluster.links.values() if link.target in hit]
+    asked = await wait_responsive(links)
+    yield ",".join(hit) if links else ""
+    async with degrade(links, Link.refuse if spec.parameters["style"] == "refuse" else Link.silence):
+        yield await _prove_cut(asked, links)
 
 
 def _find_bridge_problem(spec: FaultSpec, schedule: Schedule) -> str:

@@ -19,6 +19,8 @@ What an engine promises:
   it harmless with request ids kept in the state (ApplyOnce).
 * **Leadership is an event.** `Leadership` changes reach every observer. Terms only order leaders of one
   replica group; callboard's own leader epoch is a command in the log.
+* **Eligible replicas are preferred.** An ineligible leader steps down if an eligible replica is connected, and keeps
+  leading otherwise. A group elects a leader even if no replica is eligible. See `Engine.set_eligible`.
 * **Bounded.** At most `EngineLimits.pending_proposals` proposals wait; one more is refused with `NotApplied`.
 
 An engine runs in the event loop that called `start`; none of its methods may be called from another thread.
@@ -255,6 +257,13 @@ class Engine(Protocol):
 
     def observe_leadership(self, observer: LeadershipObserver) -> None:
         """Call `observer` in the event loop on every change of `leadership()`; exceptions in it are logged."""
+
+    def set_eligible(self, eligible: bool) -> None:
+        """Set whether this replica should lead. It is eligible after each start.
+
+        An ineligible replica votes, replicates and serves reads as usual, but leads only as a last resort. Becoming
+        eligible never deposes an eligible leader.
+        """
 
     def status(self) -> EngineStatus:
         """A snapshot of figures for people and metrics."""

@@ -47,6 +47,9 @@ class MemoryEngine:
     def observe_leadership(self, observer: LeadershipObserver) -> None:
         self._feed.observe(observer)
 
+    def set_eligible(self, eligible: bool) -> None:
+        """Do nothing: no other replica could lead."""
+
     def status(self) -> EngineStatus:
         return EngineStatus(
             engine="memory",

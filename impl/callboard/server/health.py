@@ -18,6 +18,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.stream import LeaderContact
+from callboard.server.leader.fitness import Condition, FitnessMonitor
 from callboard.server.leader.upgrade import Upgrade
 from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.settings import ServerSettings
@@ -74,6 +75,7 @@ class HealthReporter:
         failing: FailingWork,
         contact: LeaderContact,
         rejected: RejectedCallers,
+        fitness: FitnessMonitor,
         failure: Callable[[], str | None],
     ) -> None:
         self._settings = settings
@@ -83,6 +85,7 @@ class HealthReporter:
         self._failing = failing
         self._contact = contact
         self._rejected = rejected
+        self.fitness = fitness
         self.failure = failure
         self.files: list[Path] = []
         """The engine's files on the real file system, once it has started."""
@@ -126,6 +129,7 @@ class HealthReporter:
             never_met=status.never_met,
             failing_work=[*self._failing.list_persistent(), *self._contact.list_persistent()],
             epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
+            unfit={condition.value: text for condition, text in self.fitness.problems.items()},
             sync_ms=int(1000 * status.last_syncs_s),
             disk_stalled_ms=int(1000 * status.disk_stalled_s),
             stderr_blocked_ms=int(1000 * measure_blocked_s()),
@@ -176,6 +180,10 @@ class HealthCollector(Collector):
         what = "Commands and other work that this replica repeats in vain; see callboard doctor"
         failing = len(now.failing_work) + len(now.lost_files) + (self._health.failure() is not None)
         yield GaugeMetricFamily("callboard_failing_work", what, failing)
+        unfit = {each.value: int(each.value in now.unfit) for each in Condition}
+        yield _make_gauge("replica_unfit", "1 while this condition makes the replica unfit to lead", unfit, "condition")
+        what = "Times this replica stopped leading while it was unfit"
+        yield CounterMetricFamily("callboard_step_downs", what, self._health.fitness.step_downs)
         what, made_s = "When the last backup was made; 0 if none was", self._group.state.last_backup_ms / 1000
         yield GaugeMetricFamily("callboard_last_backup_timestamp_seconds", what, made_s)
         expiry = {each.use: each.not_after_s for each in now.certificates}

@@ -418,6 +418,9 @@ class SharedLog:
             self._beating = False  # nobody listens
             return
         self._loop.call_later(self.times.heartbeat_ms / 1000, self._send_heartbeats, context=self._context)
+        if self._leader is not None and (successor := self._find_successor(self._leader)):
+            self._depose(self._leader)
+            self._elect(successor)
         now = self._loop.time()
         for replica in running:
             if self._is_in_contact(replica):
@@ -429,6 +432,13 @@ class SharedLog:
         stands_at, first = min(due, key=lambda each: each[0], default=(now, None))
         if first is not None and stands_at <= now:
             self._campaign(first)
+
+    def _find_successor(self, replica: _Replica) -> _Replica | None:
+        """Return an eligible replica that can lead instead of this one, if this one is ineligible."""
+        if replica.engine is None or replica.engine.eligible:
+            return None
+        eligible = (each for each in self._replicas.values() if each.engine is not None and each.engine.eligible)
+        return next((each for each in eligible if self._are_linked(replica, each) and self._has_majority(each)), None)
 
     def _is_in_contact(self, replica: _Replica) -> bool:
         """Whether a follower hears of the leader, or the leader of a majority."""
@@ -456,7 +466,7 @@ class SharedLog:
         assert engine is not None
         replica.stands_at = None
         if self._has_majority(replica):
-            self._elect(replica)
+            self._elect(self._find_successor(replica) or replica)
         elif self.times.check_quorum or not engine.leadership().is_local:
             replica.stood_in_vain = True
             self._depose(replica)
@@ -496,6 +506,7 @@ class _Engine:
     def __init__(self, log: SharedLog, replica: _Replica, state_machine: StateMachine) -> None:
         self.replica = replica
         self.running = False
+        self.eligible = True
         self.applied = 0
         self.context = Context()
         self.message_under_way = False
@@ -524,6 +535,9 @@ class _Engine:
 
     def observe_leadership(self, observer: LeadershipObserver) -> None:
         self._feed.observe(observer)
+
+    def set_eligible(self, eligible: bool) -> None:
+        self.eligible = eligible
 
     def status(self) -> EngineStatus:
         return EngineStatus(

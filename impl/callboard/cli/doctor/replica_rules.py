@@ -32,6 +32,7 @@ from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
+from callboard.server.leader.fitness import Condition
 
 SERVES = "The cluster serves:"
 SLOW_SYNC_MS = 100
@@ -45,6 +46,11 @@ LONG_WAIT_MS = 2000
 """Slots that wait for less are not reported."""
 STALE_BACKUP_MS = 26 * 3_600_000
 """As in the alert CallboardBackupOld: a day, and two hours for a daily job to run."""
+UNFIT_REMEDIES = {
+    Condition.PORT_UNREACHABLE: "Check its --advertise-address, and the firewall and latency in front of its --port.",
+    Condition.SLOW_QUORUM: "Check its disk, its CPU, and its latency to the other replicas or to etcd.",
+    Condition.WRITES_FAILING: "Check its log. With etcd, check the permissions of its --etcd-user.",
+}
 
 
 @frozen
@@ -76,6 +82,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
         _check_certificates,
     )
     others = (
+        _check_fitness,
         _check_disks,
         _check_logs,
         _check_open_files,
@@ -393,6 +400,17 @@ def _check_certificates(found: DiagnosticReport) -> Iterator[Finding]:
                 yield Finding(
                     f"The certificate of replica {name} for {certificate.use}, {certificate.file}, {problem}.", RENEW
                 )
+
+
+def _check_fitness(found: DiagnosticReport) -> Iterator[Finding]:
+    """Report replicas that are unfit to lead, unless a finding about certificates, etcd or the quorum explains it."""
+    if found.unconfirmed or any(reply.engine_alarms for reply in found.replies.values()):
+        return
+    for name, reply in sorted(found.replies.items()):
+        effect = " It leads because no other replica is fit." if reply.leading else ""
+        for condition, remedy in UNFIT_REMEDIES.items():
+            if text := reply.health.unfit.get(condition):
+                yield Finding(f"Replica {name} is unfit to lead: {text}.{effect}", remedy)
 
 
 def _check_disks(found: DiagnosticReport) -> Iterator[Finding]:

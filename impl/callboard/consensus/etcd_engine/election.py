@@ -3,16 +3,20 @@
 The key's create revision is the leader's term: it rises from leader to leader, and every write of a leader compares
 it, so that a deposed leader writes nothing. Leadership that is *reported* (`elected_term`) ends earlier still: by this
 replica's own clock, counted from the sending of the last renewal that etcd answered, less a tenth of the lease.
+
+A replica goes to the back of the queue, by replacing its lease, if it is ineligible and ahead of an eligible one, or if
+its renewals go unanswered: they may still arrive, and would keep a leader in place that does not act as one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from attrs import frozen
 
@@ -79,6 +83,7 @@ class Election:
         self._valid_until = float("-inf")
         self._fresh_until = float("-inf")
         self._outage = LogThrottle(after_s=0)
+        self._eligible = True
         self.lease_id = 0
 
     @property
@@ -132,6 +137,11 @@ class Election:
         self._viewed.set()
         self._on_change()
 
+    def set_eligible(self, eligible: bool) -> None:
+        """See `Engine.set_eligible`."""
+        self._eligible = eligible
+        self._wake.set()
+
     async def resign(self, *, timeout_ms: int) -> None:
         """End our lease, so that the next candidate leads at once. If etcd does not answer, the lease runs out."""
         self._valid_until = float("-inf")
@@ -153,14 +163,23 @@ class Election:
             try:
                 await self._grant()
                 await self._hold()
+                self._valid_until = float("-inf")
+                self._on_change()
+                await self._revoke()
             except (EtcdUnreachable, EtcdRejected) as error:
                 if self._outage.record_failure(self._clock(), passing=False):
                     logger.warning("no lease from etcd: %s", error)
             await asyncio.sleep(self._ttl_s / 3 / 2)
 
+    async def _revoke(self) -> None:
+        # etcd rejects this if the user may no longer delete the key. The lease then expires by itself.
+        with suppress(EtcdRejected):
+            await self._client.revoke_lease(self.lease_id, timeout_ms=self._ttl_s * 1000)
+
     async def _grant(self) -> None:
         """Get a lease under an id of our own choice, remembered first: after a crash we end it ourselves."""
-        self._valid_until = float("-inf")
+        if self.lease_id:
+            await self._revoke()  # etcd extends all leases after an outage, so the former one may still hold our key
         self.lease_id = secrets.randbits(62) + 1
         self._on_lease(self.lease_id)
         try:
@@ -170,27 +189,31 @@ class Election:
                 raise
 
     async def _hold(self) -> None:
-        """Renew the lease and keep our key, until the lease is gone."""
+        """Renew the lease and keep our key, until the lease is gone or has to be given up."""
         blocked_since: float | None = None
         while True:
             sent, pause_s = self._clock(), self._ttl_s / 3
+            self._wake.clear()
+            timeout_s = min(self._ttl_s / 2, self._valid_until - sent) if self.in_contact else self._ttl_s / 2
             try:
-                ttl_s = await self._client.keep_alive(self.lease_id, timeout_ms=self._ttl_s * 500)
+                ttl_s = await self._client.keep_alive(self.lease_id, timeout_ms=math.ceil(1000 * timeout_s))
                 if ttl_s <= 0:
                     logger.warning("the lease of replica %s has ended", self._replica_id)
-                    self._valid_until = float("-inf")
-                    self._on_change()
                     return
                 # We stop before etcd would, for clocks that run at different rates.
                 self._valid_until = max(self._valid_until, sent + ttl_s * 0.9)
                 entered = await self._enter()
                 await self._poll_candidates()
+                if await self._publish_eligibility() and self._should_yield():
+                    return
                 if self._outage.record_success():
                     logger.info("etcd renews the lease again")
                 blocked_since = None if entered else (blocked_since or sent)
             except EtcdUnreachable as error:
                 if self._outage.record_failure(self._clock()):
                     logger.warning("the lease is not renewed, will try again: %s", error)
+                if not self.in_contact or self._should_yield():
+                    return
                 pause_s = RETRY_PAUSE_S  # that took its time already
                 blocked_since = None  # while etcd is away no lease ends
             except EtcdRejected as error:
@@ -202,19 +225,39 @@ class Election:
             if blocked_since is not None and self._clock() - blocked_since > 4 * self._ttl_s:
                 raise DuplicateReplica(f"another process runs as replica {self._replica_id} under {self._keys.prefix}")
             self._on_change()
-            self._wake.clear()
             try:
                 async with TimeLimit(pause_s):
                     await self._wake.wait()
             except TimeoutError:
                 pass
 
+    def _should_yield(self) -> bool:
+        mine = self._candidates.get(self._key)
+        if self._eligible or mine is None or mine.candidate.lease_id != self.lease_id:
+            return False
+        behind = (each for each in self._candidates.values() if each.create_revision > mine.create_revision)
+        return any(each.candidate.eligible for each in behind)
+
+    async def _publish_eligibility(self) -> bool:
+        """Update our key in place. Returns False if etcd is full: no successor could write, and we could not return."""
+        mine, wanted = self._candidates.get(self._key), Candidate(self._replica_id, self.lease_id, self._eligible)
+        if mine is not None and mine.candidate.lease_id == self.lease_id and mine.candidate != wanted:
+            try:
+                await self._client.txn(
+                    [compare_create(self._key, mine.create_revision)],
+                    [put(self._key, encode(wanted), lease_id=self.lease_id)],
+                    timeout_ms=self._ttl_s * 500,
+                )
+            except EtcdRejected as error:
+                return "database space exceeded" not in str(error)
+        return True
+
     async def _enter(self) -> bool:
         """Make sure that our key exists with our lease. False while an older lease of our id holds it."""
         mine = self._candidates.get(self._key)
         if mine is not None and mine.candidate.lease_id == self.lease_id:
             return True
-        value = encode(Candidate(replica_id=self._replica_id, lease_id=self.lease_id))
+        value = encode(Candidate(self._replica_id, self.lease_id, self._eligible))
         reply = await self._client.txn(
             [compare_create(self._key, 0)],
             [put(self._key, value, lease_id=self.lease_id)],

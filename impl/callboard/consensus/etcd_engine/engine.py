@@ -130,6 +130,9 @@ class EtcdEngine:
     def observe_leadership(self, observer: LeadershipObserver) -> None:
         self._feed.observe(observer)
 
+    def set_eligible(self, eligible: bool) -> None:
+        self._election.set_eligible(eligible)
+
     def status(self) -> EngineStatus:
         leadership = self.leadership()
         candidates = self._election.candidates() if self._election.is_fresh else ()

@@ -42,6 +42,7 @@ class Candidate:
 
     replica_id: str
     lease_id: int
+    eligible: bool = True
 
 
 @frozen

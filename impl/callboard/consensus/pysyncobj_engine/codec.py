@@ -112,8 +112,31 @@ class ReadIndexReply(_Record, frozen=True, tag="barrier!"):
     index: Index
 
 
+class Eligibility(_Record, frozen=True, tag="eligible"):
+    """Whether the sender should lead. On a new link it should, until it says otherwise."""
+
+    eligible: bool
+
+
+class TimeoutNow(_Record, frozen=True, tag="timeout"):
+    """The leader of `term` has stepped down. `successor`: whether the receiver should campaign first."""
+
+    term: Index
+    successor: bool
+
+
 Message: TypeAlias = (
-    RequestVote | Vote | RequestPreVote | PreVote | Append | SnapshotChunk | Acknowledge | ReadIndex | ReadIndexReply
+    RequestVote
+    | Vote
+    | RequestPreVote
+    | PreVote
+    | Append
+    | SnapshotChunk
+    | Acknowledge
+    | ReadIndex
+    | ReadIndexReply
+    | Eligibility
+    | TimeoutNow
 )
 
 _encoder = msgspec.msgpack.Encoder()

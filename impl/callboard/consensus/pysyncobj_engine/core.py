@@ -233,6 +233,10 @@ class Core:
         """Whether `tick` should be called again at once: changes or messages wait for a sync."""
         return self.failed is None and (self._journal.dirty or bool(self._outbox.held))
 
+    def set_eligible(self, eligible: bool) -> None:
+        """See `Engine.set_eligible`. Takes effect at the next tick."""
+        self._raft.eligible = eligible
+
     def compact_now(self) -> None:
         """Write a snapshot at the next tick."""
         self._compact_wanted = True

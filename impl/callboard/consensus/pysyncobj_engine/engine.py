@@ -69,6 +69,7 @@ class PysyncobjEngine:
         self._failed: asyncio.Future[EngineFailed] | None = None
         self._disk_worker: DaemonWorker | None = None
         self._stalled_since_s: float | None = None
+        self._eligible = True
         self._started = False
         self._stopped = False
 
@@ -84,6 +85,11 @@ class PysyncobjEngine:
 
     def observe_leadership(self, observer: LeadershipObserver) -> None:
         self._feed.observe(observer)
+
+    def set_eligible(self, eligible: bool) -> None:
+        self._eligible = eligible
+        self._run_guarded(lambda core: core.set_eligible(eligible))
+        self._wake.set()
 
     def status(self) -> EngineStatus:
         core = self._core
@@ -306,6 +312,7 @@ class PysyncobjEngine:
         except EngineStartError as error:
             remedy = "; `callboard replica --help` names the remedy" if isinstance(error, JournalCorrupt) else ""
             raise EngineStartError(f"{error}{remedy} [{options.data_dir}]") from error
+        self._core.set_eligible(self._eligible)
 
     async def _run(self) -> None:
         try:

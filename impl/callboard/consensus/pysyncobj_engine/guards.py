@@ -79,6 +79,11 @@ class GuardedRaft(LibraryRaft):
         joining: bool,
     ) -> None:
         self.joining = joining
+        self.eligible = True
+        self._ineligible_peers: set[str] = set()
+        self._announced = True
+        self._announce_at = float("inf")
+        self._abstaining_since: float | None = None
         self._sequence = 0
         self._answering = 0
         self._verified: int | None = None
@@ -105,6 +110,8 @@ class GuardedRaft(LibraryRaft):
 
     def tick(self) -> None:
         """Let time pass: elections, commits, applying, sending."""
+        self._announce_eligibility()
+        self._transfer_leadership()
         self._compensate_for_stall()
         self._guard_campaign()
         was_leader = self.role() == LEADER
@@ -148,10 +155,13 @@ class GuardedRaft(LibraryRaft):
 
     def on_link_up(self, peer_id: str) -> None:
         self.on_node_connected(self.nodes[peer_id])
+        if not self._announced:
+            self._announce_at = self._clock()
 
     def on_link_down(self, peer_id: str) -> None:
         """Handle a broken link; messages on it may be lost. If it led to the leader, stand for election soon."""
         self.on_node_disconnected(self.nodes[peer_id])
+        self._ineligible_peers.discard(peer_id)
         if self.leader_id() == peer_id and self.role() == FOLLOWER:
             self._leader_heard = float("-inf")
             self._campaign_soon()
@@ -173,6 +183,12 @@ class GuardedRaft(LibraryRaft):
                 self._on_request_pre_vote(node, message)
             case codec.PreVote():
                 self._on_pre_vote(node, message)
+            case codec.Eligibility(eligible=True):
+                self._ineligible_peers.discard(peer_id)
+            case codec.Eligibility():
+                self._ineligible_peers.add(peer_id)
+            case codec.TimeoutNow():
+                self._on_timeout_now(node, message)
             case _:
                 raise AssertionError(f"{type(message).__name__} is not for the library")
 
@@ -354,6 +370,7 @@ class GuardedRaft(LibraryRaft):
         if self.role() == LEADER and term == self.term():
             raise EngineFailed(f"two leaders in term {term}: this replica and {node.id}")
         self._leader_heard = self._clock()
+        self._abstaining_since = None
         self._stall_forgiven = False
         self._pre_vote = None
 
@@ -381,6 +398,60 @@ class GuardedRaft(LibraryRaft):
         else:
             # V1: an acknowledgement never moves the sending position back.
             self.set_next_index(node, max(sent_up_to, self.next_index(node)))
+
+    # ------------------------------------------------------------------ leadership transfer
+
+    def _announce_eligibility(self) -> None:
+        """Tell peers of a change, and repeat it because messages can be lost."""
+        eligible, now = self.eligible and not self.joining, self._clock()
+        if eligible != self._announced or now >= self._announce_at:
+            self._announced, self._announce_at = eligible, now + self._settings.election_min_ms / 1000
+            for peer_id in self.connected_ids():
+                self._core.transmit(peer_id, codec.Eligibility(eligible), durable_first=False)
+
+    def _list_eligible_peers(self) -> list[ReplicaNode]:
+        return [self.nodes[each] for each in self.connected_ids() if each not in self._ineligible_peers]
+
+    def _transfer_leadership(self) -> None:
+        """As an ineligible leader, step down in favor of an eligible follower that has been sent the whole log.
+
+        See section 3.10 of Ongaro's dissertation. Only election timers change: the successor still has to win the vote.
+        """
+        if self.eligible or self.role() != LEADER:
+            return
+        candidates = [
+            node
+            for node in self._list_eligible_peers()
+            if self.match_index(node) > 0 and self.next_index(node) > self._journal.last_index
+        ]
+        if not candidates:
+            return
+        successor = max(candidates, key=self.match_index)
+        for peer_id in self.connected_ids():
+            self._core.transmit(peer_id, codec.TimeoutNow(self.term(), peer_id == successor.id), durable_first=False)
+        self.become_follower()
+        self._abstaining_since = self._clock()
+        self._postpone_election()
+
+    def _on_timeout_now(self, node: ReplicaNode, message: codec.TimeoutNow) -> None:
+        if message.term != self.term() or self.leader_id() != node.id:
+            return
+        self.forget_leader()
+        self._leader_heard = float("-inf")
+        if message.successor:
+            # No pre-vote: followers that have not heard of the step-down yet would deny it.
+            self._pre_vote = _PreVote(self.term() + 1, won=True)
+            self.campaign_now()
+        else:
+            wait_s = self._generator.uniform(2, 4) * self._settings.heartbeat_ms / 1000
+            self.set_election_deadline(self._clock() + wait_s)
+
+    def _abstain(self) -> bool:
+        """Return whether to leave this election to eligible peers. They get one timeout: their logs may be stale."""
+        if self._abstaining_since is None:
+            self._abstaining_since = self._clock()
+        waited_ms = 1000 * (self._clock() - self._abstaining_since)
+        return not self.eligible and waited_ms < self._settings.election_max_ms and bool(self._list_eligible_peers())
 
     # ------------------------------------------------------------------ elections
 
@@ -416,6 +487,8 @@ class GuardedRaft(LibraryRaft):
         self.set_election_deadline(float("inf"))
         self._campaign_soon()
         self.forget_leader()
+        if self._abstain():
+            return
         self._pre_vote = _PreVote(self.term() + 1)
         ask = codec.RequestPreVote(self._pre_vote.term, self._journal.last_index, self._journal.last_term)
         for peer_id in self.connected_ids():
@@ -461,4 +534,5 @@ class GuardedRaft(LibraryRaft):
 
     def on_elected(self) -> None:
         """Forget what followers acknowledged in earlier terms."""
+        self._abstaining_since = None
         self._followers.clear()

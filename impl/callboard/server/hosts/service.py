@@ -54,6 +54,7 @@ GATHERED_PART_OF_TICK = 0.4
 """For this part of a tick a relay gathers renewals without news. The leader answers only once a tick anyway."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
 SHUTTING_DOWN = Status(Code.UNAVAILABLE, "this replica is shutting down")
+STEPPED_DOWN = Status(Code.UNAVAILABLE, "this replica is unfit to lead and has stepped down")
 
 
 class HostService:
@@ -96,11 +97,10 @@ class HostService:
             Service(RELAY_SERVICE, streams={"Relay": self.relay}, callers=(ReplicaIdentity,)),
         )
 
-    def end_streams(self) -> None:
-        """End all host streams and watches, so that hosts and routers go to another replica. The replica is
-        stopping."""
+    def end_streams(self, status: Status = SHUTTING_DOWN) -> None:
+        """End all host streams, so that hosts go to another replica. Watches end too if the replica is stopping."""
         for host_stream in self._host_streams:
-            host_stream.end(SHUTTING_DOWN)
+            host_stream.end(status)
         self.watches.wake()
 
     def leader_changed(self, leader: str) -> None:

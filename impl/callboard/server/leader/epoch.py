@@ -32,6 +32,7 @@ from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.history import log_and_count
+from callboard.server.leader.commit_timer import CommitTimer
 from callboard.server.leader.proposer import Proposer
 from callboard.server.leader.quorum_checks import QuorumChecks
 from callboard.server.logs import get_logger
@@ -123,13 +124,18 @@ class LeaderEpoch:
         system: System,
         address: str,
         failing: FailingWork,
+        commits: CommitTimer,
     ) -> LeaderEpoch:
         """Commit a new epoch number and serve the namespaces of the replicated state. Raises ProposalError.
 
         `address`: where other replicas reach this one's gRPC services; empty if it does not know.
         """
         proposer = Proposer(
-            engine, observe_latency_s=metrics.commit_seconds.observe, failing=failing, trace=state_machine.trace
+            engine,
+            observe_latency_s=metrics.commit_seconds.observe,
+            failing=failing,
+            commits=commits,
+            trace=state_machine.trace,
         )
         start = StartEpoch(engine.replica_id, system.generate_token())
         result = await proposer.propose_unprotected(start)

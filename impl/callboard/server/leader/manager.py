@@ -10,6 +10,7 @@ from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.driver import LeaderRunner
+from callboard.server.leader.commit_timer import CommitTimer
 from callboard.server.leader.epoch import LeaderEpoch
 from callboard.server.leader_address import resolve_own_address
 from callboard.server.logs import get_logger
@@ -52,6 +53,7 @@ class EpochManager:
         self._failing = failing
         self._on_halt = on_halt
         self.current: LeaderEpoch | None = None
+        self.commits = CommitTimer()
         self.stopped = False
         """Whether the server is shutting down: no epoch starts, and services reject new streams."""
         self._starting_epoch: asyncio.Task[None] | None = None
@@ -91,6 +93,7 @@ class EpochManager:
                     system=self._system,
                     address=address,
                     failing=self._failing,
+                    commits=self.commits,
                 )
             except ProposalError:  # the proposer has logged it
                 await asyncio.sleep(0.1)

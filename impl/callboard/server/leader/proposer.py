@@ -20,6 +20,7 @@ from callboard.core.state.commands import (
 from callboard.core.state.records import CommandResult, ResultCode
 from callboard.core.state.tracing import TraceSink
 from callboard.server.failing_work import FailingWork
+from callboard.server.leader.commit_timer import CommitTimer
 
 
 @frozen
@@ -41,12 +42,14 @@ class Proposer:
         observe_latency_s: Callable[[float], None],
         limits: ProposalLimits | None = None,
         failing: FailingWork | None = None,
+        commits: CommitTimer | None = None,
         trace: TraceSink | None = None,
     ) -> None:
         self._engine = engine
         self._observe_latency_s = observe_latency_s
         self._limits = limits or ProposalLimits()
         self.failing = failing or FailingWork()
+        self._commits = commits or CommitTimer()
         self._trace = trace
         self._session = 0
         self._next_sequence = 1
@@ -108,19 +111,24 @@ class Proposer:
         unknown: OutcomeUnknown | None = None
         for attempt in range(1, limits.attempts_max + 1):
             started = asyncio.get_running_loop().time()
+            self._commits.start()
             try:
                 applied = await self._engine.propose(entry, timeout_ms=limits.attempt_timeout_ms)
             except OutcomeUnknown as error:
                 unknown = error
+                self._commits.record_miss()
                 self.failing.record_failure(work, f"the outcome is unknown: {error}", passing=True)
             except NotLeader:
                 break
             except NotApplied as error:
+                self._commits.record_miss(str(error))
                 self.failing.record_failure(work, str(error), passing=True)
                 if attempt == limits.attempts_max and unknown is None:
                     raise
             else:
-                self._observe_latency_s(asyncio.get_running_loop().time() - started)
+                latency_s = asyncio.get_running_loop().time() - started
+                self._observe_latency_s(latency_s)
+                self._commits.record_commit(latency_s)
                 if not isinstance(applied.result, CommandResult):
                     raise ProposalError(f"apply at position {applied.index} returned {applied.result!r}")
                 if applied.result.succeeded:

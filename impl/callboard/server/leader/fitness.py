@@ -1,0 +1,241 @@
+"""Decides whether this replica is fit to lead, and tells the consensus engine.
+
+The engine moves leadership only to a replica that is fit. If all replicas share a problem, the last one keeps leading,
+so a step-down never leaves the cluster without a leader. Safety depends on none of this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from enum import StrEnum
+from functools import lru_cache
+
+from callboard.consensus.interface import Engine, Leadership, ReadFailed
+from callboard.core.hosts.leases import renew_every_ms
+from callboard.server.group import GroupView
+from callboard.server.leader.manager import EpochManager
+from callboard.server.leader.port_probes import PortProber
+from callboard.server.logs import get_logger
+from callboard.server.settings import ServerSettings
+from callboard.system import System
+from callboard.transport.identity import read_certificate
+from callboard.transport.tls import CertificateReloader
+
+log = get_logger(__name__)
+
+TICK_S = 0.25
+"""A tick that is late counts double at most, so that only repeated pauses of this process cause a step-down."""
+COMMIT_LIMIT_MIN_S = 0.5
+PATIENCE_MIN_S = 1.4
+"""How long a leader tolerates late commits. With default timeouts, a successor then answers before any lease ends."""
+RECOVERY_S = 5.0
+"""How long a follower must pass its checks to be fit again. Subject to backoff."""
+RETRY_S = 30.0
+"""When a replica with late commits may try again if its successors are no better. Subject to backoff."""
+BACKOFF_MAX = 16
+BACKOFF_RESET_S = 1800.0
+"""Each step-down doubles the backoff, unless the previous one is older than this."""
+EXPIRY_MARGIN_S = 60
+"""A leader steps down this long before its certificate expires, while it can still connect to its successor."""
+
+
+class Condition(StrEnum):
+    """Why a replica is unfit to lead. The values are metric labels."""
+
+    PORT_UNREACHABLE = "port_unreachable"
+    SLOW_QUORUM = "slow_quorum"
+    WRITES_FAILING = "writes_failing"
+    CERTIFICATE_EXPIRING = "certificate_expiring"
+    CERTIFICATE_EXPIRED = "certificate_expired"
+
+
+Problems = dict[Condition, str]
+_read_certificate = lru_cache(maxsize=8)(read_certificate)
+
+
+class FitnessMonitor:
+    """Checks this replica's client port, commits and certificate.
+
+    Attributes:
+        problems: Why this replica is unfit to lead, with a description for operators. Empty if it is fit.
+        step_downs: How often it stopped leading while unfit.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        group: GroupView,
+        epochs: EpochManager,
+        settings: ServerSettings,
+        system: System,
+        *,
+        certificates: CertificateReloader | None,
+        on_step_down: Callable[[], None],
+    ) -> None:
+        self.problems: Problems = {}
+        self.step_downs = 0
+        self.prober = PortProber(group, settings, system.transport, certificates, lambda: not self.problems)
+        self._engine = engine
+        self._group = group
+        self._epochs = epochs
+        self._settings = settings
+        self._clock = system.clock
+        self._certificates = certificates
+        self._on_step_down = on_step_down
+        self._elected = False
+        self._wake = asyncio.Event()
+        self._now_s = 0.0
+        """Running time without the pauses of this process; see TICK_S."""
+        self._backoff = 1
+        self._stepped_down_s = self._port_failed_s = float("-inf")
+        self._commit_problems: Problems = {}
+        self._recovery: asyncio.Task[None] | None = None
+        self._retesting = False
+
+    def explain_not_ready(self) -> str | None:
+        """Describe the problems that affect clients now, or return None."""
+        texts = [text for each, text in self.problems.items() if each is not Condition.CERTIFICATE_EXPIRING]
+        return f"unfit to lead: {'; '.join(texts)}" if texts else None
+
+    def on_leadership(self, leadership: Leadership) -> None:
+        """Record a step-down, and judge each term by its own commits."""
+        elected = leadership.leader == self._group.replica_id
+        if elected == self._elected or self._epochs.stopped:
+            return
+        self._elected, self._retesting = elected, False
+        self._epochs.commits.reset()
+        self._wake.set()
+        if elected and self._recovery is not None:
+            self._recovery.cancel()
+        if not elected and self.problems:
+            repeated = self._now_s - self._stepped_down_s < BACKOFF_RESET_S
+            self._backoff = min(2 * self._backoff, BACKOFF_MAX) if repeated else 1
+            self._stepped_down_s = self._now_s
+            self.step_downs += 1
+            log.warning("stepped down as leader", reason="; ".join(self.problems.values()))
+            self._on_step_down()
+
+    async def run(self) -> None:
+        """Run the checks until cancelled."""
+        connected: tuple[str, ...] = ()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                # A leader without peers has no successor, so there is no hurry.
+                elapsed_s = await self._wait(
+                    self._compute_commit_limit_s() if self._elected and not connected else TICK_S
+                )
+                connected = self._engine.status().peers_connected
+                self._now_s += elapsed_s
+                self.prober.advance(elapsed_s, connected, tasks)
+                if self._elected:
+                    self._check_commits(elapsed_s)
+                elif self._commit_problems and (self._recovery is None or self._recovery.done()):
+                    self._recovery = tasks.create_task(self._recover())
+                self._publish(self._check_certificate() | self._commit_problems | self._check_port())
+
+    async def _wait(self, duration_s: float) -> float:
+        """Sleep, at most until this replica's role changes. Returns the time that counts."""
+        loop = asyncio.get_running_loop()
+        before_s, timer = loop.time(), loop.call_later(duration_s, self._wake.set)
+        try:
+            await self._wake.wait()
+        finally:
+            timer.cancel()
+        self._wake.clear()
+        return min(loop.time() - before_s, duration_s + TICK_S)
+
+    def _publish(self, problems: Problems) -> None:
+        before, self.problems = self.problems, problems
+        for condition, text in problems.items():
+            if condition not in before:
+                log.warning("this replica is unfit to lead", condition=condition.value, reason=text)
+        if before and not problems:
+            log.info("this replica is fit to lead again")
+        if bool(before) != bool(problems):
+            self._engine.set_eligible(not problems)
+
+    def _check_port(self) -> Problems:
+        if self.prober.unreachable:
+            self._port_failed_s = self._now_s
+        elif self._elected or self._now_s - self._port_failed_s >= RECOVERY_S * self._backoff:
+            self._port_failed_s = float("-inf")
+            return {}
+        return {Condition.PORT_UNREACHABLE: f"no other replica gets timely replies from client port {self._group.port}"}
+
+    def _check_certificate(self) -> Problems:
+        if self._certificates is None:
+            return {}
+        with suppress(ValueError):  # the health report covers certificates that cannot be parsed
+            info, file = _read_certificate(self._certificates.current().certificate), self._certificates.files
+            left_s = info.not_after_s - self._clock.wall_ms() / 1000
+            if left_s < 0:
+                return {Condition.CERTIFICATE_EXPIRED: f"certificate {file.certificate} has expired"}
+            # Short-lived certificates are routinely renewed later than the margin.
+            if left_s < min(EXPIRY_MARGIN_S, (info.not_after_s - info.not_before_s) / 10):
+                return {Condition.CERTIFICATE_EXPIRING: f"certificate {file.certificate} expires within a minute"}
+        return {}
+
+    def _compute_commit_limit_s(self) -> float:
+        """Return half of the shortest renewal interval.
+
+        A host admits calls for three intervals after sending a renewal. The next reply takes one interval, a tick, the
+        commit in progress, its own commit, and a round trip that may be as slow as a commit.
+        """
+        defaults = self._settings.host_service
+        intervals = (renew_every_ms(each.policy, each.settings) for each in self._group.state.native.values())
+        return max(COMMIT_LIMIT_MIN_S, min(intervals, default=renew_every_ms(defaults.policy, defaults.handoff)) / 2000)
+
+    def _check_commits(self, elapsed_s: float) -> None:
+        commits, epoch = self._epochs.commits, self._epochs.current
+        commits.limit_s = self._compute_commit_limit_s()
+        commits.advance(elapsed_s)
+        if not self._engine.leadership().is_local:  # elected, but the engine accepts no proposals yet
+            commits.start()
+        if commits.missed and epoch is not None and not self._retesting:
+            self._retesting = True  # otherwise an idle leader would be judged by one attempt
+            epoch.quorum_checks.request(self._end_retest)
+        if commits.waited_s is None:
+            self._commit_problems, self._retesting = {}, False
+        elif commits.waited_s > max(PATIENCE_MIN_S, 2 * commits.limit_s):
+            slow = f"commits take more than {commits.limit_s:.2f} s, too long to renew leases"
+            self._commit_problems = (
+                {Condition.WRITES_FAILING: f"writes to the log fail: {commits.rejection}"}
+                if commits.rejection
+                else {Condition.SLOW_QUORUM: slow}
+            )
+
+    def _end_retest(self, _confirmed: bool) -> None:
+        self._retesting = False
+
+    async def _recover(self) -> None:
+        """Clear the commit problems of a former leader, which cannot commit to test them.
+
+        Under a fit successor, the latency of linearizable reads shows whether this replica's links have recovered.
+        Under an unfit one it shows nothing, so the replica tries again after a backoff. If there is no successor, the
+        cause was a lost quorum, which is reported separately.
+        """
+        slow_s = fit_leader_s = leader_s = self._now_s
+        while (
+            self._now_s - slow_s < RECOVERY_S * self._backoff
+            and self._now_s - fit_leader_s < RETRY_S * self._backoff
+            and self._now_s - leader_s < RECOVERY_S
+        ):
+            await asyncio.sleep(2 * TICK_S)
+            if not (self.prober.is_leader_fit() and await self._is_read_timely()):
+                slow_s = self._now_s
+            if self._engine.status().unreachable:  # there may be a fit successor
+                fit_leader_s = leader_s = self._now_s
+            if self.prober.is_leader_fit():
+                fit_leader_s = self._now_s
+            if self._group.leader_id() is not None:
+                leader_s = self._now_s
+        self._commit_problems = {}
+
+    async def _is_read_timely(self) -> bool:
+        try:
+            await self._engine.read_barrier(timeout_ms=round(1000 * self._compute_commit_limit_s()))
+        except ReadFailed:
+            return False
+        return True

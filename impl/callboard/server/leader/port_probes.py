@@ -1,0 +1,168 @@
+"""Tells a replica whether its client port is reachable.
+
+Every replica probes the client port of every other one. A probe vouches for the port for a short time if the probe
+before it was answered promptly, so lost requests, lost replies and slow links all look the same to the target: nobody
+vouches for it. Only peers that the consensus engine reports as connected count, so dead peers are not mistaken for a
+blocked port.
+
+Followers learn the leader's address from the log, and each other's addresses from the replies to their probes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+
+from attrs import define
+
+from callboard.protos.generated import relays_pb2
+from callboard.server.group import GroupView
+from callboard.server.leader_address import resolve_own_address
+from callboard.server.requests import decode_message, make_unary_handler
+from callboard.server.settings import ServerSettings
+from callboard.transport import Channel, Code, ServerCall, Service, StatusError, Transport
+from callboard.transport.identity import ReplicaIdentity
+from callboard.transport.tls import CertificateReloader
+
+SERVICE = "callboard.relays.v1.Probes"
+LEADER_INTERVAL_MS = 400
+FOLLOWER_INTERVAL_MS = 1600
+TIMEOUT_MS = 900
+GRACE_S = 4.0
+"""Time for a peer's first probe to arrive."""
+FAILURES_BEFORE_REDIAL = 5
+"""gRPC keeps a silently dropped connection for as long as the kernel does."""
+
+
+@define
+class _Peer:
+    """A connected replica."""
+
+    task: asyncio.Task[None]
+    address: str = ""
+    vouches_s: float | None = None
+    """How much longer it vouches for this replica's port; None while it may not know the address."""
+    is_fit: bool = False
+    """Whether it reported no problem in its last reply."""
+
+    def expect_probes(self) -> None:
+        if self.vouches_s is None:
+            self.vouches_s = GRACE_S
+
+
+class PortProber:
+    """Sends and answers probes. `is_fit` returns whether this replica is fit to lead."""
+
+    def __init__(
+        self,
+        group: GroupView,
+        settings: ServerSettings,
+        transport: Transport,
+        certificates: CertificateReloader | None,
+        is_fit: Callable[[], bool],
+    ) -> None:
+        self._group = group
+        self._settings = settings
+        self._transport = transport
+        self._certificates = certificates
+        self._is_fit = is_fit
+        self._peers: dict[str, _Peer] = {}
+        self.unreachable = False
+        """True from when no connected peer vouches for this replica's port until one does."""
+
+    def service(self) -> Service:
+        """Return the service that peers probe."""
+        return Service(
+            SERVICE, {"Probe": make_unary_handler(relays_pb2.ProbeRequest, self._answer)}, callers=(ReplicaIdentity,)
+        )
+
+    def is_leader_fit(self) -> bool:
+        """Whether another replica leads and reported no problem in its last reply."""
+        leader = self._peers.get(self._group.leader_id() or "")
+        return leader is not None and leader.is_fit
+
+    def advance(self, elapsed_s: float, connected: Collection[str], tasks: asyncio.TaskGroup) -> None:
+        """Let time pass, update `unreachable`, and keep one probing task in `tasks` for each connected peer."""
+        for name in [each for each in self._peers if each not in connected]:
+            self._peers.pop(name).task.cancel()
+        announced = self._group.state.leader_service
+        for name in connected:
+            if name not in self._peers:
+                self._peers[name] = _Peer(tasks.create_task(self._probe_forever(name)))
+            peer = self._peers[name]
+            if announced is not None and announced.replica_id == self._group.leader_id() == self._group.replica_id:
+                peer.expect_probes()
+            if peer.vouches_s is not None:
+                peer.vouches_s -= elapsed_s
+        if all(peer.vouches_s is not None and peer.vouches_s <= 0 for peer in self._peers.values()):
+            self.unreachable = bool(self._peers)
+
+    def _find_address(self, name: str) -> str:
+        announced, peer = self._group.state.leader_service, self._peers[name]
+        if announced is not None and announced.replica_id == name == self._group.leader_id():
+            peer.address = announced.address
+        return dict(self._settings.host_service.replicas).get(name, peer.address)
+
+    def _get_interval_ms(self, name: str) -> int:
+        return LEADER_INTERVAL_MS if name == self._group.leader_id() else FOLLOWER_INTERVAL_MS
+
+    async def _probe_forever(self, name: str) -> None:
+        while True:
+            if self._group.state.cluster_id and (address := self._find_address(name)):
+                expects = ReplicaIdentity(frozenset({name}))
+                channel = self._transport.dial(
+                    address, message_bytes=65536, certificates=self._certificates, expects=expects
+                )
+                try:
+                    await self._probe_until_lost(name, address, channel)
+                finally:
+                    await channel.close()
+            else:
+                await asyncio.sleep(LEADER_INTERVAL_MS / 1000)
+
+    async def _probe_until_lost(self, name: str, address: str, channel: Channel) -> None:
+        clock, failures, answered = asyncio.get_running_loop().time, 0, False
+        while failures < FAILURES_BEFORE_REDIAL and address == self._find_address(name):
+            sent_s, interval_ms, vouches = clock(), self._get_interval_ms(name), answered
+            # Long enough to survive one lost probe.
+            answered = await self._probe(name, channel, 2 * interval_ms + TIMEOUT_MS if vouches else 0)
+            failures = 0 if answered else failures + 1
+            if vouches or not answered:  # report a recovery without delay
+                await asyncio.sleep(max(0, sent_s + interval_ms / 1000 - clock()))
+
+    async def _probe(self, name: str, channel: Channel, vouch_ms: int) -> bool:
+        peer = self._peers[name]
+        request = relays_pb2.ProbeRequest(
+            cluster_id=self._group.state.cluster_id,
+            sender=self._group.replica_id,
+            sender_address=resolve_own_address(self._settings, self._group.port),
+            target=name,
+            vouch_ms=vouch_ms,
+        )
+        with suppress(StatusError):  # the target reports the problem
+            payload = await channel.unary(f"/{SERVICE}/Probe", request.SerializeToString(), timeout_ms=TIMEOUT_MS)
+            reply = decode_message(relays_pb2.ProbeReply, payload)
+            peer.is_fit = reply.fit
+            for known in reply.peers:
+                if known.replica_id == request.sender:
+                    peer.expect_probes()
+                elif other := self._peers.get(known.replica_id):
+                    other.address = other.address or known.address
+            return True
+        return False
+
+    async def _answer(self, request: relays_pb2.ProbeRequest, _call: ServerCall) -> relays_pb2.ProbeReply:
+        if mismatch := self._group.find_cluster_mismatch(request.cluster_id):
+            raise StatusError(Code.UNAVAILABLE, mismatch)
+        if request.target != self._group.replica_id:
+            raise StatusError(Code.UNAVAILABLE, f"this is replica {self._group.replica_id}, not {request.target}")
+        if sender := self._peers.get(request.sender):
+            sender.address = request.sender_address
+            if request.vouch_ms:
+                sender.vouches_s, self.unreachable = request.vouch_ms / 1000, False
+        reply = relays_pb2.ProbeReply(fit=self._is_fit())
+        for name, peer in self._peers.items():
+            if peer.address:
+                reply.peers.add(replica_id=name, address=peer.address)
+        return reply

@@ -1,0 +1,146 @@
+"""An unfit leader steps down and says why. The fault matrix measures what that costs on the real Raft engine."""
+
+from __future__ import annotations
+
+import datetime as dt
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+from attrs import evolve
+
+from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.consensus.etcd_engine.settings import EtcdSettings
+from callboard.protos.generated import admin_pb2
+from callboard.server.leader.fitness import Condition
+from callboard.server.replica import Replica
+from callboard.testing import ActorTestCluster
+from harness.cluster.certificates import CertificateAuthority, replica_identity
+from harness.cluster.etcd import EtcdCluster
+from tests.cli.rewording import diagnose
+from tests.cli.test_alerts import lasting, metrics
+from tests.server.support import group, memory_settings, until
+from tests.support.cart import Cart
+
+FIRST = "replica-1"
+
+
+def make_cluster() -> ActorTestCluster:
+    return ActorTestCluster([Cart], hosts=1, replicas=3)
+
+
+def count_step_downs(cluster: ActorTestCluster) -> int:
+    return sum(each.fitness.step_downs for each in cluster.replicas.values())
+
+
+def list_unready(cluster: ActorTestCluster) -> list[str]:
+    return [name for name, each in cluster.replicas.items() if each.explain_not_ready()]
+
+
+async def close_port(cluster: ActorTestCluster, name: str) -> None:
+    server = cluster.replicas[name]._server
+    assert server is not None
+    await cluster.run(server.stop(0))
+
+
+@pytest.mark.parametrize(
+    ("name", "condition"),
+    [(FIRST, Condition.SLOW_QUORUM), (FIRST, Condition.PORT_UNREACHABLE), ("replica-2", Condition.PORT_UNREACHABLE)],
+)
+async def test_an_unfit_replica_does_not_lead_and_every_report_says_why(name: str, condition: Condition) -> None:
+    async with make_cluster() as cluster:
+        await cluster.advance(3000)
+        if condition is Condition.SLOW_QUORUM:
+            cluster.log.slow_down(name, 1000)
+        else:
+            await close_port(cluster, name)
+        await cluster.advance(40_000)
+        replica = cluster.replicas[name]
+        assert cluster.log.leader not in {name, None}
+        assert (count_step_downs(cluster), list_unready(cluster)) == (int(name == FIRST), [name])
+        text = replica.fitness.problems[condition]
+        assert text in str(replica.explain_not_ready())
+        assert lasting(metrics(cluster), minutes=2) == {"CallboardReplicaUnfit"}
+        reply = await replica.admin.status(admin_pb2.StatusRequest(health=True))
+        assert any(text in each.what for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)])))
+
+
+async def test_a_recovered_replica_is_ready_and_deposes_nobody() -> None:
+    async with make_cluster() as cluster:
+        cluster.log.slow_down(FIRST, 1000)
+        await cluster.advance(6000)
+        successor = cluster.log.leader
+        cluster.log.slow_down(FIRST, 0)
+        await cluster.advance(8000)
+        assert (cluster.log.leader, count_step_downs(cluster), list_unready(cluster)) == (successor, 1, [])
+
+
+async def test_a_uniformly_slow_cluster_keeps_a_leader_and_backs_off() -> None:
+    async with make_cluster() as cluster:
+        for name in cluster.replicas:
+            cluster.log.slow_down(name, 800)
+        await cluster.advance(25_000)
+        assert count_step_downs(cluster) == 2
+        await cluster.advance(175_000)
+        assert count_step_downs(cluster) <= 8
+        assert await cluster.client.actor(Cart, "a").add() == 1
+
+
+async def test_elections_stop_when_all_ports_are_unreachable() -> None:
+    async with make_cluster() as cluster:
+        for name in cluster.replicas:
+            await close_port(cluster, name)
+        await cluster.advance(60_000)
+        assert count_step_downs(cluster) <= 2
+        assert any(each.leads() for each in cluster.replicas.values())
+
+
+async def test_one_pause_or_one_bad_follower_deposes_nobody() -> None:
+    async with make_cluster() as cluster:
+        await cluster.advance(3000)
+        for name in cluster.replicas:
+            cluster.processes[name].freeze()
+        await cluster.advance(3000)
+        for name in cluster.replicas:
+            cluster.processes[name].thaw()
+        await cluster.advance(3000)
+        follower = next(name for name in cluster.replicas if name != cluster.log.leader)
+        for name in cluster.replicas:
+            cluster.network.set_latency(follower, name, (2000, 2000))
+        await cluster.advance(10_000)
+        assert (count_step_downs(cluster), list_unready(cluster)) == (0, [follower])
+
+
+@pytest.mark.slow
+async def test_a_leader_steps_down_before_its_certificate_expires(tmp_path: Path) -> None:
+    ca = CertificateAuthority()
+    async with group(tmp_path, ca) as replicas:
+        leader = next(each for each in replicas if each.leads())
+        name = leader.settings.replica_id
+        ca.write(tmp_path / name, replica_identity(name), "127.0.0.1", valid=dt.timedelta(seconds=6))
+        await until(lambda: any(each.leads() for each in replicas if each is not leader), "another replica leads")
+        await until(lambda: "has expired" in str(leader.explain_not_ready()), "/readyz names the certificate")
+        ca.write(tmp_path / name, replica_identity(name), "127.0.0.1")
+        await until(lambda: not leader.fitness.problems, "the renewed certificate is in use")
+
+
+@pytest.mark.slow
+async def test_a_leader_that_may_only_read_etcd_steps_down(tmp_path: Path) -> None:
+    (password := tmp_path / "password").write_text("secret")
+    async with AsyncExitStack() as stack:
+        etcd = stack.enter_context(EtcdCluster(tmp_path / "etcd", 1))
+        etcd.add_user("keeper", "secret", prefix="/callboard/", root_password="secret")
+        replicas = []
+        for user in ("keeper", "root"):
+            engine = EtcdSettings(
+                endpoints=etcd.endpoints[0], user=user, password_file=password, data_dir=tmp_path / user
+            )
+            replicas.append(Replica(evolve(memory_settings(), replica_id=user, engine=engine)))
+            stack.push_async_callback(replicas[-1].stop)
+            await replicas[-1].start()
+            epoch = await replicas[0].wait_for_leader_epoch()
+        etcd.make_read_only(prefix="/callboard/", root_password="secret")
+        epoch.quorum_checks.request(lambda _confirmed: None)
+        await until(lambda: Condition.WRITES_FAILING in replicas[0].fitness.problems, "the leader notices")
+        await until(replicas[1].leads, "the other replica leads")
+        assert "permission denied" in str(replicas[0].explain_not_ready())
