@@ -45,7 +45,7 @@ async def test_requests_wait_only_under_load() -> None:
 
 
 async def test_batches_are_bounded() -> None:
-    database = Database(connections=4)
+    database = Database()
     for request in "a" * BATCH_REQUESTS_MAX + "bcd":
         database.batcher.submit(request, BATCH_BYTES_MAX + 1 if request == "c" else 1)
     for batch in ("a" * BATCH_REQUESTS_MAX, *"bcd"):

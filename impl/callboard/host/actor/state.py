@@ -198,9 +198,17 @@ class Persistent:
     def check(self, value: Any, encoded: bytes, former: bytes) -> None:
         """Raises an exception for a value that would not be loaded as it is. `encoded`: its encoding. `former`: that of
         a value that would, if there is one."""
-        begin = len(self._begin)
+        shape, begin = self.codec.shape, len(self._begin)
+        if (
+            type(value) is shape.kind
+            and shape.kind in (int, str, bytes, bool)
+            and self.codec.decode(encoded[begin:]) == value
+        ):
+            return
         if former.startswith(self._begin):
-            self.codec.check_change(value, *(msgspec.Raw(memoryview(each)[begin:]) for each in (encoded, former)))
+            self.codec.check_change(
+                value, msgspec.Raw(memoryview(encoded)[begin:]), msgspec.Raw(memoryview(former)[begin:])
+            )
         else:
             self.codec.check(value, encoded[begin:])
 

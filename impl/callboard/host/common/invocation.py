@@ -108,7 +108,7 @@ class Invocation:
             result_bytes_max,
             results,
             options,
-            dict(request.trace_context),
+            dict(request.trace_context) if request.trace_context else {},
             clock_error_ms,
         )
 

@@ -32,7 +32,7 @@ def pin_defaults(value: Any, shape: Shape) -> bool:
     msgspec leaves a missing field to the class attribute when it decodes, and then omits it when it encodes.
     """
     pinned = False
-    for _, kind, objects in _collect([value], shape, _accepts_any_attribute, ""):
+    for _, kind, objects in _collect([value], shape, _has_class_defaults, ""):
         dicts: list[Any] = list(map(vars, objects))
         for name in _list_class_defaults(kind):
             if not all(map(contains, dicts, repeat(name))):
@@ -40,6 +40,10 @@ def pin_defaults(value: Any, shape: Shape) -> bool:
                 for own in dicts:
                     own.setdefault(name, getattr(kind, name))
     return pinned
+
+
+def _has_class_defaults(kind: Any) -> bool:
+    return _accepts_any_attribute(kind) and bool(_list_class_defaults(kind))
 
 
 @cache

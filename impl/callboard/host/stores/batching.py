@@ -7,6 +7,7 @@ follows the load (DeWitt et al., "Implementation Techniques for Main Memory Data
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
@@ -143,7 +144,11 @@ class Batcher(Generic[Request]):
     def _take_batch(self, queue: _Queue) -> list[_Entry]:
         batch: list[_Entry] = []
         size_bytes, expired_s = 0, queue.loop.time() - self._timeout_ms / 1000
-        while queue.entries and len(batch) < BATCH_REQUESTS_MAX:
+        limit = BATCH_REQUESTS_MAX
+        if not queue.in_flight and len(queue.entries) > self._connections > 1:
+            # With all callers in one batch, the host and the database would take turns instead of working in parallel.
+            limit = min(limit, math.ceil(len(queue.entries) / _BUSY_BATCHES))
+        while queue.entries and len(batch) < limit:
             if batch and size_bytes + queue.entries[0].size_bytes > BATCH_BYTES_MAX:
                 break
             entry = queue.entries.popleft()

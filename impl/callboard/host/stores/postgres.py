@@ -66,6 +66,13 @@ _SEARCH_TIMEOUT_MS = 300_000
 _LOCK_POLL_MS = 50
 _SERVER_FAILURES = ("08", "25", "40003", "53", "57", "58")
 """SQLSTATE prefixes of errors that no single request causes, or that leave the outcome of the commit unknown."""
+_UPDATE_STATE = """
+UPDATE callboard_actor SET value = coalesce($4, value), version = version + 1, used_ms = DEFAULT
+WHERE ctid = (
+    SELECT ctid FROM callboard_actor WHERE (namespace, type, id, version) = ($1, $2, $3, $5) FOR UPDATE SKIP LOCKED
+) AND (namespace, type, id) = ($1, $2, $3)
+    AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = callboard_floor_of($1) >> 32))
+RETURNING 'done' AS outcome, fence, fence AS floor"""
 _LIST_ROWS = (
     "SELECT type, id FROM callboard_actor WHERE namespace = $1 AND (type, id) > ($2, $3) ORDER BY 1, 2 LIMIT $4"
 )
@@ -94,12 +101,15 @@ _sql = partial(render_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", bin
 
 @define
 class _Request:
-    """One access. `fields` is its JSON object for `callboard_batch`."""
+    """One access. `kind` and the other fields are those of `callboard_batch`."""
 
+    kind: str
     key: ActorKey
     fence: int
-    fields: bytes
-    state: bytes
+    expected: int | None = None
+    state: bytes | None = None
+    changes: Sequence[ReminderChange] = ()
+    name: str | None = None
 
 
 def _parse_dsn(dsn: str) -> SplitResult:
@@ -228,6 +238,8 @@ class PostgresStore(StateStore):
         self._limits_ms = {"lock_timeout": self._lock_timeout_ms, "idle_in_transaction_session_timeout": timeout_ms}
         """Settings of PostgreSQL. The limit on idle transactions unlocks the rows of a host that has frozen or died."""
         self._pool: Any = None
+        self._spare: Any = None
+        """An idle connection that stays checked out: returning it would delay each reply by several loop iterations."""
         self._pooler = False
         """Whether each transaction may have another session."""
         self._waiting = Permits("store accesses", WAITING_MAX)
@@ -377,14 +389,14 @@ class PostgresStore(StateStore):
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
         check_key(key)
-        row = await self._access(_build_request("load", key, fence))
+        row = await self._access(_Request("load", key, fence))
         return Stored(row["value"], row["version"])
 
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
         kind, expected = "delete" if commit.delete else "commit", commit.expected_version
-        request = _build_request(kind, commit.key, commit.fence, commit.value, commit.reminders, expected=expected)
-        row = await self._access(request)
+        request = _Request(kind, commit.key, commit.fence, expected, commit.value, commit.reminders)
+        row = await self._access(request, commit.size_bytes)
         if row["outcome"] == "conflict":
             raise make_conflict_error(commit.key, row["version"], expected)
         return expected + 1
@@ -437,7 +449,7 @@ class PostgresStore(StateStore):
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
-        row = await self._access(_build_request("load_reminder", key, fence, name=name))
+        row = await self._access(_Request("load_reminder", key, fence, name=name))
         if row["reminder"] is None:
             return None
         due_ms, period_ms, *rest = msgspec.json.decode(row["reminder"])
@@ -449,8 +461,9 @@ class PostgresStore(StateStore):
 
     async def _change_reminder(self, key: ActorKey, fence: int, change: ReminderChange) -> bool:
         # A batch can arrive after its caller has given up. Without a token, this write could then undo a later one.
-        request = _build_request("change_reminder", key, fence, changes=(change,))
-        row = await self._access(request, batched=change.if_token is not None)
+        request = _Request("change_reminder", key, fence, changes=(change,))
+        size_bytes = len(change.reminder.payload) if change.reminder else 0
+        row = await self._access(request, size_bytes, batched=change.if_token is not None)
         return bool(row["outcome"] == "done")
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
@@ -468,9 +481,9 @@ class PostgresStore(StateStore):
 
     # -- batches -----------------------------------------------------------------------------------------
 
-    async def _access(self, request: _Request, *, batched: bool = True) -> Any:
+    async def _access(self, request: _Request, size_bytes: int = 0, *, batched: bool = True) -> Any:
         """Run a request, waiting for its actor's row if necessary. Returns its row of `callboard_batch`."""
-        size_bytes, deadline_s = len(request.fields) + len(request.state), 0.0
+        deadline_s = 0.0
         while True:
             row = await (self._batcher.submit(request, size_bytes) if batched else self._execute_alone(request))
             if row["outcome"] == "locked" and not self._lock_waits.exhausted:
@@ -512,12 +525,15 @@ class PostgresStore(StateStore):
     async def _send(self, connection: _Session, requests: list[_Request], *, waits: bool) -> Any:
         import asyncpg
 
-        fields = b",".join([each.fields for each in requests]).decode()
-        states = b"".join([each.state for each in requests])
         try:
-            return await connection.fetch("SELECT * FROM callboard_batch($1, $2, $3)", f"[{fields}]", states, waits)
+            if len(requests) == 1 and (rows := await _try_update(connection, requests[0])):
+                return rows
+            fields = _encode_requests(requests)
+            states = b"".join([each.state for each in requests if each.state])
+            return await connection.fetch("SELECT * FROM callboard_batch($1, $2, $3)", fields, states, waits)
         except asyncpg.PostgresError as error:
-            if error.severity_en != "ERROR" or error.sqlstate.startswith(_SERVER_FAILURES):
+            rejected = error.severity_en == "ERROR" or isinstance(error, asyncpg.DataError)  # by server or driver
+            if not rejected or error.sqlstate.startswith(_SERVER_FAILURES):
                 raise
             if error.sqlstate == TOO_MANY_REMINDERS:
                 raise RolledBackError(make_reminder_limit_error(requests[0].key)) from None
@@ -564,18 +580,37 @@ class PostgresStore(StateStore):
             text = f"all {self._connections_max} connections of the pool were busy for {self._timeout_ms} ms"
             raise StoreUnavailableError(f"store {self.name}: {text}, and the server answered on none")
         try:
-            connection = await pool.acquire()
+            connection = await self._take_spare(pool) or await pool.acquire()
         except TimeoutError as error:
             raise TimeoutError(self._describe_connect_error(error)) from None
         session = _Session(connection, self._timeout_ms)
+        succeeded = False
         try:
             yield session
+            succeeded = True
         finally:
             # After a switchover the former primary may keep running. Only new connections look for the writable server.
             if session.is_read_only():
                 session.terminate()
+                succeeded = False
                 await pool.expire_connections()
-            await pool.release(connection, timeout=self._timeout_ms / 1000)
+                if spare := await self._take_spare(pool):
+                    spare.terminate()
+            if succeeded and self._spare is None and pool is self._pool:
+                self._spare = connection
+            else:
+                await pool.release(connection, timeout=self._timeout_ms / 1000)
+
+    async def _take_spare(self, pool: Any) -> Any:
+        """Return the spare connection, or None if there is none or it has broken."""
+        import asyncpg
+
+        spare, self._spare = self._spare, None
+        with suppress(asyncpg.InterfaceError):  # the pool has taken a broken connection back
+            if spare is None or not spare.is_closed():
+                return spare
+            await pool.release(spare)
+        return None
 
     @asynccontextmanager
     async def _open_transaction(self) -> AsyncIterator[_Session]:
@@ -589,33 +624,58 @@ class PostgresStore(StateStore):
         try:
             await self._batcher.abort()
             async with TimeLimit(self._timeout_ms / 1000):
+                if spare := await self._take_spare(pool):
+                    await pool.release(spare)
                 await pool.close()
         except TimeoutError:
             pool.terminate()
 
 
-def _build_request(
-    kind: str,
-    key: ActorKey,
-    fence: int,
-    state: bytes | None = None,
-    changes: Sequence[ReminderChange] = (),
-    **fields: object,
-) -> _Request:
-    fields.update(
-        kind=kind, namespace=key.namespace, type=key.actor_type, id=key.actor_id, position=key.position, fence=fence
+async def _try_update(connection: _Session, request: _Request) -> Any:
+    """Apply a commit that changes only the state, if nothing is in its way. Otherwise return no row.
+
+    For a single caller, this takes the database half the time of `callboard_batch`.
+    """
+    if request.kind != "commit" or request.changes:
+        return ()
+    key = request.key
+    return await connection.fetch(
+        _UPDATE_STATE, key.namespace, key.actor_type, key.actor_id, request.state, request.expected, request.fence
     )
-    if state is not None:
-        fields["state_bytes"] = len(state)
-    if changes:
-        fields["changes"] = [_describe_change(change) for change in changes]
-    return _Request(key, fence, _encode_json(fields), state or b"")
+
+
+def _encode_requests(requests: list[_Request]) -> str:
+    try:
+        return _encode_json(list(map(_describe_request, requests))).decode()
+    except (TypeError, ValueError, OverflowError) as error:
+        raise RolledBackError(StoreError(f"{requests[0].key}: {error}")) from None
+
+
+def _describe_request(request: _Request) -> dict[str, object]:
+    key = request.key
+    fields: dict[str, object] = {
+        "kind": request.kind,
+        "namespace": key.namespace,
+        "type": key.actor_type,
+        "id": key.actor_id,
+        "position": key.position,
+        "fence": request.fence,
+    }
+    if request.expected is not None:
+        fields["expected"] = request.expected
+    if request.state is not None:
+        fields["state_bytes"] = len(request.state)
+    if request.changes:
+        fields["changes"] = list(map(_describe_change, request.changes))
+    if request.name is not None:
+        fields["name"] = request.name
+    return fields
 
 
 def _describe_change(change: ReminderChange) -> dict[str, object]:
     fields: dict[str, object] = {"name": change.name, "if_token": change.if_token}
     if (new := change.reminder) is not None:
-        fields.update(due_ms=new.due_at_ms, period_ms=new.period_ms, payload=bytes(new.payload), token=new.token)
+        fields.update(due_ms=new.due_at_ms, period_ms=new.period_ms, payload="\\x" + new.payload.hex(), token=new.token)
         fields.update(schedule=new.schedule, attempts=new.attempts, unfinished=new.unfinished, set_ms=new.set_ms)
     return fields
 

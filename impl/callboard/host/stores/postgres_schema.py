@@ -15,41 +15,42 @@ _ACTOR = "(a.namespace, a.type, a.id) = (request.namespace, request.type, reques
 _READ_ACTOR = f"SELECT a.fence, a.version INTO fence, version FROM callboard_actor a WHERE {_ACTOR}"  # noqa: S608
 _POSITION = "(r.namespace, r.type, r.position) = (request.namespace, request.type, request.position)"
 _REMINDERS = f"callboard_reminder r WHERE {_POSITION} AND r.id = request.id"
+_CHANGED_REMINDER = f"{_POSITION} AND (r.id, r.name, r.token) = (request.id, change.name, coalesce(if_token, r.token))"
 _SUPPRESSED = (
     "RAISE EXCEPTION '%/%/%: a write affected 0 rows instead of 1, and was rolled back', "
     "request.namespace, request.type, request.id"
 )
 _BATCH_FUNCTIONS = f"""
 CREATE OR REPLACE FUNCTION callboard_change_reminders(request RECORD) RETURNS BOOLEAN LANGUAGE plpgsql AS $$
-DECLARE change RECORD; present TEXT; changed BOOLEAN := false; added BOOLEAN := false;
+DECLARE fields JSON; change callboard_reminder; if_token TEXT; changed BOOLEAN := false; added BOOLEAN := false;
 BEGIN
-    FOR change IN SELECT * FROM json_to_recordset(request.changes) AS (
-        name TEXT, if_token TEXT, due_ms BIGINT, period_ms BIGINT, payload TEXT, token TEXT, schedule TEXT,
-        attempts INTEGER, unfinished INTEGER, set_ms BIGINT
-    ) LOOP
-        SELECT r.token INTO present FROM {_REMINDERS} AND r.name = change.name;
-        CONTINUE WHEN coalesce(change.if_token, present) IS DISTINCT FROM present
-            OR (present IS NULL AND change.token IS NULL);
+    FOREACH fields IN ARRAY request.changes LOOP
+        change := json_populate_record(NULL::callboard_reminder, fields);
+        if_token := fields ->> 'if_token';
         IF change.token IS NULL THEN
-            DELETE FROM {_REMINDERS} AND r.name = change.name;
-        ELSIF present IS NULL THEN
-            added := true;
+            DELETE FROM callboard_reminder r WHERE {_CHANGED_REMINDER};
+        ELSE
+            UPDATE callboard_reminder r
+                SET due_ms = change.due_ms, period_ms = change.period_ms, payload = change.payload,
+                    token = change.token, schedule = change.schedule, attempts = change.attempts,
+                    unfinished = change.unfinished, set_ms = change.set_ms
+                WHERE {_CHANGED_REMINDER};
+        END IF;
+        IF NOT FOUND THEN
+            PERFORM FROM callboard_reminder r WHERE {_CHANGED_REMINDER};
+            IF FOUND THEN {_SUPPRESSED}; END IF;
+            CONTINUE WHEN change.token IS NULL OR if_token IS NOT NULL;
             INSERT INTO callboard_reminder (
                 namespace, type, position, id, name,
                 due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms
             ) VALUES (
                 request.namespace, request.type, request.position, request.id, change.name,
-                change.due_ms, change.period_ms, decode(change.payload, 'base64'), change.token, change.schedule,
+                change.due_ms, change.period_ms, change.payload, change.token, change.schedule,
                 change.attempts, change.unfinished, change.set_ms
             );
-        ELSE
-            UPDATE callboard_reminder r
-                SET due_ms = change.due_ms, period_ms = change.period_ms, payload = decode(change.payload, 'base64'),
-                    token = change.token, schedule = change.schedule, attempts = change.attempts,
-                    unfinished = change.unfinished, set_ms = change.set_ms
-                WHERE {_POSITION} AND r.id = request.id AND r.name = change.name;
+            IF NOT FOUND THEN {_SUPPRESSED}; END IF;
+            added := true;
         END IF;
-        IF NOT FOUND THEN {_SUPPRESSED}; END IF;
         changed := true;
     END LOOP;
     IF added THEN
@@ -61,17 +62,17 @@ BEGIN
 END $$;
 CREATE OR REPLACE FUNCTION callboard_batch(requests JSON, states BYTEA, waits BOOLEAN)
 RETURNS TABLE (outcome TEXT, fence BIGINT, floor BIGINT, version BIGINT, value BYTEA, reminder JSON)
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     request RECORD; stored BOOLEAN; raises BOOLEAN; state BYTEA; floor_namespace TEXT; ignored TEXT;
-    state_start INTEGER := 1; loaded_bytes INTEGER := 0;
+    state_start INTEGER := 1; loaded_bytes INTEGER := 0; last_used_ms BIGINT;
 BEGIN
     IF NOT waits THEN
         ignored := set_config('lock_timeout', '{_BATCH_LOCK_TIMEOUT_MS}', true);
     END IF;
     FOR request IN SELECT * FROM json_to_recordset(requests) AS (
         kind TEXT, namespace TEXT, type TEXT, id TEXT, position INTEGER, fence BIGINT,
-        expected BIGINT, state_bytes INTEGER, name TEXT, changes JSON
+        expected BIGINT, state_bytes INTEGER, name TEXT, changes JSON[]
     ) LOOP
         state := substr(states, state_start, request.state_bytes);
         state_start := state_start + coalesce(request.state_bytes, 0);
@@ -80,7 +81,8 @@ BEGIN
             -- 1. Find the row. Lock it, unless this is a load that leaves the fence unchanged.
             IF request.kind = 'load' THEN
                 IF loaded_bytes > {_LOADED_BYTES_MAX} THEN outcome := 'retry'; EXIT access; END IF;
-                SELECT a.fence, a.version, a.value INTO fence, version, value FROM callboard_actor a WHERE {_ACTOR};
+                SELECT a.fence, a.version, a.value, a.used_ms INTO fence, version, value, last_used_ms
+                    FROM callboard_actor a WHERE {_ACTOR};
                 loaded_bytes := loaded_bytes + coalesce(length(value), 0);
             END IF;
             IF request.kind <> 'load' OR (FOUND AND request.fence NOT IN (0, fence)) THEN
@@ -131,7 +133,8 @@ BEGIN
                     IF NOT FOUND THEN {_SUPPRESSED}; END IF;
                     outcome := 'retry'; EXIT access;
                 END IF;
-            ELSIF request.kind = 'load' AND request.fence <> 0 AND value IS NULL THEN
+            ELSIF request.kind = 'load' AND request.fence <> 0 AND value IS NULL
+                    AND last_used_ms < {NOW_MS} - 1000 THEN
                 PERFORM FROM callboard_actor a WHERE {_ACTOR} FOR UPDATE SKIP LOCKED;
                 IF FOUND THEN UPDATE callboard_actor a SET used_ms = DEFAULT WHERE {_ACTOR}; END IF;
             END IF;

@@ -12,7 +12,7 @@ from typing import TypeVar
 from attrs import evolve
 
 from callboard.core.hosts.messages import SlotRun
-from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.base import Actor, DeactivationReason
 from callboard.host.actor.scope import check_scope
 from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import (
@@ -185,8 +185,11 @@ class ReminderDelivery:
         """Wait for a turn of the actor, and deliver the reminder in it. Returns when to look at it again."""
         actor_type, actor_id, reminder = entry.name
         waited, begun = False, ""
+        current: Reminder | None = None  # the counted attempt, if no code of the actor can have changed it since
 
         async def body() -> int | StoreError | None:
+            if current is not None and activation.preparing == reminder:
+                return await self._run_attempt(activation, entry, current)
             activation.preparing = reminder
             if waited:
                 self._acquire_permit(entry)
@@ -200,17 +203,14 @@ class ReminderDelivery:
             return await self._run_attempt(activation, entry, found) if isinstance(found, Reminder) else found
 
         while True:
-            activation = self._dispatcher.activate(actor_type, actor_id)
+            activation, current = self._dispatcher.activate(actor_type, actor_id), None
             if not activation.activated and activation.running is None:  # `on_activate` may end the process, too
-                try:
-                    found = await self._begin_attempt(activation, entry)
-                except StoreError as error:
-                    raise NotServedError(str(error)) from None
-                except GrantLostError:
-                    raise NotOwnerError(f"{activation.name} moved away before its turn") from None
+                found = await self._begin_attempt_before_turn(activation, entry)
                 if not isinstance(found, Reminder):  # `on_activate` would bring a deleted actor back
                     return found
                 begun = found.token
+                if not waited and _only_loads_before_next_turn(activation):
+                    current, activation.preparing = found, reminder
             if activation.running is not None:
                 waited = True
                 self._places.pop(entry, None)
@@ -223,6 +223,14 @@ class ReminderDelivery:
             if isinstance(outcome, StoreError):
                 raise NotServedError(str(outcome))
             return outcome
+
+    async def _begin_attempt_before_turn(self, activation: Activation, entry: QueueEntry) -> Reminder | int | None:
+        try:
+            return await self._begin_attempt(activation, entry)
+        except StoreError as error:
+            raise NotServedError(str(error)) from None
+        except GrantLostError:
+            raise NotOwnerError(f"{activation.name} moved away before its turn") from None
 
     def _compute_backoff_ms(self, failures: int) -> int:
         return min(self._settings.retry_ms << min(failures - 1, 16), self._settings.retry_max_ms)
@@ -375,6 +383,12 @@ class ReminderDelivery:
         if self._place_check is not None:
             self._place_check.cancel()
         return [*self._deliveries, *self._resets]
+
+
+def _only_loads_before_next_turn(activation: Activation) -> bool:
+    """Whether no turn has begun yet, and activating the actor just loads its persistent attribute."""
+    has_hook = activation.kind.actor_class.on_activate is not Actor.on_activate
+    return not (has_hook or activation.activated or activation.running or activation.attribute is None)
 
 
 def _format_names(entries: list[QueueEntry]) -> str:
