@@ -488,6 +488,19 @@ class EngineConformance:
             await cluster.stop(await cluster.leader())
             await cluster.append(b"after an election")
 
+    async def test_a_stale_eligible_replica_blocks_no_election(self, cluster: Cluster) -> None:
+        needs(cluster, Ability.ISOLATE, replicas=3)
+        leader = await cluster.leader()
+        stale, *others = (name for name in cluster.replica_ids if name != leader)
+        for name in others:
+            cluster.engines[name].set_eligible(False)
+        await cluster.isolate(stale)
+        await cluster.append(b"missed", [leader, *others])
+        await cluster.stop(leader)
+        await cluster.heal()
+        await cluster.leader([stale])
+        assert b"missed" in await settled(cluster)
+
     async def test_outcomes_stay_true_while_leaders_come_and_go(self, cluster: Cluster) -> None:
         needs(cluster, Ability.DURABLE, Ability.ISOLATE, replicas=3)
         clients = Clients(cluster)

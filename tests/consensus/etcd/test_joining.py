@@ -13,7 +13,7 @@ import pytest
 
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.engine import EtcdEngine
-from callboard.consensus.etcd_engine.errors import EtcdRejected, WrongEtcd
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable, WrongEtcd
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import EngineLimits, EngineStartError
 from callboard.transport.tls import ClientTlsFiles
@@ -154,6 +154,21 @@ async def test_a_leader_that_etcd_refuses_everything_but_renewals_gives_way(
             monkeypatch.setattr(cluster.engine(former)._client, "txn", rejected)
             other = cluster.engine("a" if former == "b" else "b")
             await wait_until(lambda: other.leadership().is_local, what="the other replica leads")
+
+
+async def test_a_leader_whose_renewals_arrive_but_go_unanswered_steps_down(
+    etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with EtcdReplicas(["a", "b"], etcd1, tmp_path) as cluster:
+        former = await cluster.leader()
+        keep_alive = cluster.engine(former)._client.keep_alive
+
+        async def lose_reply(lease_id: int, *, timeout_ms: int) -> int:
+            await keep_alive(lease_id, timeout_ms=timeout_ms)
+            raise EtcdUnreachable("the reply was lost")
+
+        monkeypatch.setattr(cluster.engine(former)._client, "keep_alive", lose_reply)
+        await cluster.leader(["a" if former == "b" else "b"])
 
 
 async def test_the_password_is_used_once_etcd_begins_to_ask_for_users() -> None:

@@ -97,10 +97,16 @@ class HostService:
             Service(RELAY_SERVICE, streams={"Relay": self.relay}, callers=(ReplicaIdentity,)),
         )
 
-    def end_streams(self, status: Status = SHUTTING_DOWN) -> None:
-        """End all host streams, so that hosts go to another replica. Watches end too if the replica is stopping."""
+    def on_step_down(self) -> None:
+        """Send hosts to other replicas: whatever made this one a bad leader probably makes it a bad relay."""
         for host_stream in self._host_streams:
-            host_stream.end(status)
+            host_stream.end(STEPPED_DOWN)
+
+    def end_streams(self) -> None:
+        """End all host streams and watches, so that hosts and routers go to another replica. The replica is
+        stopping."""
+        for host_stream in self._host_streams:
+            host_stream.end(SHUTTING_DOWN)
         self.watches.wake()
 
     def leader_changed(self, leader: str) -> None:

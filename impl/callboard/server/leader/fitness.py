@@ -30,6 +30,8 @@ TICK_S = 0.25
 COMMIT_LIMIT_MIN_S = 0.5
 PATIENCE_MIN_S = 1.4
 """How long a leader tolerates late commits. With default timeouts, a successor then answers before any lease ends."""
+REJECTION_PATIENCE_S = 0.4
+"""Shorter, because a leader that cannot write to etcd has to wait for its etcd lease to expire as well."""
 RECOVERY_S = 5.0
 """How long a follower must pass its checks to be fit again. Subject to backoff."""
 RETRY_S = 30.0
@@ -198,13 +200,11 @@ class FitnessMonitor:
             epoch.quorum_checks.request(self._end_retest)
         if commits.waited_s is None:
             self._commit_problems, self._retesting = {}, False
+        elif commits.rejection and commits.waited_s > REJECTION_PATIENCE_S:
+            self._commit_problems = {Condition.WRITES_FAILING: f"writes to the log fail: {commits.rejection}"}
         elif commits.waited_s > max(PATIENCE_MIN_S, 2 * commits.limit_s):
-            slow = f"commits take more than {commits.limit_s:.2f} s, too long to renew leases"
-            self._commit_problems = (
-                {Condition.WRITES_FAILING: f"writes to the log fail: {commits.rejection}"}
-                if commits.rejection
-                else {Condition.SLOW_QUORUM: slow}
-            )
+            text = f"commits take more than {commits.limit_s:.2f} s, too long to renew leases"
+            self._commit_problems = {Condition.SLOW_QUORUM: text}
 
     def _end_retest(self, _confirmed: bool) -> None:
         self._retesting = False

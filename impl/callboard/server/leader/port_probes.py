@@ -44,7 +44,7 @@ class _Peer:
     vouches_s: float | None = None
     """How much longer it vouches for this replica's port; None while it may not know the address."""
     is_fit: bool = False
-    """Whether it reported no problem in its last reply."""
+    """Whether it answered the last probe and reported no problem."""
 
     def expect_probes(self) -> None:
         if self.vouches_s is None:
@@ -150,6 +150,7 @@ class PortProber:
                 elif other := self._peers.get(known.replica_id):
                     other.address = other.address or known.address
             return True
+        peer.is_fit = False
         return False
 
     async def _answer(self, request: relays_pb2.ProbeRequest, _call: ServerCall) -> relays_pb2.ProbeReply:
