@@ -259,9 +259,9 @@ async def test_an_entry_whose_sync_failed_is_rewritten_before_it_counts() -> Non
         await settled(cluster)
         await cluster.kill(away)
         cluster.group.disks[follower].fail_next("sync", errno.EIO)
-        (proposal,) = cluster.propose(leader, [b"x"])
+        cluster.propose(leader, [b"x"])
         await eventually(lambda: follower in cluster.failures, "the follower stops")
-        assert not proposal.done()
+        assert cluster.state_machines[leader].commands == []
         del cluster.failures[follower]
         await cluster.kill(follower)
         await cluster.start(follower)

@@ -88,6 +88,23 @@ async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_acto
     assert not [record for record in caplog.records if record.name.startswith("asyncpg")]
 
 
+@pytest.mark.slow
+async def test_a_switchover_during_a_commit_blames_no_actor(
+    primary: PostgresServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Standby(primary) as standby:
+        dsn = f"postgresql://application@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/shop"
+        async with ActorTestCluster(actors=[Counter], store=PostgresStore(dsn, timeout_ms=60_000)) as cluster:
+            counter = cluster.client.actor(Counter, "a")
+            assert await counter.add(1) == 1
+            standby.switch_over()
+            for amount in (10, 0):  # the first leaves a commit in doubt, which the new primary refuses to resolve
+                await asyncio.gather(counter.add(amount), return_exceptions=True)
+            await cluster.advance(15_000)
+            assert await counter.add(1) == 2
+    assert "an actor raised an exception" not in caplog.text
+
+
 async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: PostgresServer) -> None:
     """The former primary keeps running, read-only. A store that only reads gets no error from it."""
     async with AsyncExitStack() as stack:

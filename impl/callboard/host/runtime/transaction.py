@@ -106,11 +106,11 @@ class ActivationTransaction:
         try:
             await body()
             scope.is_open, turn.is_saving = False, turn.began
-            if self._staged is None:
-                await self._commit(scope)
-            else:
+            if self._staged is not None:
                 self._stage()
                 self._staged.append(scope)
+            elif not self._ends_without_store(scope):
+                await self._commit(scope)
         except BaseException as error:
             scope.is_open, scope.failed = False, True
             if self._staged is not None:
@@ -127,6 +127,14 @@ class ActivationTransaction:
                 self._retained.prune(None if attribute is None else attribute.unknown)
         set_field_sources(None)
         enter_scope(None)
+
+    def _ends_without_store(self, scope: Scope) -> bool:
+        """Whether `on_deactivate` changed nothing in an activation that has lost its store access. Committing would
+        only blame the actor for a failure that is already logged."""
+        activation, attribute = self._activation, self._activation.attribute
+        if not (activation.deactivates and activation.outdated):
+            return False
+        return not (self._pending or scope.deletes or (attribute is not None and attribute.has_changed()))
 
     async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
         scope.fail()
