@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from callboard.core.state.slot_records import HostNamespace
+from callboard.host.common.demand import OverloadMeter
+from callboard.host.runtime.throttles import StoreThrottle
 from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.host.stores import postgres
 from callboard.host.stores.base import StateStore
@@ -73,3 +75,15 @@ def delete_checks_the_lease_before_the_lock(patched: pytest.MonkeyPatch) -> None
 def forget_unused_removes_live_actors(patched: pytest.MonkeyPatch) -> None:
     """PostgreSQL's `forget_unused` removes the state of an actor whose id was deleted and then used again."""
     patched.setattr(postgres, "_LOCK_UNUSED", postgres._LOCK_UNUSED.replace("value IS NULL", "TRUE"))
+
+
+@bug()
+def turns_queue_in_the_store(patched: pytest.MonkeyPatch) -> None:
+    """Turns begin however many commits are waiting, and miss their deadlines after their methods have run."""
+    patched.setattr(StoreThrottle, "_has_room", lambda *_: True)
+
+
+@bug()
+def overload_counts_as_a_burst(patched: pytest.MonkeyPatch) -> None:
+    """Calls queue until their deadlines however long an overload lasts, so the backlog outlives it."""
+    patched.setattr(OverloadMeter, "is_overloaded", lambda *_: False)

@@ -76,6 +76,8 @@ OWN_TESTS = {
     "reminders_commit_separately": "tests/properties/reference/test_atomic_turns.py",
     "lost_responses_count_as_rollbacks": "tests/properties/reference/test_atomic_turns.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
+    "turns_queue_in_the_store": "tests/host/runtime/test_shedding.py",
+    "overload_counts_as_a_burst": "tests/host/runtime/test_shedding.py",
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",
     "models_are_read_by_aliases": "tests/testing/test_property_checks.py",
     "unknown_fields_are_dropped": "tests/testing/test_property_checks.py",

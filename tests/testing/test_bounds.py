@@ -423,13 +423,12 @@ class Tally(Actor):
         self.count += 1
 
 
-@pytest.mark.parametrize(("loads_max", "ended"), [(10, range(85, 101)), (300, range(20))])
+@pytest.mark.parametrize("loads_max", [10, 300])
 async def test_a_burst_of_calls_to_inactive_actors_ends_as_many_calls_as_the_store_allows(
-    loads_max: int, ended: range, monkeypatch: pytest.MonkeyPatch
+    loads_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(executor, "LOADS_MAX", loads_max)
     async with ActorTestCluster(actors=[Tally], hosts=1, store=SlowStore()) as cluster:
         calls = (cluster.client.actor(Tally, str(number)).add() for number in range(300))
-        assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) in ended
-        if loads_max == 10:
-            await cluster.client.actor(Tally, "later", timeout_ms=3_000).add()  # no abandoned load is ahead of it
+        assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) >= 85
+        await cluster.client.actor(Tally, "later", timeout_ms=3_000).add()  # no abandoned load is ahead of it

@@ -21,7 +21,7 @@ from callboard.host.actor import notebooks
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import build_actor_types
 from callboard.host.client.client import Client
-from callboard.host.common.errors import HostStoppedError, StoreUnavailableError
+from callboard.host.common.errors import BusyError, HostStoppedError, StoreUnavailableError
 from callboard.host.common.invocation import Invocation
 from callboard.host.common.logs import get_logger
 from callboard.host.common.validation import SettingError
@@ -400,7 +400,10 @@ class Host:
     # -- callbacks that connect the parts ----------------------------------------------------------------
 
     def _call_local(self, call: Invocation) -> Awaitable[bytes]:
-        return self.runtime.dispatcher.call(call)
+        dispatcher, timeout_ms = self.runtime.dispatcher, call.deadline_ms - self._system.clock.now_ms()
+        if reason := dispatcher.screen(call.actor_type, call.actor_id, call.method, timeout_ms, call.chain.path):
+            raise BusyError(reason)
+        return dispatcher.call(call)
 
     def _follow_watch(self, view: TableView, leave_ms: int) -> None:
         self.client.set_cluster(self._watch.cluster_id)

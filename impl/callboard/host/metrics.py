@@ -101,11 +101,15 @@ class HostMetrics(Collector):
         failed = CounterMetricFamily("callboard_host_failed_calls", what, labels=["reason"])
         for reason, count in self._stats.failed_calls.items():
             failed.add_metric([reason], count)
+        what = "Calls that admission control rejected before they ran"
+        shed = CounterMetricFamily("callboard_host_shed_calls", what, labels=["reason"])
+        for reason, count in self._stats.shed_calls.items():
+            shed.add_metric([reason], count)
         what = "Time in which the event loop stood still, for a second or longer at once"
         stalls = CounterMetricFamily("callboard_host_stall_seconds", what, labels=["cause"])
         for cause, total_ms in self._health.stalls.total_ms.items():
             stalls.add_metric([cause], total_ms / 1000)
-        yield from (failed, stalls)
+        yield from (failed, shed, stalls)
         what = "Calls that this host made, and that no host answered"
         yield CounterMetricFamily("callboard_host_unanswered_calls", what, self._calls.unanswered)
         what = "1 while /healthz says ok; 0 if the host accepts no callers until its restart"

@@ -120,7 +120,7 @@ class ActorService:
         self._check_caller(opening, call)
         limit = self._settings.calls.payload_bytes_max
         handle = partial(self._handle_call, opening.cluster_id)
-        calls = ServerCallStream(call, handle, limit, opening.payload_bytes_max, self._reply_sizes)
+        calls = ServerCallStream(call, handle, limit, opening.payload_bytes_max, self._reply_sizes, screen=self._screen)
         self._callers[calls] = opening.cluster_id
         try:
             return await calls.serve()
@@ -131,6 +131,9 @@ class ActorService:
         if not self._membership.has_started:
             raise StatusError(Code.UNAVAILABLE, "this host starts")
         return self._health.report().SerializeToString()
+
+    def _screen(self, call: InvokeRequest) -> str | None:
+        return self._dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.path)
 
     async def _handle_call(
         self, cluster_id: str, request: InvokeRequest, result_bytes_max: int, results: Sink | None
@@ -144,9 +147,15 @@ class ActorService:
                 self._retire_callers(cluster_id)
                 raise NotServedError(mismatch)
             timeout_ms = shorten_for_drift(request.timeout_ms, self._membership.protocol.settings.rate_error_ppm)
+            transit_s = asyncio.get_running_loop().time() - request.issued_s if request.issued_s else 0
+            transit_ms = int(min(transit_s * 1000, timeout_ms)) if transit_s > 0 else 0
+            timeout_ms -= transit_ms
             deadline_ms = now_ms - compute_reply_margin_ms(request.timeout_ms) + timeout_ms
+            if transit_ms and deadline_ms <= now_ms:
+                raise NotServedError("the call reached its host too late to begin before the deadline")
             clock_error_ms = request.timeout_ms - timeout_ms
             call = Invocation.from_request(request, deadline_ms, clock_error_ms, result_bytes_max, results)
+            call.transit_ms = transit_ms
             result = await self._dispatcher.call(call)
         except CallError as error:
             if isinstance(error, NotOwnerError) and not error.at_turn:

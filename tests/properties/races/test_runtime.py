@@ -15,7 +15,7 @@ from callboard.host import Actor, ActorKey, CallError, DeactivationReason, State
 from callboard.host.actor.state import MARK
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
-from callboard.host.common.limits import REPLY_MS, RuntimeLimits
+from callboard.host.common.limits import REPLY_MS, SHED_REASONS, RuntimeLimits
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
 from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.testing.virtual_time import advance, run, settle
@@ -73,7 +73,8 @@ class OneHost(Machine):
         except CallError as error:
             if error.definite:
                 self.not_run.add(number)
-            if self.loop.now_ms() < deadline_ms - REPLY_MS and not self.has_cause(number, error):
+            was_shed = str(error) == SHED_REASONS["deadline"]
+            if self.loop.now_ms() < deadline_ms - REPLY_MS and not was_shed and not self.has_cause(number, error):
                 raise AssertionError(f"{name} {number} has no cause to fail") from error
 
     async def make(self, called: Any, number: int) -> None:

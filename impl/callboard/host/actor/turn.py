@@ -9,7 +9,8 @@ from typing import Any
 
 from attrs import define, field
 
-from callboard.host.common.invocation import NO_CHAIN, NO_OPTIONS, CallOptions, Chain
+from callboard.host.common.demand import Ticket
+from callboard.host.common.invocation import NO_CHAIN, Chain
 from callboard.host.stores.base import ActorKey
 
 SAVE_GRACE_MS = 1_000
@@ -31,8 +32,8 @@ class Turn:
     deadline_ms: int | None = None
     trace_context: Mapping[str, str] | None = None
     """By which the turn continues the trace of its call."""
-    options: CallOptions = NO_OPTIONS
-    """The options of the turn's call."""
+    ticket: Ticket | None = None
+    """None for timers, reminders and hooks, which are never throttled or shed."""
     which: str = ""
     """A space and the name of the timer or reminder. Metrics leave this name out."""
     since_ms: int = 0
@@ -99,11 +100,17 @@ class Turn:
         next call needs it as well. The save after the method has SAVE_GRACE_MS more."""
         if not self.began:
             self.over = True
+            self.leave_throttle()
         elif self.is_saving:
             self.stop_timer()
             self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
         elif not self.cancelled:  # a second cancellation would break off the method's `finally`
             self.cancel()
+
+    def leave_throttle(self) -> None:
+        """End the turn if it is waiting for the CPU or the store."""
+        if self.ticket is not None and self.ticket.waiter is not None:
+            self.ticket.waiter.cancel()
 
     def extend(self, deadline_ms: int) -> bool:
         """Move the deadline, when the turn streams a result. Returns whether the caller still waits."""

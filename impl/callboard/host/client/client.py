@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 from asyncio import _get_running_loop  # None where no loop runs
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar, Unpack, cast
 
@@ -18,8 +19,9 @@ from callboard.host.actor.turn import get_current_turn
 from callboard.host.client import tracing
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.client.proxy import ActorProxy
+from callboard.host.client.retries import RetryBudget
 from callboard.host.client.settings import CallSettings
-from callboard.host.common.errors import BadCallError, NotOwnerError, NotServedError, StoreError
+from callboard.host.common.errors import BadCallError, BusyError, NotOwnerError, NotServedError, StoreError
 from callboard.host.common.invocation import NO_CHAIN, CallOptions, Invocation, check_options
 from callboard.host.common.limits import compute_reply_margin_ms
 from callboard.host.common.logs import get_logger
@@ -104,6 +106,8 @@ class Client:
     _closed: bool = field(init=False, default=False)
     _references: dict[type[Actor], type[ActorProxy]] = field(factory=dict)
     _hints: dict[tuple[str, int], _Hint] = field(factory=dict)
+    _retry_budgets: defaultdict[int, RetryBudget] = field(init=False, factory=lambda: defaultdict(RetryBudget))
+    """By the host's incarnation. A new table resets them."""
     pool: ConnectionPool = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -206,7 +210,7 @@ class Client:
             chain = turn.extend_chain(self.system.generate_token)
             if turn.began and turn.deadline_ms is not None and not self.is_debugged:  # not in `on_activate`
                 deadline_ms = min(deadline_ms, turn.deadline_ms)
-        call = Invocation(actor_type, actor_id, method, arguments, deadline_ms, chain, limit, results, options)
+        call = Invocation(actor_type, actor_id, method, arguments, deadline_ms, chain, limit, results)
         if self._traced:
             return tracing.trace_call(call, functools.partial(self._call, call, now_ms))
         return self._call(call, now_ms)
@@ -225,6 +229,7 @@ class Client:
     async def _call(self, call: Invocation, now_ms: int) -> bytes:
         """Find the owner and call it. Retry after NotOwnerError and NotServedError, until the deadline.
 
+        A retry to the same host that exceeds its `RetryBudget` is put off for another pause.
         The caller gets every other error at once, also of calls that surely did not run (`DefiniteOrUnknown`).
 
         Raises:
@@ -233,6 +238,7 @@ class Client:
         until_ms = call.deadline_ms - compute_reply_margin_ms(call.deadline_ms - now_ms)
         pause_ms, last = self.settings.pause_ms, "the deadline was over before the call was sent"
         at_turn: HostEntry | None = None
+        tried: HostEntry | None = None
         nobody_since_ms = 0
         while now_ms < until_ms:
             if self._closed:
@@ -240,12 +246,20 @@ class Client:
             view, redirected = self.tables.view, False
             owner = at_turn or self._find_owner(call, view)
             try:
-                if owner is not None:
+                if owner is None:
+                    last = self._explain_missing_owner(call.actor_type)
+                    nobody_since_ms = nobody_since_ms or now_ms
+                    self._warn(call, last, nobody_since_ms, now_ms)
+                elif tried is None or owner != tried:
+                    tried = owner
                     return await self._attempt(owner, call)
-                last = self._explain_missing_owner(call.actor_type)
-                nobody_since_ms = nobody_since_ms or now_ms
-                if now_ms - nobody_since_ms >= NOBODY_MS:
-                    self._warn(call, last, now_ms)
+                elif (budget := self._retry_budgets[owner.incarnation]).try_spend(now_ms):
+                    result = await self._attempt(owner, call)
+                    budget.record_success()
+                    return result
+            except BusyError:
+                await asyncio.sleep(0)  # a caller in the host that retries in a loop must not block the event loop
+                raise
             except (NotOwnerError, NotServedError) as error:
                 last = str(error)
                 self.stats.retried += 1
@@ -275,10 +289,10 @@ class Client:
         others = f"its hosts serve {', '.join(hosted)[:200]}" if hosted else "no host serves this namespace"
         return f"no host serves actor type {actor_type} in namespace {self.namespace}: {others}"
 
-    def _warn(self, call: Invocation, reason: str, now_ms: int) -> None:
+    def _warn(self, call: Invocation, reason: str, since_ms: int, now_ms: int) -> None:
         """Log why a call waits. A host or router that has started logs by itself why it has no table."""
         is_unsaid = self.tables.view is not None or NOT_STARTED in reason
-        if is_unsaid and self._warned.is_due(call.actor_type, reason, now_ms / 1000):
+        if now_ms - since_ms >= NOBODY_MS and is_unsaid and self._warned.is_due(call.actor_type, reason, now_ms / 1000):
             log.warning("a call waits", call=f"{call.actor_type}.{call.method}", reason=reason)
 
     def _find_owner(self, call: Invocation, view: TableView | None) -> HostEntry | None:
@@ -331,6 +345,7 @@ class Client:
         frozen: without this, its callers would wait until their deadline.
         """
         self.is_debugged = is_debugged
+        self._retry_budgets.clear()
         now_ms = self.system.clock.now_ms()
         self._hints = {
             key: hint for key, hint in self._hints.items() if hint.version > view.version and now_ms < hint.expires_ms

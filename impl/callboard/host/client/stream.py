@@ -1,7 +1,9 @@
 """A process sends all its calls to one host over one gRPC stream: `CallStream` is the caller's end,
 `ServerCallStream` the host's.
 
-Each message carries the calls or replies that came together while the previous message was written.
+Each message carries the calls or replies that came together while the previous message was written. The host
+acknowledges messages, and the caller stays at most `MESSAGES_AHEAD` ahead. A busy host therefore gets fewer and larger
+messages, instead of a backlog in gRPC's buffers that it can neither see nor shed.
 
 `DefiniteOrUnknown`: a call surely did not run if the stream ended before the call was written, or if the host named an
 earlier call as the last one that it began. After any other end of the stream, nobody knows whether the call ran.
@@ -62,6 +64,9 @@ TAKEN_STEP = 16
 """A reader reports the results that it has taken when they are so many, or after a quarter of the time that the turn
 waits for it; and at once for a result that came with a change of the actor's state."""
 TIMEOUT_MS_MAX = 2**32 - 1
+MESSAGES_AHEAD = 4
+HOST_CLOCK_RATE = 1.001
+"""Callers assume that the host's clock runs slightly fast, so that drift on an idle stream does not look like delay."""
 
 
 def compute_message_limit(payload_bytes_max: int) -> int:
@@ -111,6 +116,9 @@ class CallStream:
         self._unsent: deque[tuple[int, bytes]] = deque()
         self._given_up: list[int] = []
         self._taken: list[int] = []
+        self._messages_written = 0
+        self._messages_read = 0
+        self._clock_offset_s = 0.0
         self._news = asyncio.Event()
         self._opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.ensure_future(self._run())
@@ -139,13 +147,15 @@ class CallStream:
     async def _exchange(self, request: InvokeRequest, ends: float, results: Results | None) -> InvokeReply:
         loop = asyncio.get_running_loop()
         self._number = number = request.number = self._number + 1
-        request.timeout_ms = min(max(0, round((ends - loop.time()) * 1000)), TIMEOUT_MS_MAX)
+        now_s = loop.time()
+        request.timeout_ms = min(max(0, round((ends - now_s) * 1000)), TIMEOUT_MS_MAX)
+        request.issued_s = now_s * HOST_CLOCK_RATE + self._clock_offset_s
         call = _PendingCall(loop.create_future(), results, loop.call_at(ends, self._expire, number))
         if results is not None:
             request.results_wait_ms = min(results.wait_ms, TIMEOUT_MS_MAX)
             results.report = lambda: self._take(number, call, results)
         self._waiting[number] = call
-        self._asked_s = min(self._asked_s, loop.time())
+        self._asked_s = min(self._asked_s, now_s)
         self._unsent.append((number, request.SerializeToString()))
         self._news.set()
         try:
@@ -239,7 +249,9 @@ class CallStream:
             except StatusError as error:
                 fail(self._opened, StatusError(error.code, error.text, sent=False, failure=error.failure))
                 raise
-            self.payload_bytes_max = HostMessage.FromString(reply).payload_bytes_max
+            first = HostMessage.FromString(reply)
+            self.payload_bytes_max = first.payload_bytes_max
+            self._handle_message(first)
             writer = asyncio.ensure_future(self._write(stream))
             self._opened.set_result(None)
             while (payload := await stream.read()) is not None:
@@ -255,6 +267,10 @@ class CallStream:
 
     def _handle_message(self, message: HostMessage) -> None:
         self._asked_s = math.inf
+        self._clock_offset_s = message.clock_s - asyncio.get_running_loop().time() * HOST_CLOCK_RATE
+        if not self._may_write():
+            self._news.set()
+        self._messages_read = message.messages_read
         for payload in message.replies:
             reply = InvokeReply.FromString(payload)
             call = self._waiting.get(reply.number)
@@ -275,9 +291,15 @@ class CallStream:
         while self._waiting or not self.over:
             await self._news.wait()
             self._news.clear()
-            while self._unsent or self._given_up or self._taken:
+            while (self._unsent or self._given_up or self._taken) and self._may_write():
+                self._messages_written += 1
                 await stream.write(self._build_message())
+        if self._given_up:
+            await stream.write(self._build_message())
         await stream.end_writing()
+
+    def _may_write(self) -> bool:
+        return self._messages_written - self._messages_read < MESSAGES_AHEAD
 
     def _build_message(self) -> bytes:
         message, size = CallerMessage(given_up=self._given_up, taken=self._taken), 0
@@ -355,14 +377,22 @@ class ServerCallStream:
 
     A call takes room for its reply before it begins, as much as the last replies of its method took (`sizes`, which all
     streams of a host share), and waits if there is none: so a caller that does not read fills little memory. A call
-    that gets no room before its deadline fails as busy.
+    that gets no room before its deadline fails as busy, as does one for which `screen` returns a reason.
     """
 
     def __init__(
-        self, stream: ServerCall, result: Reply, payload_bytes_max: int, caller_bytes_max: int, sizes: ReplySizes
+        self,
+        stream: ServerCall,
+        result: Reply,
+        payload_bytes_max: int,
+        caller_bytes_max: int,
+        sizes: ReplySizes,
+        *,
+        screen: Callable[[InvokeRequest], str | None] = lambda _: None,
     ) -> None:
         self._stream = stream
         self._reply = result
+        self._screen = screen
         self._caller_bytes_max = caller_bytes_max
         self._sizes = sizes
         self._replies = [Permits("reply bytes", REPLY_BYTES_MAX) for _ in range(DEPTHS_MAX)]
@@ -375,6 +405,8 @@ class ServerCallStream:
         self._running: dict[int, asyncio.Task[None]] = {}
         self._streamed: dict[int, _RemoteSink] = {}
         self._newest = 0
+        self._messages_read = 0
+        self._messages_acknowledged = 0
         self._retired = False
         self._complete = False
         """No more messages come."""
@@ -403,16 +435,16 @@ class ServerCallStream:
             self._release_replies(len(self._unsent))
 
     async def _serve(self) -> Status:
-        await self._stream.write(self._first.SerializeToString())
+        await self._stream.write(self._stamp(self._first))
         reader = asyncio.ensure_future(self._read())
         told = False
         try:
             while True:
-                while self._unsent:
+                while self._unsent or self._owes_acknowledgement():
                     await self._write()
                 if self._retired and not told:
                     told = True
-                    await self._stream.write(HostMessage(last_call=self._newest).SerializeToString())
+                    await self._stream.write(self._stamp(HostMessage(last_call=self._newest)))
                     continue
                 if reader.done():
                     reader.result()
@@ -445,6 +477,15 @@ class ServerCallStream:
             self._complete = True
             self._news.set()
 
+    def _owes_acknowledgement(self) -> bool:
+        """Replies carry acknowledgements, so one call at a time needs no extra message."""
+        return self._messages_read - self._messages_acknowledged >= MESSAGES_AHEAD // 2 and not self._complete
+
+    def _stamp(self, message: HostMessage) -> bytes:
+        message.messages_read = self._messages_acknowledged = self._messages_read
+        message.clock_s = asyncio.get_running_loop().time()
+        return message.SerializeToString()
+
     def _handle_message(self, message: CallerMessage) -> None:
         for number in message.given_up:
             if number in self._running:
@@ -455,18 +496,23 @@ class ServerCallStream:
         for number in message.taken:
             if number in self._streamed:
                 self._streamed[number].mark_taken()
+        self._messages_read += 1
+        if self._owes_acknowledgement():
+            self._news.set()
 
     def _begin(self, request: InvokeRequest, size: int) -> None:
         if request.number <= self._newest:
             raise StatusError(Code.INVALID_ARGUMENT, f"call {request.number} came after call {self._newest}")
         self._newest = request.number
-        if len(self._running) < CALLS_MAX:
+        is_full = len(self._running) >= CALLS_MAX
+        reason = f"{len(self._running)} calls of this caller run already" if is_full else self._screen(request)
+        if reason is None:
             self._argument_bytes.take(size)
             task = self._running[request.number] = asyncio.ensure_future(self._handle_call(request))
             # Not in a `finally` of the task: asyncio runs nothing of a task that is cancelled before its first step.
             task.add_done_callback(lambda _: self._on_ended(request.number, size))
         else:
-            busy = Failure(kind=Failure.BUSY, text=f"{len(self._running)} calls of this caller run already")
+            busy = Failure(kind=Failure.BUSY, text=reason)
             self._send(request, InvokeReply(number=request.number, failure=busy).SerializeToString())
 
     def _on_ended(self, number: int, size: int) -> None:
@@ -536,6 +582,8 @@ class ServerCallStream:
         except TimeoutError:
             return None
         request.timeout_ms = max(0, request.timeout_ms - round((loop.time() - came_s) * 1000))
+        if request.issued_s:
+            request.issued_s += loop.time() - came_s
         return room
 
     def _make_busy_failure(self, request: InvokeRequest) -> Failure:
@@ -579,7 +627,7 @@ class ServerCallStream:
             size += len(payload)
             if size >= BATCH_BYTES:
                 break
-        await self._stream.write(message.SerializeToString())
+        await self._stream.write(self._stamp(message))
         self._release_replies(len(message.replies))
         self._less.set()
         self._limit_reading()

@@ -7,7 +7,7 @@ ran and failed.
 | what happened | error | definite |
 |---|---|---|
 | the arguments do not fit, or the host's release of the class lacks the method | BadCallError | yes |
-| a queue is full | BusyError | yes |
+| the actor or its host is overloaded | BusyError | yes |
 | a chain of calls came back to an actor that is not reentrant | ReentrancyError | yes |
 | no host began the method before the deadline, or none has the actor's class | NotServedError | yes |
 | `on_activate` or the actor's `__init__` raised, or its state could not be loaded | ActivationFailedError | yes |
@@ -53,7 +53,7 @@ class NotOwnerError(CallError):
 
 
 class BusyError(CallError):
-    """A queue is full, or large results leave no room for this one: back off."""
+    """The actor or its host is overloaded, and the method did not run. The client does not retry: back off."""
 
     definite = True
 

@@ -1,7 +1,7 @@
 """A call, its options and its failures, with their protobuf conversions.
 
 To add a call option, declare it in `CallOptions`, validate it in `check_options`, and convert it in `Invocation` to and
-from a new field of `InvokeRequest`. The runtime reads it from `Turn.options`.
+from a new field of `InvokeRequest`.
 """
 
 from __future__ import annotations
@@ -52,10 +52,6 @@ class CallOptions(TypedDict, total=False):
     """The timeout of each call, in milliseconds. Defaults to `CallSettings.timeout_ms`."""
 
 
-NO_OPTIONS: CallOptions = {}
-"""Shared by all calls and turns without options. Never modified."""
-
-
 def check_options(options: CallOptions) -> None:
     """Raise TypeError for an unknown option, and BadCallError for an invalid value."""
     for name in options:
@@ -76,7 +72,8 @@ class Invocation:
     belongs. `result_bytes_max`: the largest result that the caller accepts. `results`: takes the results of a method
     that streams them. `trace_context`: lets the turn continue the caller's trace (`callboard.host.client.tracing`).
     `clock_error_ms`: how much earlier `deadline_ms` is than the caller's, so that a caller with a fast clock gets a
-    refusal in time. A method that has begun by then may run this much longer.
+    refusal in time. A method that has begun by then may run this much longer. `transit_ms`: the estimated time that the
+    call and its reply spend between the processes. It is part of `clock_error_ms`, as the estimate can be too high.
     """
 
     actor_type: str
@@ -87,9 +84,9 @@ class Invocation:
     chain: Chain = NO_CHAIN
     result_bytes_max: int = PAYLOAD_BYTES_MAX
     results: Sink | None = None
-    options: CallOptions = NO_OPTIONS
     trace_context: Mapping[str, str] | None = None
     clock_error_ms: int = 0
+    transit_ms: int = 0
 
     @classmethod
     def from_request(
@@ -97,7 +94,6 @@ class Invocation:
     ) -> Invocation:
         """Make the record of a call from another process, whose deadline is converted to this process's clock."""
         chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
-        options: CallOptions = {"timeout_ms": request.timeout_ms}
         return cls(
             request.actor_type,
             request.actor_id,
@@ -107,7 +103,6 @@ class Invocation:
             chain,
             result_bytes_max,
             results,
-            options,
             dict(request.trace_context) if request.trace_context else {},
             clock_error_ms,
         )

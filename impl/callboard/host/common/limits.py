@@ -30,6 +30,13 @@ FAILURES: dict[type[Exception], str] = {
     ReentrancyError: "bad_call",
 }
 """The reasons by which a host counts failed calls."""
+SHED_REASONS = {
+    "cpu": "the host is overloaded: calls arrive faster than its CPU runs them",
+    "store": "the host is overloaded: calls arrive faster than its state store serves them",
+    "actor": "the actor is overloaded: calls arrive faster than it runs them",
+    "deadline": "the call waited so long that its method would not end before the deadline",
+}
+"""The reasons by which a host counts shed calls, and the messages of their errors."""
 REPLY_MS = 50
 LOST_MAX_MS = 3_600_000
 """The longest pause after lost attempts."""
@@ -112,6 +119,7 @@ class Stats:
     cancelled: int = 0
     failed_calls: Counter[str] = field(factory=lambda: Counter(dict.fromkeys(FAILURES.values(), 0)))
     """Calls that this host answered with an error, by reason."""
+    shed_calls: dict[str, int] = field(factory=lambda: dict.fromkeys(SHED_REASONS, 0))
     last_failed: dict[str, tuple[str, str]] = field(factory=dict)
     """For each reason: method and error class of the last such call."""
     store_error: tuple[int, str] = (0, "")
@@ -125,8 +133,12 @@ class Stats:
         if reason is not None:
             name = error.error_type if isinstance(error, ActorFailedError) else type(error).__name__
             reason = "store" if name == StoreUnavailableError.__name__ else reason
-            self.failed_calls[reason] += 1
-            self.last_failed[reason] = method[:200], name
+            self.record_failure(method, reason, name)
+
+    def record_failure(self, method: str, reason: str, name: str) -> None:
+        """Count a failed call. `reason`: a value of `FAILURES`. `name`: the class of the error."""
+        self.failed_calls[reason] += 1
+        self.last_failed[reason] = method[:200], name
 
     @property
     def turns(self) -> int:

@@ -16,6 +16,7 @@ from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.scope import Scope
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.actor.turn import Turn, get_current_turn
+from callboard.host.common.demand import OverloadMeter
 from callboard.host.common.errors import BusyError, NotOwnerError, NotServedError, ReentrancyError
 from callboard.host.common.invocation import Chain
 from callboard.host.common.stats import TypeStats
@@ -148,6 +149,8 @@ class Activation:
     """Turns of methods that interleave, and whether they stream results."""
     waiting: dict[Turn, tuple[Body, float]] = field(factory=dict)
     """The mailbox, in order of arrival: turns with what they run, and since when they wait (event loop's clock)."""
+    meter: OverloadMeter | None = None
+    """Measures the mailbox, once calls have queued in it."""
     cancelled_ms: int | None = None
     """When an operator cancelled the turn."""
     activated: bool = False
@@ -292,7 +295,8 @@ class Activation:
         if not self.activated:
             text = f"{self.name} was not activated until the deadline: it waited for its state, or for on_activate"
         self.dequeue(turn)
-        fail(turn.reply, NotServedError(text))
+        is_throttled = self.running and self.running.ticket and self.running.ticket.waiter
+        fail(turn.reply, BusyError(text) if is_throttled else NotServedError(text))
 
     def dequeue(self, turn: Turn) -> Body:
         """Take a turn out of the mailbox. Returns what it runs."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from callboard.core.hosts.host_events import HeldGrant, NotAdmitted
@@ -24,6 +24,7 @@ from callboard.host.runtime.activation import Activation, ActivationEndedError
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.executor import TurnExecutor, do_nothing
+from callboard.host.runtime.shedding import LoadShedder
 from callboard.host.runtime.table import ActivationTable
 from callboard.host.stores.base import ID_BYTES_MAX, TYPE_BYTES_MAX
 from callboard.system import Clock
@@ -48,6 +49,7 @@ class Dispatcher:
         table: ActivationTable,
         executor: TurnExecutor,
         early: EarlyCalls,
+        shedder: LoadShedder,
     ) -> None:
         self._clock = clock
         self._kinds = kinds
@@ -58,6 +60,17 @@ class Dispatcher:
         self._table = table
         self._executor = executor
         self._early = early
+        self._shedder = shedder
+
+    def screen(self, actor_type: str, actor_id: str, method: str, timeout_ms: int, path: Sequence[str]) -> str | None:
+        """Return why an arriving call is shed, or None if it goes on to `call`.
+
+        This is a separate step because most calls end here under overload: it needs no task, decoding or exception.
+        """
+        kind = self._kinds.get(actor_type)
+        if kind is None or (called := kind.methods.get(method)) is None:
+            return None
+        return self._shedder.screen(kind, called, self._table.get(actor_type, actor_id), timeout_ms, path)
 
     async def call(self, call: Invocation) -> bytes:
         """Run one method as a turn and return its encoded result. The turn is cancelled if the task that awaits `call`
@@ -65,12 +78,13 @@ class Dispatcher:
         method may have run."""
         try:
             called = self._resolve_method(call)
+            ticket = self._shedder.issue_ticket(call, called)
             arguments = called.decode_arguments(call.arguments)
             while True:
                 activation = self._find_activation(call, called)
                 if not isinstance(activation, Activation):
                     activation = await self._wait_for_grant(call, called)
-                turn = Turn(activation.key, call.method, call.chain, call.deadline_ms, call.trace_context, call.options)
+                turn = Turn(activation.key, call.method, call.chain, call.deadline_ms, call.trace_context, ticket)
                 body = partial(self._executor.run_method, turn, activation, called, arguments, call)
                 try:
                     if called.interleaves:

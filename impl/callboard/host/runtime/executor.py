@@ -20,9 +20,11 @@ from callboard.host.actor.base import Actor, DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.turn import Turn, enter_turn
 from callboard.host.client import tracing
+from callboard.host.common.demand import Ticket
 from callboard.host.common.errors import (
     ActivationFailedError,
     ActorFailedError,
+    BusyError,
     GrantLostError,
     NotOwnerError,
     NotServedError,
@@ -34,6 +36,7 @@ from callboard.host.runtime.activation import STAYING, Activation, ActivationEnd
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.batch import TurnBatch
 from callboard.host.runtime.failures import TurnFailures
+from callboard.host.runtime.shedding import LoadShedder
 from callboard.host.runtime.stalls import list_recent_stalls, monitor_stalls
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
@@ -67,6 +70,7 @@ class TurnExecutor:
         table: ActivationTable,
         failures: TurnFailures,
         warnings: TurnWarnings,
+        shedder: LoadShedder,
         call_timeout_ms: int,
     ) -> None:
         self._clock = clock
@@ -76,6 +80,7 @@ class TurnExecutor:
         self._table = table
         self._failures = failures
         self._warnings = warnings
+        self._shedder = shedder
         self._call_timeout_ms = call_timeout_ms
         self._loading = Permits("state loads", LOADS_MAX)
         self._traced = tracing.is_enabled()
@@ -203,12 +208,14 @@ class TurnExecutor:
             activation.last_used_ms = max(began_ms, turn.stepped_ms)
         elif activation.has_only_timers(self._clock.now_ms()):  # `_close_idle` skips actors whose turn runs
             self.begin_closing(activation, DeactivationReason.IDLE)
+        self._shedder.finish(activation, turn, turn.stepped_ms)
         self._on_turn_ended(activation, turn)
 
     async def _run_batch(self, activation: Activation, turn: Turn) -> None:
         """Run queued turns within `turn`, commit once, and only then answer their callers."""
         if turn.over:
             return
+        await self._shedder.admit_batch(activation, turn)
         batch = TurnBatch(activation, self._admission, self._clock, self._trace_body)
 
         def run_turns() -> None:
@@ -229,6 +236,7 @@ class TurnExecutor:
             failed = self._make_cancelled_error(activation, turn)
         except GrantLostError as error:
             failed = error
+        self._shedder.finish_batch(activation, turn, batch.held)
         batch.reply(failed)
 
     def _trace_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> Coroutine[Any, Any, None]:
@@ -237,8 +245,15 @@ class TurnExecutor:
 
     async def _run_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
         """Activate the actor if need be, and run `body`."""
+        ticket = None if activation.running and activation.running.is_batch else turn.ticket  # a batch waits as a whole
+        if ticket and not turn.over and (activation.attribute is not None or ticket.cost.commits):
+            await self._wait_for_store(activation, ticket)
+            began_ms = self._clock.now_ms()
         if not activation.activated:
             await self._activate(activation, turn)
+            began_ms = self._clock.now_ms()
+        if ticket and not turn.over and not self._shedder.cpu.try_acquire(ticket, began_ms):
+            await self._shedder.cpu.acquire(ticket)
             began_ms = self._clock.now_ms()
         if activation.activated and activation.transaction.is_stale:
             await self._synchronize(activation, turn)
@@ -251,12 +266,12 @@ class TurnExecutor:
             )  # the event loop or `on_activate` took too long since the turn was admitted
         if not self._admission.passes_lease_check(activation, began_ms):
             raise self._make_moved_error(turn)
+        if turn.ticket is not None:
+            self._shedder.begin(activation, turn.ticket, began_ms)
         turn.began = True
         failed = None
         try:
-            await monitor_stalls(
-                activation.transaction.run(turn, body), turn, began_ms, self._clock, self._arm_deadline
-            )
+            await self._monitor(activation.transaction.run(turn, body), turn, began_ms)
         except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the turn was ended from outside
             failed = self._failures.convert(ActorFailedError, turn, error)
         finally:
@@ -264,6 +279,17 @@ class TurnExecutor:
         self._admission.check_lease(activation, turn.stepped_ms)
         if failed is not None:
             raise failed
+
+    def _monitor(self, work: Awaitable[None], turn: Turn, now_ms: int) -> Awaitable[None]:
+        return monitor_stalls(work, turn, now_ms, self._clock, waits=self._arm_deadline, ran=self._shedder.record_step)
+
+    async def _wait_for_store(self, activation: Activation, ticket: Ticket) -> None:
+        try:
+            await self._shedder.wait_for_store(activation, ticket)
+        except (BusyError, asyncio.CancelledError):
+            if not activation.activated and not activation.waiting:  # interleaving calls may wait for the activation
+                self.begin_closing(activation, DeactivationReason.IDLE)
+            raise
 
     async def _synchronize(self, activation: Activation, turn: Turn) -> None:
         """Resolve a commit in doubt before the method begins. A failure is definite, like that of the first load."""
@@ -321,11 +347,12 @@ class TurnExecutor:
         failed, before = None, copy_context()
         try:
             if activation.attribute is not None:
-                async with self._loading.reserve():
-                    if turn.over and not activation.waiting:  # every caller has given up, so skip the load
-                        self.begin_closing(activation, DeactivationReason.IDLE)
-                        return
-                    activation.attribute.load(await activation.transaction.load())
+                with self._shedder.measure_load(turn.ticket):
+                    async with self._loading.reserve():
+                        if turn.over and not activation.waiting:  # every caller has given up, so skip the load
+                            self.begin_closing(activation, DeactivationReason.IDLE)
+                            return
+                        activation.attribute.load(await activation.transaction.load())
             # Without a hook, defaults and upgrades are saved with the first turn, in one write instead of two.
             if activation.attribute is None or type(activation.actor).on_activate is not Actor.on_activate:
                 await self._run_hook(
@@ -353,7 +380,9 @@ class TurnExecutor:
             self._warnings.warn(text, turn=turn.name, ms=OVERDUE_MS)
             turn.cancel()
 
-    def _make_deadline_error(self, turn: Turn) -> NotServedError:
+    def _make_deadline_error(self, turn: Turn) -> NotServedError | BusyError:
+        if turn.ticket is not None and turn.ticket.waiter is not None:
+            return self._shedder.reject("deadline")
         return NotServedError(f"{turn.name} had not begun at the call's deadline")
 
     def _make_moved_error(self, turn: Turn) -> NotOwnerError:
@@ -403,6 +432,8 @@ class TurnExecutor:
         activation.mark_closing(activation.closing or reason)
         if reason not in STAYING:
             self._table.reject_waiting(activation)
+            if activation.running is not None:
+                activation.running.leave_throttle()
         if was_closing:
             return
         activation.cancel_timers()
@@ -454,7 +485,7 @@ class TurnExecutor:
         """Run a hook of an actor. Cancel it after `limit_ms`, and raise a TimeoutError that says so."""
         try:
             async with TimeLimit(limit_ms / 1000) as limit:
-                await monitor_stalls(hook, turn, self._clock.now_ms(), self._clock, self._arm_deadline)
+                await self._monitor(hook, turn, self._clock.now_ms())
         except TimeoutError as error:
             if not limit.expired():
                 raise

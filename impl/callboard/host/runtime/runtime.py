@@ -35,6 +35,7 @@ from callboard.host.runtime.handoff import Handoff
 from callboard.host.runtime.owned.runner import FunctionRunner
 from callboard.host.runtime.owned.supervisor import KeySupervisor
 from callboard.host.runtime.reminders.service import Reminders
+from callboard.host.runtime.shedding import LoadShedder
 from callboard.host.runtime.store_access import StoreAccess
 from callboard.host.runtime.table import ActivationTable
 from callboard.host.runtime.timers import Timers
@@ -63,6 +64,7 @@ class Runtime:
         failures = TurnFailures(self.stats, self._warnings)
         self.admission = Admission(placement, clock, self.stats)
         self.early = EarlyCalls(limits.early_calls_max)
+        self._shedder = LoadShedder(clock, self.stats)
         self.table = ActivationTable(
             namespace=namespace,
             clock=clock,
@@ -81,6 +83,7 @@ class Runtime:
             table=self.table,
             failures=failures,
             warnings=self._warnings,
+            shedder=self._shedder,
             call_timeout_ms=client.settings.timeout_ms,
         )
         self.dispatcher = Dispatcher(
@@ -93,9 +96,15 @@ class Runtime:
             table=self.table,
             executor=self.executor,
             early=self.early,
+            shedder=self._shedder,
         )
         self._access = StoreAccess(
-            store=store, clock=clock, stats=self.stats, admission=self.admission, executor=self.executor
+            store=store,
+            clock=clock,
+            stats=self.stats,
+            admission=self.admission,
+            executor=self.executor,
+            commits=self._shedder.commits,
         )
         self._timers = Timers(self.executor.run_internal_turn, limits.timers_per_actor_max)
         self.reminders = Reminders(
@@ -194,3 +203,4 @@ class Runtime:
             await supervisor.close()
         await self._functions.close()
         await self.executor.close()
+        self._shedder.close()

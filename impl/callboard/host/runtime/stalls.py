@@ -109,12 +109,20 @@ class StallDetector:
 
 @types.coroutine
 def monitor_stalls(
-    work: Awaitable[None], turn: Turn, now_ms: int, clock: Clock, waits: Callable[[Turn], None]
+    work: Awaitable[None],
+    turn: Turn,
+    now_ms: int,
+    clock: Clock,
+    *,
+    waits: Callable[[Turn], None],
+    ran: Callable[[Turn, int, bool], None],
 ) -> Generator[Any, Any, None]:
     """Await `work` of a turn, and log it if it runs for BLOCKED_MS or longer between two waits. Calls `waits` each time
-    that the work begins to wait for something. `now_ms`: the present time, by `clock`."""
+    that the work begins to wait for something. `now_ms`: the present time, by `clock`. Calls `ran` with the
+    milliseconds of each step that took any, and whether the work had waited before."""
     steps: Any = work.__await__()
     thrown: BaseException | None = None
+    resumed = False
     while True:
         try:  # `next` spares most turns the cost of a StopIteration
             waits_for = next(steps, _ENDED) if thrown is None else steps.throw(thrown)
@@ -123,6 +131,8 @@ def monitor_stalls(
         finally:
             end_forked()
             turn.stepped_ms = clock.now_ms()
+            if turn.stepped_ms > now_ms:
+                ran(turn, turn.stepped_ms - now_ms, resumed)
             if turn.stepped_ms - now_ms >= BLOCKED_MS:
                 method = f"{turn.key.actor_type}.{turn.method}"
                 get_loop_stalls().add(Stall(turn.stepped_ms, turn.stepped_ms - now_ms, "turn", method))
@@ -135,4 +145,4 @@ def monitor_stalls(
             thrown = yield waits_for  # asyncio sends None
         except BaseException as error:  # noqa: BLE001  # also a cancellation goes on into the work
             thrown = error
-        now_ms = clock.now_ms()
+        now_ms, resumed = clock.now_ms(), True

@@ -8,12 +8,14 @@ from typing import TypeVar
 from callboard.core.hosts.host_events import Granted
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, StoreUnavailableError
 from callboard.host.common.limits import Stats
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
 from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.throttles import StoreThrottle
 from callboard.host.stores.base import StateStore
 from callboard.system import Clock
 
@@ -26,13 +28,21 @@ class StoreAccess:
     """Checks the lease before each store operation, and ends activations whose memory may differ from the store."""
 
     def __init__(
-        self, *, store: StateStore, clock: Clock, stats: Stats, admission: Admission, executor: TurnExecutor
+        self,
+        *,
+        store: StateStore,
+        clock: Clock,
+        stats: Stats,
+        admission: Admission,
+        executor: TurnExecutor,
+        commits: StoreThrottle,
     ) -> None:
         self._store = store
         self._clock = clock
         self._stats = stats
         self._admission = admission
         self._executor = executor
+        self._commits = commits
         self._rejected_generation: int | None = None
         """The generation whose fences the store refuses, because another cluster has taken the store."""
 
@@ -61,6 +71,18 @@ class StoreAccess:
             if type(error) is not StoreError:
                 self._handle_failure(activation, error)
             raise
+
+    async def run_commit(self, activation: Activation, commit: Awaitable[int]) -> int:
+        """Like `run`, and measure the commit for admission control."""
+        turn = get_current_turn()
+        ticket = turn.ticket if turn is not None and turn.began and not turn.over else None
+        if ticket is not None:
+            ticket.cost.commits = True
+        access = self._commits.begin_access(ticket)
+        try:
+            return await self.run(activation, commit)
+        finally:
+            self._commits.end_access(ticket, *access)
 
     def _handle_failure(self, activation: Activation, error: BaseException) -> None:
         """An access to the store failed: end the activation after its turn, as its memory may differ from the store. If

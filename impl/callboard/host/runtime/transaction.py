@@ -387,7 +387,7 @@ class ActivationTransaction:
     async def _write(self, commit: Commit) -> None:
         store, self._unconfirmed = self._get_store(), commit
         try:
-            self._version = await self._access.run(self._activation, store.commit(commit))
+            self._version = await self._access.run_commit(self._activation, store.commit(commit))
         except BaseException as error:
             if isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError):
                 self._unconfirmed = None

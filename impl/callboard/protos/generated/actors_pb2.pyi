@@ -249,10 +249,16 @@ class HostMessage(_message.Message):
     PAYLOAD_BYTES_MAX_FIELD_NUMBER: _builtins.int
     REPLIES_FIELD_NUMBER: _builtins.int
     LAST_CALL_FIELD_NUMBER: _builtins.int
+    MESSAGES_READ_FIELD_NUMBER: _builtins.int
+    CLOCK_S_FIELD_NUMBER: _builtins.int
     payload_bytes_max: _builtins.int
     """in the first message: of the arguments of a call"""
     last_call: _builtins.int
     """The host takes no more calls on this stream: those with higher numbers surely did not run."""
+    messages_read: _builtins.int
+    """not counting the first. The caller stays at most four messages ahead"""
+    clock_s: _builtins.float
+    """the host's monotonic clock"""
     @_builtins.property
     def replies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """each an InvokeReply with the number of its call"""
@@ -263,10 +269,12 @@ class HostMessage(_message.Message):
         payload_bytes_max: _builtins.int = ...,
         replies: _abc.Iterable[_builtins.bytes] | None = ...,
         last_call: _builtins.int | None = ...,
+        messages_read: _builtins.int = ...,
+        clock_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_call", b"_last_call", "last_call", b"last_call"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_call", b"_last_call", "last_call", b"last_call", "payload_bytes_max", b"payload_bytes_max", "replies", b"replies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_call", b"_last_call", "clock_s", b"clock_s", "last_call", b"last_call", "messages_read", b"messages_read", "payload_bytes_max", b"payload_bytes_max", "replies", b"replies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_call: _TypeAlias = _typing.Literal["last_call"]  # noqa: Y015
     _WhichOneofArgType__last_call: _TypeAlias = _typing.Literal["_last_call", b"_last_call"]  # noqa: Y015
@@ -307,6 +315,7 @@ class InvokeRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    ISSUED_S_FIELD_NUMBER: _builtins.int
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     RESULTS_WAIT_MS_FIELD_NUMBER: _builtins.int
     actor_type: _builtins.str
@@ -320,6 +329,8 @@ class InvokeRequest(_message.Message):
     number: _builtins.int
     """of the call on its stream"""
     timeout_ms: _builtins.int
+    issued_s: _builtins.float
+    """when the timeout began: the host's last `clock_s`, plus the time since the caller read it"""
     results_wait_ms: _builtins.int
     """for a method that streams its results: the longest wait for each. 0 for others"""
     @_builtins.property
@@ -342,12 +353,13 @@ class InvokeRequest(_message.Message):
         path: _abc.Iterable[_builtins.str] | None = ...,
         number: _builtins.int = ...,
         timeout_ms: _builtins.int = ...,
+        issued_s: _builtins.float = ...,
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         results_wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "actor_type", b"actor_type", "arguments", b"arguments", "chain_id", b"chain_id", "depth", b"depth", "method", b"method", "number", b"number", "path", b"path", "results_wait_ms", b"results_wait_ms", "timeout_ms", b"timeout_ms", "trace_context", b"trace_context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "actor_type", b"actor_type", "arguments", b"arguments", "chain_id", b"chain_id", "depth", b"depth", "issued_s", b"issued_s", "method", b"method", "number", b"number", "path", b"path", "results_wait_ms", b"results_wait_ms", "timeout_ms", b"timeout_ms", "trace_context", b"trace_context"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,135 @@
+"""The measurements behind load shedding: what a call needs, and whether a queue keeps up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from attrs import define, field
+
+GAIN = 1 / 8
+"""The weight of a new sample in a moving average, as for TCP's round-trip time (RFC 6298)."""
+DURATIONS_KEPT = 16
+OUTLIERS = 2
+"""How many of the longest recent turns do not count towards a method's expected duration."""
+HEADROOM = 1.25
+CPU_SAMPLE_MS_MAX = 100
+"""Limits the effect of a garbage collection or a frozen process on a method's average CPU time."""
+
+WINDOW_MS = 500
+WINDOW_CALLS = 20
+EXCESS = 1.1
+"""A queue falls behind in a window if arrivals exceed starts by this factor."""
+QUIET_MS = 2_000
+"""An excess is over when no call has had to wait for this long."""
+BURST_MS_MIN = 2_000
+BURST_MS_MAX = 10_000
+
+
+@define(eq=False)
+class MethodCost:
+    """What recent turns of one method have used."""
+
+    commits: bool | None = None
+    """Whether any turn has written to the store. None until a turn has written or ended."""
+    cpu_ms: float | None = None
+    deferred_cpu_ms: float = 0.0
+    """The part of `cpu_ms` that comes after a turn first suspends."""
+    durations_ms: deque[int] = field(factory=lambda: deque(maxlen=DURATIONS_KEPT))
+
+    def record_cpu(self, total_ms: int, deferred_ms: int) -> None:
+        """Add the CPU time of a turn to the averages."""
+        if self.cpu_ms is None:
+            self.cpu_ms, self.commits = min(total_ms, CPU_SAMPLE_MS_MAX), bool(self.commits)
+        self.cpu_ms *= 1 - GAIN
+        self.deferred_cpu_ms *= 1 - GAIN
+        if total_ms:
+            self.cpu_ms += GAIN * min(total_ms, CPU_SAMPLE_MS_MAX)
+            self.deferred_cpu_ms += GAIN * min(deferred_ms, CPU_SAMPLE_MS_MAX)
+
+    def estimate_duration_ms(self) -> float:
+        """Return a time within which most turns end, including their commit. 0 if too few have ended."""
+        return HEADROOM * sorted(self.durations_ms)[-1 - OUTLIERS] if len(self.durations_ms) > OUTLIERS else 0
+
+
+@define(eq=False)
+class Ticket:
+    """One call's claim on the host's CPU and store. Times are on the host's clock."""
+
+    cost: MethodCost
+    issued_ms: int
+    deadline_ms: int
+    rank: int
+    """Lower ranks start first, and equal ranks in order of arrival."""
+    waiter: asyncio.Future[None] | None = None
+    """Set once the call has had to wait at a throttle."""
+    began_ms: int | None = None
+    cpu_ms: int = 0
+    deferred_cpu_ms: int = 0
+    reserved_cpu_ms: float = 0.0
+
+    @property
+    def timeout_ms(self) -> int:
+        """The time that the call had when it was issued."""
+        return self.deadline_ms - self.issued_ms
+
+    def is_late(self, now_ms: int, load_ms: float = 0) -> bool:
+        """Whether waiting has left too little time for the turn, after a state load of `load_ms`.
+
+        A call that has hardly waited always runs. Otherwise an estimate that is too high would never be corrected.
+        """
+        timeout_ms = self.deadline_ms - self.issued_ms
+        if 10 * (now_ms - self.issued_ms) <= timeout_ms:
+            return False
+        needed_ms = self.cost.estimate_duration_ms() + 2 * load_ms  # a load is wasted if its call is then shed
+        return needed_ms > 0 and self.deadline_ms - now_ms < needed_ms + timeout_ms / 50
+
+
+@define(eq=False)
+class OverloadMeter:
+    """Tells sustained overload of one queue from a burst, by comparing arrivals with starts in consecutive windows.
+
+    Queue length and delay cannot do that: a burst, or a fixed number of callers, makes a long queue that needs no
+    shedding. The first window with an excess does not count, so a single burst of any size is never overload.
+    """
+
+    started: int = 0
+    has_rejected: bool = False
+    """Set by the queue. Overload lasts until a window passes without rejections, so that the backlog is cleared."""
+    _arrived: int = 0
+    _window_began_ms: int = 0
+    _congested_ms: int | None = None
+    _excess_ms: int | None = None
+    _backlog_ms: float = 0.0
+
+    def record_arrival(self, now_ms: int, *, must_wait: bool) -> None:
+        """Count a call, whether or not it will be rejected."""
+        if must_wait:
+            if self._congested_ms is None or now_ms - self._congested_ms > QUIET_MS:
+                self._excess_ms = None
+                self._begin_window(now_ms)
+            elif now_ms - self._window_began_ms >= WINDOW_MS and self.started >= WINDOW_CALLS:
+                self._end_window(now_ms - self._window_began_ms)
+                self._begin_window(now_ms)
+            self._congested_ms = now_ms
+        self._arrived += 1
+
+    def is_overloaded(self, timeout_ms: int) -> bool:
+        """Whether the excess has lasted too long, or has brought too much work, for calls with this timeout."""
+        if self._excess_ms is None:
+            return False
+        if self._excess_ms >= min(timeout_ms, BURST_MS_MAX):
+            return True
+        return self._excess_ms >= BURST_MS_MIN and self._backlog_ms >= timeout_ms
+
+    def _begin_window(self, now_ms: int) -> None:
+        self._window_began_ms, self._arrived, self.started, self.has_rejected = now_ms, 0, 0, False
+
+    def _end_window(self, length_ms: int) -> None:
+        if self._arrived <= EXCESS * self.started and not self.has_rejected:
+            self._excess_ms = None
+        elif self._excess_ms is None:
+            self._excess_ms, self._backlog_ms = 0, 0.0
+        else:
+            self._excess_ms += length_ms
+            self._backlog_ms += length_ms * max(0, self._arrived / self.started - 1)

@@ -1,0 +1,246 @@
+"""Queues in which turns wait for the CPU or the store before they begin.
+
+Without them, excess work would queue in the event loop or the store, where it can no longer be rejected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from abc import ABC, abstractmethod
+from collections import OrderedDict
+from collections.abc import Callable
+from heapq import heappop, heappush
+
+from callboard.host.common.demand import GAIN, OverloadMeter, Ticket
+from callboard.host.common.errors import BusyError
+from callboard.system import Clock
+from callboard.util.futures import fail
+
+SLICE_MS = 5
+"""After turns have computed for this long, the event loop serves its sockets and timers before another begins."""
+TURN_CPU_MS_MIN = 0.05
+GIL_HANDOFF_S = 20e-6
+"""A real sleep after each slice. A busy event loop releases the GIL at every poll and takes it right back, which also
+restarts the switch interval. gRPC's thread could then wait for seconds, and with it every call and lease renewal."""
+STORE_QUEUE_MS = 500
+"""The most work that calls queue in the store, unless a quarter of their timeout is less."""
+ACCESSES_MIN = 2
+ACCESSES_INITIAL = 64
+"""The concurrency limit until the store has been measured."""
+POLL_MS = 10
+
+
+class Throttle(ABC):
+    """A priority queue in front of one resource. `reject` counts a shed call and returns its error."""
+
+    def __init__(self, resource: str, clock: Clock, reject: Callable[[str], BusyError]) -> None:
+        self.resource = resource
+        self.meter = OverloadMeter()
+        self.waiting: OrderedDict[Ticket, int] = OrderedDict()
+        """When each ticket began to wait, oldest first."""
+        self._clock = clock
+        self._reject = reject
+        self._ranked: list[tuple[int, int, Ticket]] = []
+        self._numbers = itertools.count()
+        self._wakeup: asyncio.Handle | None = None
+
+    def try_acquire(self, ticket: Ticket, now_ms: int) -> bool:
+        """Let the turn pass if it need not wait."""
+        if self.waiting or not self._has_room(ticket, now_ms):
+            return False
+        self.meter.started += 1
+        self._take(ticket, now_ms)
+        return True
+
+    async def acquire(self, ticket: Ticket) -> None:
+        """Wait until the turn may pass. Raises BusyError if it is shed."""
+        loop, now_ms = asyncio.get_running_loop(), self._clock.now_ms()
+        ticket.waiter = loop.create_future()
+        self.waiting[ticket] = now_ms
+        heappush(self._ranked, (ticket.rank, next(self._numbers), ticket))
+        self._schedule_wakeup(now_ms)
+        timer = loop.call_later((ticket.deadline_ms - now_ms) / 1000, self.shed, ticket)
+        try:
+            await ticket.waiter
+        finally:
+            timer.cancel()
+            self.waiting.pop(ticket, None)
+
+    def shed(self, ticket: Ticket) -> None:
+        """Reject a call if it is still waiting."""
+        if self.waiting.pop(ticket, None) is not None and ticket.waiter is not None:
+            fail(ticket.waiter, self._reject(self.resource))
+
+    def close(self) -> None:
+        """Stop the timer. Waiting turns are cancelled by their executor."""
+        if self._wakeup is not None:
+            self._wakeup.cancel()
+
+    def _admit_next(self, now_ms: int) -> Ticket | None:
+        """Wake the first waiting turn that can meet its deadline, if there is room."""
+        while self._ranked:
+            ticket = self._ranked[0][-1]
+            if ticket in self.waiting and ticket.waiter is not None and not ticket.waiter.done():
+                if ticket.is_late(now_ms):
+                    self.shed(ticket)
+                elif self._has_room(ticket, now_ms):
+                    heappop(self._ranked)
+                    del self.waiting[ticket]
+                    self.meter.started += 1
+                    self._take(ticket, now_ms)
+                    ticket.waiter.set_result(None)
+                    return ticket
+                else:
+                    return None
+            heappop(self._ranked)
+        return None
+
+    @abstractmethod
+    def _has_room(self, ticket: Ticket, now_ms: int) -> bool: ...
+
+    @abstractmethod
+    def _take(self, ticket: Ticket, now_ms: int) -> None: ...
+
+    @abstractmethod
+    def _schedule_wakeup(self, now_ms: int) -> None: ...
+
+
+class CpuThrottle(Throttle):
+    """Keeps iterations of the event loop short, so that lease renewals, probes and rejections stay timely.
+
+    A turn that has begun cannot be held back. So the CPU time that its method usually needs after an `await` is
+    reserved in advance, in a leaky bucket.
+    """
+
+    def __init__(self, resource: str, clock: Clock, reject: Callable[[str], BusyError]) -> None:
+        super().__init__(resource, clock, reject)
+        self._used_ms = 0.0
+        self._gil_held_ms = 0
+        self._reserved_until_ms = 0.0
+
+    def charge(self, cpu_ms: int) -> None:
+        """Count CPU time that a turn has used."""
+        self._used_ms += cpu_ms
+        self._gil_held_ms += cpu_ms
+        if self._used_ms >= SLICE_MS and self._wakeup is None:
+            self._wakeup = asyncio.get_running_loop().call_soon(self._begin_slice)
+
+    def release(self, ticket: Ticket) -> None:
+        """Refund the reservation of a turn that has ended, if it used clearly less."""
+        if ticket.reserved_cpu_ms > ticket.deferred_cpu_ms + 1:  # the clock counts whole milliseconds
+            self._reserved_until_ms -= ticket.reserved_cpu_ms - ticket.deferred_cpu_ms
+
+    def _has_room(self, ticket: Ticket, now_ms: int) -> bool:  # noqa: ARG002
+        return self._used_ms < SLICE_MS and self._reserved_until_ms < now_ms + SLICE_MS
+
+    def _take(self, ticket: Ticket, now_ms: int) -> None:
+        if ticket.cost.deferred_cpu_ms:
+            ticket.reserved_cpu_ms = ticket.cost.deferred_cpu_ms
+            self._reserved_until_ms = max(self._reserved_until_ms, now_ms) + ticket.reserved_cpu_ms
+
+    def _schedule_wakeup(self, now_ms: int) -> None:
+        if self._wakeup is None:
+            loop, wait_ms = asyncio.get_running_loop(), self._reserved_until_ms - now_ms - SLICE_MS
+            if wait_ms < 0:
+                self._wakeup = loop.call_soon(self._begin_slice)
+            else:
+                self._wakeup = loop.call_later(min(wait_ms + 1, POLL_MS) / 1000, self._begin_slice)
+
+    def _begin_slice(self) -> None:
+        self._wakeup, self._used_ms = None, 0
+        if self._gil_held_ms >= SLICE_MS:
+            self._gil_held_ms = 0
+            time.sleep(GIL_HANDOFF_S)
+        now_ms, planned_ms = self._clock.now_ms(), 0.0
+        while planned_ms < SLICE_MS and (ticket := self._admit_next(now_ms)):
+            planned_ms += SLICE_MS if ticket.cost.cpu_ms is None else max(ticket.cost.cpu_ms, TURN_CPU_MS_MIN)
+        if planned_ms:
+            self._used_ms = SLICE_MS  # no new turn may overtake those that were just woken
+        if planned_ms or self._ranked:
+            self._schedule_wakeup(now_ms)
+
+
+class StoreThrottle(Throttle):
+    """Limits the loads or commits of calls to what the store completes in a short time.
+
+    By Little's law, throughput is the number of accesses in flight divided by their latency. The limit therefore grows
+    with a store that batches or has idle connections, and stops growing where only the latency does.
+
+    A turn reserves its place before its method runs. The reservation expires, since a method may wait indefinitely.
+    """
+
+    def __init__(self, resource: str, clock: Clock, reject: Callable[[str], BusyError]) -> None:
+        super().__init__(resource, clock, reject)
+        self.latency_ms = 0.0
+        self._unloaded_latency_ms = 0.0
+        self._concurrency = 0.0
+        self._in_flight = 0
+        """Includes the accesses of timers, reminders and background tasks, which are not throttled."""
+        self._holders: set[Ticket] = set()
+        self._reservations: OrderedDict[Ticket, int] = OrderedDict()
+        self._admitted_ms = 0
+
+    def begin_access(self, ticket: Ticket | None) -> tuple[int, int]:
+        """Begin to measure an access. Pass the result to `end_access`."""
+        if ticket is not None:
+            self._reservations.pop(ticket, None)
+            self._holders.add(ticket)
+        self._in_flight += 1
+        return self._clock.now_ms(), self._in_flight
+
+    def end_access(self, ticket: Ticket | None, began_ms: int, concurrency: int) -> None:
+        """Record an access, whatever its outcome, and release its place."""
+        self._in_flight -= 1
+        latency_ms, gain = self._clock.now_ms() - began_ms, GAIN if self._concurrency else 1
+        if concurrency <= ACCESSES_MIN or latency_ms < self._unloaded_latency_ms:
+            self._unloaded_latency_ms += gain * (latency_ms - self._unloaded_latency_ms)
+        self.latency_ms += gain * (latency_ms - self.latency_ms)
+        self._concurrency += gain * (concurrency - self._concurrency)
+        if ticket is not None:
+            self.release(ticket)
+
+    def pin(self, ticket: Ticket) -> None:
+        """Keep the turn's reservation, if it has one, from expiring until `unpin`."""
+        if self._reservations.pop(ticket, None) is not None:
+            self._holders.add(ticket)
+
+    def unpin(self, ticket: Ticket) -> None:
+        """Restart the expiry of a pinned reservation."""
+        if ticket in self._holders:
+            self._holders.remove(ticket)
+            self._reservations[ticket] = self._clock.now_ms()
+
+    def release(self, ticket: Ticket) -> None:
+        """Give up the turn's place. Idempotent."""
+        self._reservations.pop(ticket, None)
+        self._holders.discard(ticket)
+        while self.waiting and self._admit_next(self._clock.now_ms()):
+            pass
+
+    def _has_room(self, ticket: Ticket, now_ms: int) -> bool:
+        if len(self._holders) + len(self._reservations) < ACCESSES_MIN:
+            return True
+        queue_ms = max(min(ticket.timeout_ms / 4, STORE_QUEUE_MS), 2 * self._unloaded_latency_ms)
+        if now_ms - self._admitted_ms > queue_ms:  # probe: the holders may all be waiting for locked rows
+            return True
+        expired_ms = now_ms - (min(queue_ms, STORE_QUEUE_MS) / 2 if self._concurrency else POLL_MS)
+        while self._reservations and next(iter(self._reservations.values())) <= expired_ms:
+            self._reservations.popitem(last=False)
+        taken = len(self._holders) + len(self._reservations)
+        return taken * self.latency_ms < self._concurrency * queue_ms if self._concurrency else taken < ACCESSES_INITIAL
+
+    def _take(self, ticket: Ticket, now_ms: int) -> None:
+        self._reservations[ticket] = self._admitted_ms = now_ms
+
+    def _schedule_wakeup(self, now_ms: int) -> None:  # noqa: ARG002
+        if self._wakeup is None:
+            self._wakeup = asyncio.get_running_loop().call_later(POLL_MS / 1000, self._poll)
+
+    def _poll(self) -> None:
+        self._wakeup, now_ms = None, self._clock.now_ms()
+        while self._admit_next(now_ms):
+            pass
+        if self._ranked:
+            self._schedule_wakeup(now_ms)

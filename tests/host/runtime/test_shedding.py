@@ -1,0 +1,237 @@
+"""Admission control on virtual time. Capacities are low, so that long overloads need few calls."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable
+from contextlib import suppress
+
+import pytest
+
+from callboard.host import Actor, ActorKey, BusyError, CallError, Commit, MemoryStore, Stored, method, persistent
+from callboard.host.client import retries
+from callboard.host.client.stream import MESSAGES_AHEAD
+from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import compute
+from harness.benchmarks.overload.generator import Phase, compute_p99, offer_load
+from harness.seeded_bugs import BUGS, inject_bug
+
+pytestmark = pytest.mark.virtual_time
+
+WORK_MS = 100
+CAPACITY = 1000 // WORK_MS
+
+
+class SerialStore(MemoryStore):
+    """Takes `WORK_MS` for each commit, and for each load of a "cold" actor. Commits of "locked" actors hang."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._connection = asyncio.Lock()
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        if key.actor_id.startswith("cold"):
+            async with self._connection:
+                await asyncio.sleep(WORK_MS / 1000)
+        return await super().load(key, fence)
+
+    async def commit(self, commit: Commit) -> int:
+        if commit.key.actor_id.startswith("locked"):
+            await asyncio.Event().wait()
+        async with self._connection:
+            await asyncio.sleep(WORK_MS / 1000)
+        return await super().commit(commit)
+
+
+class Worker(Actor):
+    count = persistent(int)
+
+    @method
+    async def read(self) -> int:
+        return self.count
+
+    @method
+    async def write(self) -> None:
+        self.count += 1
+
+    @method
+    async def write_later(self, seconds: float = 0.1) -> None:
+        await asyncio.sleep(seconds)
+        self.count += 1
+
+    @method
+    async def calculate(self) -> None:
+        compute(WORK_MS)
+
+    @method
+    async def calculate_later(self) -> None:
+        await asyncio.sleep(0.01)
+        compute(WORK_MS)
+
+    @method
+    async def forward(self) -> None:
+        await self.context.actor(Worker, f"inner-{self.context.actor_id}").calculate()
+
+
+class BatchedWorker(Actor):
+    batch_turns = True
+    count = persistent(int)
+
+    @method
+    async def calculate(self) -> None:
+        compute(WORK_MS)
+
+
+def create_cluster() -> ActorTestCluster:
+    return ActorTestCluster([Worker, BatchedWorker], hosts=1, store=SerialStore())
+
+
+@pytest.mark.parametrize(
+    ("name", "actors", "factor", "timeout_ms", "local"),
+    [
+        ("write", 1, 2, 10_000, True),
+        ("write", 20, 3, 60_000, False),
+        ("write", 1000, 5, 1_000, True),
+        ("write_later", 100, 2, 2_000, True),
+        ("read", 1000, 2, 2_000, True),
+        ("calculate", 100, 3, 10_000, False),
+        ("calculate_later", 100, 2, 2_000, True),
+        ("forward", 100, 2, 2_000, True),
+    ],
+)
+async def test_overload_is_shed(name: str, actors: int, factor: int, timeout_ms: int, local: bool) -> None:
+    async with create_cluster() as cluster:
+        host, numbers = cluster.hosts["host-1"], itertools.cycle(range(actors))
+        client, prefix = host.client if local else cluster.client, "cold" if name == "read" else ""
+
+        def call() -> Awaitable[object]:
+            return getattr(client.actor(Worker, f"{prefix}{next(numbers)}", timeout_ms=timeout_ms), name)()  # type: ignore[no-any-return]
+
+        load, _, after = phases = Phase(factor * CAPACITY, 20), Phase(CAPACITY / 3, 5), Phase(CAPACITY / 3, 2)
+        await offer_load([call], *phases)
+        assert load.goodput >= 0.8 * CAPACITY, "goodput collapsed"
+        assert load.unknown_share < 0.01
+        assert after.rejected + after.unknown == 0
+        assert compute_p99(after.latencies_s) < 1, "a backlog remains"
+        assert "lease" not in host.runtime.stats.deactivations
+        runs = sum(host.runtime.stats.types["Worker"].methods[name].runs.counts)
+        assert runs <= sum(len(each.latencies_s) + each.unknown for each in phases), "a rejected call ran"
+        shed = next(each for each in host.metrics.collect() if each.name == "callboard_host_shed_calls")
+        assert sum(each.value for each in shed.samples) == pytest.approx(sum(each.rejected for each in phases), rel=0.1)
+
+
+async def test_the_bug_turns_queue_in_the_store_is_caught() -> None:
+    with inject_bug(BUGS["turns_queue_in_the_store"]), pytest.raises(AssertionError, match="goodput collapsed"):
+        await test_overload_is_shed("write", 1000, 2, 1_000, local=True)
+
+
+async def test_the_bug_overload_counts_as_a_burst_is_caught() -> None:
+    with inject_bug(BUGS["overload_counts_as_a_burst"]), pytest.raises(AssertionError, match="a backlog remains"):
+        await test_overload_is_shed("write", 1, 2, 60_000, local=True)
+
+
+@pytest.mark.parametrize("actors", [1, 100])
+@pytest.mark.parametrize("name", ["write", "calculate"])
+async def test_bursts_are_served_as_far_as_their_deadlines_allow(name: str, actors: int) -> None:
+    async with create_cluster() as cluster:
+        for size in (90, 150, 90):  # 100 calls take the whole timeout
+            calls = (getattr(cluster.client.actor(Worker, str(number % actors)), name)() for number in range(size))
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            assert results.count(None) >= 90
+            assert all(each is None or isinstance(each, BusyError) for each in results)
+
+
+async def test_a_fixed_number_of_callers_is_not_shed() -> None:
+    async with create_cluster() as cluster:
+
+        async def call_repeatedly() -> None:
+            for _ in range(5):
+                await cluster.client.actor(Worker, "a").write()
+
+        await asyncio.gather(*(call_repeatedly() for _ in range(50)))
+
+
+@pytest.mark.parametrize("kind", [Worker, BatchedWorker])
+async def test_a_backlog_of_computation_does_not_delay_timers(kind: type[Worker | BatchedWorker]) -> None:
+    async with create_cluster() as cluster:
+        calls = asyncio.gather(*(cluster.client.actor(kind, str(number % 20)).calculate() for number in range(80)))
+        now = asyncio.get_running_loop().time
+        while not calls.done():
+            began_s = now()
+            await asyncio.sleep(0.01)
+            assert now() - began_s < 5 * WORK_MS / 1000
+        await calls
+
+
+async def test_a_backlog_of_writes_delays_neither_reads_nor_urgent_writes() -> None:
+    async with create_cluster() as cluster:
+        other = cluster.client.actor(Worker, "other", timeout_ms=1_000)
+        await other.read()
+        await other.write()
+        backlog = asyncio.gather(*(cluster.client.actor(Worker, str(number)).write() for number in range(80)))
+        await cluster.advance(1_000)
+        assert await cluster.client.actor(Worker, "other", timeout_ms=50).read() == 1
+        await other.write()
+        await backlog
+
+
+@pytest.mark.parametrize(("prefix", "seconds"), [("locked", 0.0), ("sleeping", 60.0)])
+async def test_stuck_turns_do_not_keep_others_from_the_store(prefix: str, seconds: float) -> None:
+    async with create_cluster() as cluster:
+        actors = [cluster.client.actor(Worker, f"{prefix}{number}") for number in range(70)]
+        stuck = asyncio.gather(*(actor.write_later(seconds) for actor in actors), return_exceptions=True)
+        await cluster.advance(100)
+        for _ in range(5):
+            await cluster.client.actor(Worker, "other", timeout_ms=1_000).write()
+        await stuck
+
+
+async def test_throttled_calls_follow_their_actors_or_are_cancelled() -> None:
+    async with create_cluster() as cluster:
+        await cluster.client.actor(Worker, "first").write()
+        actors = [cluster.client.actor(Worker, str(number)) for number in range(50)]
+        calls = [asyncio.ensure_future(actor.write()) for actor in actors]
+        await cluster.advance(200)
+        calls.pop().cancel()
+        await cluster.add_host()
+        await asyncio.gather(*calls)
+        assert [await actor.read() for actor in actors] == [1] * 49 + [0]
+
+
+async def test_calls_that_expire_in_the_stream_do_not_run() -> None:
+    async with create_cluster() as cluster:
+        actor = cluster.client.actor(Worker, "a", timeout_ms=200)
+        await actor.read()
+        cluster.processes["host-1"].freeze()
+        calls = []
+        for _ in range(20):
+            calls.append(asyncio.ensure_future(actor.write()))
+            await cluster.advance(1)
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+        assert sum(isinstance(each, CallError) and not each.definite for each in errors) == MESSAGES_AHEAD
+        cluster.processes["host-1"].thaw()
+        await cluster.advance(1_000)
+        assert await actor.read() == 0
+
+
+async def test_a_local_caller_that_retries_immediately_does_not_block_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Worker, "mailbox_max", 0)
+    async with create_cluster() as cluster:
+        actor = cluster.hosts["host-1"].client.actor(Worker, "a")
+        running = asyncio.ensure_future(actor.write())
+        await cluster.advance(1)
+        other_task = asyncio.ensure_future(asyncio.sleep(0))
+        for _ in range(5):
+            with suppress(BusyError):
+                await actor.read()
+        assert other_task.done()
+        await running
+
+
+async def test_retries_stay_within_their_budget_and_still_succeed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retries, "RETRIES_PER_S", 5)
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        await cluster.kill("host-1")
+        await asyncio.gather(*(cluster.client.actor(Worker, str(number)).read() for number in range(50)))
+        assert 0 < cluster.client.stats.retried <= 50 + 5 * 10
