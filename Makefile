@@ -49,8 +49,8 @@ Look for bugs
   make real-sidecars      12 min  Dapr sidecars under faults: DAPRD=path
 
 Measure
-  make bench               4 min  durable calls against SQL; plots: .build/bench
-                                  ONLY="hot cold" DB="local sqlite" RUNS=5
+  make bench               9 min  durable calls, overload; plots: .build/bench
+                                  ONLY="hot overload" DB="local sqlite" RUNS=5
   make bench-sidecars     20 min  compare with Dapr: DAPR_PLACEMENT=path
 
 Release
@@ -142,7 +142,12 @@ conformance: setup-pytest setup-model
 	@$(PYTHON) -m tests.seeded_bugs --detector traces --jobs $(or $(JOBS),1)
 
 bench: setup-bench
-	@$(PYTHON) -m harness.benchmarks.durable $(addprefix -w ,$(ONLY)) $(addprefix -d ,$(DB)) $(addprefix --runs ,$(RUNS))
+ifneq ($(ONLY),overload)
+	@$(PYTHON) -m harness.benchmarks.durable $(addprefix -w ,$(filter-out overload,$(ONLY))) $(addprefix -d ,$(DB)) $(addprefix --runs ,$(RUNS))
+endif
+ifneq ($(filter overload,$(or $(ONLY),overload)),)
+	@$(PYTHON) -m harness.benchmarks.overload
+endif
 
 bench-sidecars: setup-pytest
 	@$(PYTHON) -m harness.benchmarks.sidecars

@@ -9,6 +9,7 @@ import pytest
 from rich.progress import Progress
 
 from harness.benchmarks import calls, engines, hosts, slots
+from harness.benchmarks.overload import measure as overload
 from harness.cluster.processes import Cluster
 
 
@@ -25,6 +26,15 @@ async def test_what_hosts_cost(monkeypatch: pytest.MonkeyPatch) -> None:
     table = await hosts.measure(hosts=4, seconds=2, churn=2)
     assert table.row_count == 1
     assert "hosts replaced: " in str(table.caption)
+
+
+@pytest.mark.slow
+async def test_overload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(overload, "CAPACITY_S", 0.3)
+    monkeypatch.setattr(overload, "RECOVERY_S", 0.1)
+    (trial,) = await overload.measure(overload.Workload("cpu", 10, 1_000, local=False), [5], 1, print, tmp_path)
+    assert trial.throughput >= trial.load.goodput > 0
+    assert trial.load.rejected + trial.load.unknown + len(trial.load.latencies_s) == len(trial.load.lags_s)
 
 
 def test_deltas_beside_full_tables() -> None:

@@ -1,0 +1,1 @@
+"""The overload benchmark: throughput and goodput of one host against offered load."""
