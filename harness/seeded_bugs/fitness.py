@@ -29,6 +29,12 @@ def slow_leader_stays(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("EventuallyServed", needs=Scope.CLUSTER)
+def stalling_leader_stays(patched: pytest.MonkeyPatch) -> None:
+    """A leader ignores its own stalls."""
+    patched.setattr(fitness.FitnessMonitor, "_check_stalls", lambda _self: {})
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
 def one_follower_deposes_the_leader(patched: pytest.MonkeyPatch) -> None:
     """A port counts as unreachable as soon as one peer cannot reach it."""
     original = PortProber.advance

@@ -49,6 +49,7 @@ STALE_BACKUP_MS = 26 * 3_600_000
 UNFIT_REMEDIES = {
     Condition.PORT_UNREACHABLE: "Check its --advertise-address, and the firewall and latency in front of its --port.",
     Condition.SLOW_QUORUM: "Check its disk, its CPU, and its latency to the other replicas or to etcd.",
+    Condition.STALLING: "Check its CPU limit, swapping and its disk.",
     Condition.WRITES_FAILING: "Check its log. With etcd, check the permissions of its --etcd-user.",
 }
 

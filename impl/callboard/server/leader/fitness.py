@@ -7,6 +7,7 @@ so a step-down never leaves the cluster without a leader. Safety depends on none
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from enum import StrEnum
@@ -32,6 +33,8 @@ PATIENCE_MIN_S = 1.4
 """How long a leader tolerates late commits. With default timeouts, a successor then answers before any lease ends."""
 REJECTION_PATIENCE_S = 0.4
 """Shorter, because a leader that cannot write to etcd has to wait for its etcd lease to expire as well."""
+STALLS_MAX = 3
+STALL_WINDOW_S = 5.0
 RECOVERY_S = 5.0
 """How long a follower must pass its checks to be fit again. Subject to backoff."""
 RETRY_S = 30.0
@@ -48,6 +51,7 @@ class Condition(StrEnum):
 
     PORT_UNREACHABLE = "port_unreachable"
     SLOW_QUORUM = "slow_quorum"
+    STALLING = "stalling"
     WRITES_FAILING = "writes_failing"
     CERTIFICATE_EXPIRING = "certificate_expiring"
     CERTIFICATE_EXPIRED = "certificate_expired"
@@ -58,7 +62,7 @@ _read_certificate = lru_cache(maxsize=8)(read_certificate)
 
 
 class FitnessMonitor:
-    """Checks this replica's client port, commits and certificate.
+    """Checks this replica's client port, commits, event loop and certificate.
 
     Attributes:
         problems: Why this replica is unfit to lead, with a description for operators. Empty if it is fit.
@@ -91,7 +95,9 @@ class FitnessMonitor:
         self._now_s = 0.0
         """Running time without the pauses of this process; see TICK_S."""
         self._backoff = 1
-        self._stepped_down_s = self._port_failed_s = float("-inf")
+        self._stepped_down_s = float("-inf")
+        self._failed_s: dict[Condition, float] = {}
+        self._stalls_s: deque[float] = deque(maxlen=STALLS_MAX)
         self._commit_problems: Problems = {}
         self._recovery: asyncio.Task[None] | None = None
         self._retesting = False
@@ -135,7 +141,9 @@ class FitnessMonitor:
                     self._check_commits(elapsed_s)
                 elif self._commit_problems and (self._recovery is None or self._recovery.done()):
                     self._recovery = tasks.create_task(self._recover())
-                self._publish(self._check_certificate() | self._commit_problems | self._check_port())
+                self._publish(
+                    self._check_certificate() | self._commit_problems | self._check_port() | self._check_stalls()
+                )
 
     async def _wait(self, duration_s: float) -> float:
         """Sleep, at most until this replica's role changes. Returns the time that counts."""
@@ -146,7 +154,10 @@ class FitnessMonitor:
         finally:
             timer.cancel()
         self._wake.clear()
-        return min(loop.time() - before_s, duration_s + TICK_S)
+        late_s = loop.time() - before_s - duration_s
+        if late_s > COMMIT_LIMIT_MIN_S and late_s > self._compute_commit_limit_s():
+            self._stalls_s.append(self._now_s)
+        return duration_s + min(late_s, TICK_S)
 
     def _publish(self, problems: Problems) -> None:
         before, self.problems = self.problems, problems
@@ -158,13 +169,22 @@ class FitnessMonitor:
         if bool(before) != bool(problems):
             self._engine.set_eligible(not problems)
 
+    def _hold(self, condition: Condition, text: str, *, failing: bool) -> Problems:
+        """Return the problem while its check fails, and on a follower for the recovery time afterwards."""
+        if failing:
+            self._failed_s[condition] = self._now_s
+        elif self._elected or self._now_s - self._failed_s.get(condition, 0) >= RECOVERY_S * self._backoff:
+            self._failed_s.pop(condition, None)
+        return {condition: text} if condition in self._failed_s else {}
+
     def _check_port(self) -> Problems:
-        if self.prober.unreachable:
-            self._port_failed_s = self._now_s
-        elif self._elected or self._now_s - self._port_failed_s >= RECOVERY_S * self._backoff:
-            self._port_failed_s = float("-inf")
-            return {}
-        return {Condition.PORT_UNREACHABLE: f"no other replica gets timely replies from client port {self._group.port}"}
+        text = f"no other replica gets timely replies from client port {self._group.port}"
+        return self._hold(Condition.PORT_UNREACHABLE, text, failing=self.prober.unreachable)
+
+    def _check_stalls(self) -> Problems:
+        """Commits between stalls can be fast, although renewals wait in the sockets for too long."""
+        failing = len(self._stalls_s) == STALLS_MAX and self._now_s - self._stalls_s[0] < STALL_WINDOW_S
+        return self._hold(Condition.STALLING, "its event loop stalls repeatedly", failing=failing)
 
     def _check_certificate(self) -> Problems:
         if self._certificates is None:
