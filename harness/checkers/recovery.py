@@ -14,6 +14,9 @@ from harness.checkers.history import NOBODY, Fault, History, Operation, Outcome
 from harness.checkers.processes import FAILURE, MS
 from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
+DRAINED_WITHIN_MS = 15_000
+"""The bound until others serve the actors of a host that is unreachable, but renews its lease."""
+
 
 @frozen
 class Failover:
@@ -139,7 +142,7 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
     """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
     what the failover lacked ("" if nothing). Another host has to get its slots within the bound. A successor also
     has to answer a call, but only if a call began after the bound: callers give up on some actors."""
-    bound_ms = next((note.fields["within_ms"] for note in history.iter_notes("failover")), math.inf)
+    silent_ms = next((note.fields["within_ms"] for note in history.iter_notes("failover")), math.inf)
     replicas = next((set(note.fields["members"]) for note in history.iter_notes("group")), set())
     writes = _list_acknowledged(history, "write")
     leading = [note for note in history.iter_notes("replica") if note.fields.get("leads")]
@@ -154,8 +157,9 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
             for note in history.iter_notes(TURN)
             if note.fields["host"] == host and calm_ns < note.fields["begun_ns"] < fault.begun_ns
         }
-        if fault.kind not in {"kill", "pause", "partition"} or not fault.effect or not keys:
+        if fault.kind not in {"kill", "pause", "partition", "blocked_port"} or not fault.effect or not keys:
             continue
+        bound_ms = max(silent_ms, DRAINED_WITHIN_MS) if fault.kind == "blocked_port" else silent_ms
         since_ns, back_ns = _silence_ns(history, fault)
         end_ns = min(end_ns, back_ns)
         if lost:  # only a leader on the other side can miss the host

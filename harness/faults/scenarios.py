@@ -236,6 +236,15 @@ SCENARIOS = (
         )
         for engine in ENGINES
     ),
+    Schedule(
+        "unreachable-host",
+        37,
+        24,
+        (on("network", "blocked_port", "h1", 1, 22),),
+        "Nobody reaches the port of a host that keeps renewing its lease, with default timeouts",
+        times=HandoffSettings(),
+        require=("failover",),
+    ),
     *(
         Schedule(
             f"web-workers-of-{server}",

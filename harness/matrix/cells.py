@@ -20,7 +20,15 @@ RESOURCES = {
 }
 KNOWN_MISSES: dict[str, str] = {}
 """The cause for each cell that misses an availability target. A safety violation is never excused."""
-CAUGHT_BY = {"grant_ignores_pending": "control/join-drain-leave"}
+CAUGHT_BY = {
+    "grant_ignores_pending": "control/join-drain-leave",
+    "unreachable_hosts_keep_slots": "host/port/black-hole",
+    "hosts_without_store_keep_slots": "host/store/refused",
+    "hosts_without_lease_keep_slots": "host/replicas/flapping",
+    "starved_hosts_keep_slots": "host/cpu/slow-1000",
+    "one_passing_probe_readmits": "host/port/flapping",
+    "shared_faults_drain_hosts": "all-hosts/store/refused",
+}
 """Seeded bugs, each with a cell that fails with the bug and passes without it."""
 
 

@@ -6,6 +6,7 @@
     barrier     rounds of sidecars
     handoff     leaders and hosts of native namespaces
     connection  hosts and the replicas to which they talk
+    drains      automatic drains of faulty hosts
     actors      the host's runtime
     client      callers
     stores      state stores, and who owns them
@@ -27,6 +28,7 @@ from harness.seeded_bugs import (
     barrier,
     client,
     connection,
+    drains,
     engine,
     fitness,
     handoff,
@@ -50,6 +52,7 @@ PARTS = (
     barrier,
     handoff,
     connection,
+    drains,
     actors,
     client,
     stores,

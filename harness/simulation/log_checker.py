@@ -31,6 +31,7 @@ from callboard.core.state.table_view import TableView, build_view
 from callboard.core.state.versions import Version
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.goals import Goal
+from spec.model.drains import DrainsWithinLimits
 
 COMPARED_EVERY = 8
 """Entries of which replicas' whole states are compared; answers, versions and namespaces always are."""
@@ -201,6 +202,16 @@ class LogChecker:
             self._note_view(name, after)
             self._check_movement(name, before, after)
         self._check_fences(name, before, after)
+        if after.drains:
+            self._check_drains(name, after)
+
+    def _check_drains(self, name: str, namespace: HostNamespace) -> None:
+        drained = [each.name for each in namespace.drains.values() if each.is_active]
+        members = {host: member.host.actor_types for host, member in namespace.members.items()}
+        marked = {each.name for each in namespace.marks.values() if each.cordoned or each.draining}
+        marked |= {host for host, member in namespace.members.items() if member.host.leaving}
+        if not DrainsWithinLimits(drained, members, marked):
+            raise PropertyViolation("DrainsWithinLimits", f"{name}: {drained} of {list(members)} are drained")
 
     def _check_fences(self, name: str, before: HostNamespace, after: HostNamespace) -> None:
         """Each new right to a slot has a fence above all that the namespace gave before.
@@ -254,6 +265,7 @@ class LogChecker:
             stay = _find_hosts(before, kind) & _find_hosts(after, kind)
             came = _find_hosts(after, kind) - _find_hosts(before, kind)
             marked = before.marks.keys() | after.marks.keys()
+            marked |= {each.name for state in (before, after) for each in state.drains.values() if each.is_active}
             if marked & (before.members.keys() | after.members.keys()) or _has_weight_changed(before, after):
                 continue
             self._check_high_water_marks(name, kind, after, came)
@@ -297,7 +309,7 @@ class LogChecker:
         weights, draining = {}, set()
         for member in namespace.members.values():
             mark = namespace.marks.get(member.name, HostMark(member.name))
-            if mark.draining or member.host.leaving:
+            if mark.draining or member.host.leaving or namespace.get_drain_fault(member.name):
                 draining.add(member.incarnation)
             elif kind in member.host.actor_types and not mark.cordoned:
                 weights[member.incarnation] = member.host.weight if mark.weight is None else mark.weight

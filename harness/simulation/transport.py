@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define, evolve, field
 
+from callboard import port_probe
 from callboard.host.runtime.driver import HOST_STREAM
 from callboard.protos.generated.host_pb2 import HostMessage
 from callboard.testing.network import CONNECTION_RESET, ClientEnd, Network
@@ -24,6 +25,11 @@ if TYPE_CHECKING:
 
 BROKEN_SHARE = 0.02
 """Streams break so much less often after a read than a caller is cancelled after a wait: most reads are renewals."""
+
+
+def _is_port_probe(connection: ClientEnd) -> bool:
+    """Probes of a host's port have their own connection, and redial on purpose. Their message limit identifies them."""
+    return connection._channel.message_bytes == port_probe.REPLY_BYTES_MAX  # noqa: SLF001
 
 
 class CountingNetwork(Network):
@@ -45,7 +51,7 @@ class CountingNetwork(Network):
     def on_opened(self, connection: ClientEnd) -> None:
         """See `Network`."""
         super().on_opened(connection)
-        if OPERATOR not in connection.nodes:
+        if OPERATOR not in connection.nodes and not _is_port_probe(connection):
             self.dialled[connection.processes] += 1
             if self.dialled[connection.processes] > self._count_needed(connection.nodes):
                 self._wasted(Waste.DIALLED, " to ".join(connection.nodes))
@@ -62,8 +68,10 @@ class CountingNetwork(Network):
 
     def find_duplicate_connections(self) -> list[tuple[str, str]]:
         """Return the clients and servers that have several open connections with each other now."""
-        counts = Counter(each.nodes for each in self._connections if each.server is not None)
-        return [nodes for nodes, count in counts.items() if count > self._count_needed(nodes) and OPERATOR not in nodes]
+        counts = Counter((each.nodes, _is_port_probe(each)) for each in self._connections if each.server is not None)
+        return [
+            nodes for (nodes, _), count in counts.items() if count > self._count_needed(nodes) and OPERATOR not in nodes
+        ]
 
     def reset(self, one: str, other: str) -> int:
         """See `Network`."""

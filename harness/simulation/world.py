@@ -284,7 +284,13 @@ class World:
         return call_outside(self.loop.time) - START_S
 
     def _make_system(self, node: str, life: int) -> System:
-        return System(PerturbedTransport(self, node), self.loop, self.random(f"{node} {life}"), process_id=int)
+        return System(
+            PerturbedTransport(self, node),
+            self.loop,
+            self.random(f"{node} {life}"),
+            process_id=int,
+            cpu_s=lambda: self.loop.computed_s,
+        )
 
     def _clock_rate(self, name: str) -> float:
         error = self.plan.clock_error_ppm / 1_000_000

@@ -99,6 +99,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster lost host {{ $labels.namespace }}/{{ $labels.host }} {{ $value }} times in 10 minutes.
+      - alert: CallboardHostDrained
+        expr: max by (namespace, fault) (callboard_native_auto_drained_members{job="callboard"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Hosts of {{ $labels.namespace }} are drained automatically for fault "{{ $labels.fault }}"; `callboard members` names them.
+      - alert: CallboardHostFaulty
+        expr: max by (namespace, fault) (callboard_native_faulty_members{job="callboard"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Hosts of {{ $labels.namespace }} have fault "{{ $labels.fault }}", and cannot be drained; `callboard members` names them.
       - alert: CallboardNoHosts # after a restore a type has no series until a host brings it; only a leader has the last metric
         expr: >-
           max by (namespace, actor_type) (max_over_time(callboard_native_type_served{job="callboard"}[1d])) == 1

@@ -13,6 +13,7 @@ Read them in this order:
     turns        what a turn commits to the state store
     stores       which placement cluster a state store serves
     identity     which cluster a host or router belongs to
+    drains       which hosts may be drained automatically
     history      which hosts have vanished
 
 The models are slow on purpose: where the implementation keeps an index, a model looks at everything again. Tests, most

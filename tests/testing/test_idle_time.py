@@ -49,9 +49,9 @@ def test_a_month_with_leases_of_a_day_takes_few_events() -> None:
     assert run(timers_of(30 * DAY_MS, times)) < 10_000, "one each five minutes"
 
 
-def test_with_ordinary_leases_little_else_than_renewals_wakes_up() -> None:
-    renewals = 3 * MINUTE_MS // 1333
-    assert run(timers_of(MINUTE_MS, HandoffSettings())) < 10 * renewals
+def test_with_ordinary_leases_little_else_than_renewals_and_probes_wakes_up() -> None:
+    renewals, probes = 3 * MINUTE_MS // 1333, 3 * 3 * MINUTE_MS // 1750
+    assert run(timers_of(MINUTE_MS, HandoffSettings())) < 10 * renewals + 3 * probes
 
 
 def test_a_week_with_ordinary_leases_takes_few_events_too() -> None:

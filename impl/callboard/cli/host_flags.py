@@ -54,6 +54,12 @@ HOST_FLAGS = stack_decorators(
         help="2^bits slots for each actor type of a namespace that its first host creates by joining.",
     ),
     click.option(
+        "--auto-drain/--no-auto-drain",
+        default=True,
+        show_default=True,
+        help="Move the actors of a host that runs but cannot serve to other hosts. The leader's setting applies.",
+    ),
+    click.option(
         "--dial",
         type=NamedAddresses(),
         default=(),
@@ -72,5 +78,6 @@ def build_host_service_settings(flags: dict[str, Any]) -> HostServiceSettings:
     return HostServiceSettings(
         slot_bits=flags["slot_bits"],
         handoff=handoff,
+        auto_drain=flags["auto_drain"],
         replicas=tuple((name, join_host_port(host, port)) for name, host, port in flags["dial"]),
     )

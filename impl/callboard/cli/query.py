@@ -33,6 +33,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.admin.service import SERVICE
 from callboard.server.hosts.history import list_recent_losses
+from callboard.server.hosts.views import explain_fault
 from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, StatusError
 from callboard.transport.grpc_transport import NO_CONNECTION, GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
@@ -405,6 +406,9 @@ def members(output: str, namespace: str, **options: Any) -> None:
             console.print(f"{reply.replica_id} answered, a follower: only the leader knows which hosts are silent.")
         for line in filter(None, map(_format_losses, reply.departed)):
             console.print(line)
+        for each in reply.members:
+            if fault := explain_fault(each):
+                console.print(f"{each.namespace}/{each.name} is {fault}")
         for each in reply.marked:
             marks = [name for name in ("cordoned", "draining", "weight") if getattr(each, name)]
             console.print(f"marked, but no member of namespace {each.namespace}: {each.name} ({', '.join(marks)})")
@@ -428,6 +432,8 @@ def _format_losses(host: admin_pb2.HostDepartures) -> str:
 def _format_row(member: admin_pb2.Member) -> dict[str, str]:
     """A member's line in the table: each column with its value."""
     marks = [name for name in ("cordoned", "draining") if getattr(member, name)]
+    if member.drained_for:
+        marks.append("auto-drained")
     if member.weight != member.host.weight:
         marks.append(f"weight {member.weight}")
     return {

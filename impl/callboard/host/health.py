@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 
+from callboard.core.state.slot_records import HostFault
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.common.errors import StoreTakenError
 from callboard.host.common.limits import Stats
@@ -55,6 +56,13 @@ class Health:
         now_ms = self._clock.now_ms()
         if now_ms - self._samples[-1][0] >= SAMPLE_MS:
             self._samples.append((now_ms, turns, self._stats.failed_calls.copy()))
+
+    def get_faults(self) -> tuple[str, tuple[HostFault, ...]]:
+        """Return the fault for which the host is drained (empty if none), and those that its last probes found."""
+        if not self._membership.has_started:
+            return "", ()
+        protocol = self._membership.protocol
+        return protocol.drained_for, protocol.health.faults
 
     def inspect_certificate(self) -> tuple[int, list[str]]:
         """When the host's certificate expires, in seconds since 1970 (0 without one), and a sentence for each of its

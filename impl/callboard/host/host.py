@@ -27,6 +27,7 @@ from callboard.host.common.logs import get_logger
 from callboard.host.common.validation import SettingError
 from callboard.host.health import Health
 from callboard.host.membership import Membership
+from callboard.host.probes import Prober
 from callboard.host.router import TableWatch
 from callboard.host.runtime.activation import describe_turns
 from callboard.host.runtime.driver import HostRefusedError, HostRunner
@@ -36,6 +37,7 @@ from callboard.host.settings import Endpoint, HostSettings, HostTls, check_names
 from callboard.host.stores.base import StateStore, check_store
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.host.sync import HostInThread, SyncRouter
+from callboard.port_probe import PortProbe
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
@@ -168,6 +170,13 @@ class Host:
             client=self.client,
             health=self._health,
         )
+        self._prober = Prober(
+            membership=self.membership,
+            store=self.store,
+            ports=PortProbe(self._system.transport, self._certificates, namespace),
+            dial=self.settings.calls.dial,
+            system=self._system,
+        )
         self._metrics_port: HttpPort | None = None
         self._watching_certificate: asyncio.Task[None] | None = None
 
@@ -260,6 +269,7 @@ class Host:
                 process_id=self._system.process_id(),
             )
             await self.membership.start(convert.build_host_record(self.name, description, process="-"))
+            self._prober.start()
         except BaseException:
             await self.kill()
             raise
@@ -325,6 +335,7 @@ class Host:
     async def _stop_parts(self, calls_grace_ms: int) -> None:
         notebooks.unregister_host(self)
         await self.membership.stop()
+        await self._prober.stop()
         if self._watching_certificate is not None:
             self._watching_certificate.cancel()
         await self.runtime.close()

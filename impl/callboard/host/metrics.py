@@ -10,6 +10,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from callboard.core.state.slot_records import HostFault, describe_fault
 from callboard.host.common.limits import Stats
 from callboard.host.common.stats import CallStats
 from callboard.host.health import Health
@@ -114,11 +115,26 @@ class HostMetrics(Collector):
         yield CounterMetricFamily("callboard_host_unanswered_calls", what, self._calls.unanswered)
         what = "1 while /healthz says ok; 0 if the host accepts no callers until its restart"
         yield GaugeMetricFamily("callboard_host_healthy", what, float(self._failure() is None))
+        what = "1 while the host is drained for this fault, or its own probes find it"
+        faulty = GaugeMetricFamily("callboard_host_fault", what, labels=["fault"])
+        drained_for, faults = self._health.get_faults()
+        for fault in HostFault:
+            faulty.add_metric([fault.value], fault in {drained_for, *faults})
+        yield faulty
         not_after_s, problems = self._health.inspect_certificate()
         what = "Reasons for which peers refuse the host's certificate, or soon will"
         yield GaugeMetricFamily("callboard_host_certificate_problems", what, len(problems))
         name = "callboard_host_certificate_expiry_timestamp_seconds"
         yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
+
+    def explain_unready(self) -> str | None:
+        """Return why the host cannot serve actors now, as /readyz reports it, or None."""
+        drained_for, faults = self._health.get_faults()
+        if drained_for:
+            return f"this host is drained automatically: {describe_fault(drained_for)}"
+        if self._contact()[1] == 0:
+            return "this host has not joined, or has lost its lease or its state store"
+        return f"this host is faulty: {describe_fault(faults[0])}" if faults else None
 
     def create_port(self, certificates: CertificateReloader | None) -> HttpPort:
         """An HTTP port that answers the probes /healthz and /readyz, and with these metrics on any other path. It does
@@ -132,10 +148,9 @@ class HostMetrics(Collector):
         async def probe(request: web.Request) -> web.Response:
             if reason := self._failure():
                 return web.Response(status=503, text=f"{reason}\n")
-            _, lease_ms = self._contact()
-            if request.path == "/healthz" or lease_ms is None or lease_ms > 0:
-                return web.Response(text="ok\n")
-            return web.Response(status=503, text="this host has not joined, or has lost its lease or its state store\n")
+            if request.path != "/healthz" and (reason := self.explain_unready()):
+                return web.Response(status=503, text=f"{reason}\n")
+            return web.Response(text="ok\n")
 
         port = HttpPort(certificates, connections_max=CONNECTIONS_MAX, probes=True)
         port.router.add_routes(web.get(path, probe) for path in sorted(PROBES))

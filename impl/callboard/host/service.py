@@ -19,7 +19,7 @@ from callboard.host.membership import Membership
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.settings import CALLERS, Endpoint, HostSettings, check_certificate, may_call
 from callboard.protos import convert
-from callboard.protos.generated.actors_pb2 import CallerMessage, InvokeReply, InvokeRequest
+from callboard.protos.generated.actors_pb2 import CallerMessage, InvokeReply, InvokeRequest, PingRequest
 from callboard.system import System
 from callboard.transport import Code, Server, ServerCall, ServerLimits, Service, Status, StatusError, read_first_message
 from callboard.transport.identity import READERS
@@ -78,7 +78,7 @@ class ActorService:
             port,
             [
                 Service(SERVICE, streams={"Exchange": self._exchange}, callers=CALLERS),
-                Service(SERVICE, {"Health": self._report_health}, callers=READERS),
+                Service(SERVICE, {"Health": self._report_health, "Ping": self._answer_ping}, callers=READERS),
             ],
             ServerLimits(
                 message_bytes=compute_message_limit(self._settings.calls.payload_bytes_max),
@@ -134,6 +134,16 @@ class ActorService:
 
     def _screen(self, call: InvokeRequest) -> str | None:
         return self._dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.path)
+
+    async def _answer_ping(self, request: bytes, _call: ServerCall) -> bytes:
+        try:
+            ping = PingRequest.FromString(request)
+        except DecodeError:
+            raise StatusError(Code.INVALID_ARGUMENT, "the request is no PingRequest") from None
+        is_intended = (ping.namespace, ping.host) == (self._namespace, self._endpoint.name)
+        if not is_intended or self._find_cluster_mismatch(ping.cluster_id):
+            raise StatusError(Code.FAILED_PRECONDITION, "this address belongs to another host")
+        return b""
 
     async def _handle_call(
         self, cluster_id: str, request: InvokeRequest, result_bytes_max: int, results: Sink | None

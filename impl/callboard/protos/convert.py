@@ -40,9 +40,11 @@ from callboard.core.hosts.leader_events import (
     TableRequested,
 )
 from callboard.core.hosts.messages import (
+    WITNESSES,
     Deregistration,
     Gone,
     Grants,
+    HealthReport,
     HeldSpan,
     Hello,
     Renewal,
@@ -55,7 +57,7 @@ from callboard.core.hosts.messages import (
 from callboard.core.hosts.tables import SlotRange, TableDelta, TypeChanges
 from callboard.core.state.records import CONTROL_CHARACTER, NAME_LENGTH_MAX
 from callboard.core.state.slot_membership import LABELS_MAX
-from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, HostRecord, StoreOwnership
+from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, HostFault, HostRecord, StoreOwnership
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import host_pb2
@@ -67,6 +69,7 @@ MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 TYPES_MAX = 1_000_000
 """Entries that one column may have; a message is bounded in bytes besides."""
 
+_NO_REPORT = HealthReport()
 _Message = TypeVar("_Message", bound=Message)
 _Record = TypeVar("_Record")
 
@@ -313,6 +316,7 @@ def encode_renewal(renewal: Renewal) -> host_pb2.Renewal:
         dropped=encode_runs(renewal.dropped),
         requests=encode_held(renewal.requests),
         retained=[to_message(host_pb2.SlotActors, each) for each in renewal.retained],
+        health=None if renewal.health == _NO_REPORT else to_message(host_pb2.HealthReport, renewal.health),
     )
 
 
@@ -329,7 +333,17 @@ def decode_renewal(message: host_pb2.Renewal) -> Renewal:
         requests=decode_held(message.requests, "requests"),
         leaving=message.leaving,
         retained=_decode_retained(message.retained, "retained"),
+        health=_decode_health(message.health) if message.HasField("health") else _NO_REPORT,
     )
+
+
+def _decode_health(message: host_pb2.HealthReport) -> HealthReport:
+    peers = len(message.reached) + len(message.unreached)
+    if peers > WITNESSES:
+        raise ValueError(f"health names {peers} peers; the limit is {WITNESSES}")
+    check_names(message)
+    faults = tuple(each for each in HostFault if each in message.faults)
+    return HealthReport(faults, tuple(message.reached), tuple(message.unreached), message.is_overloaded)
 
 
 def encode_reply(reply: RenewalReply) -> host_pb2.RenewalReply:
@@ -340,6 +354,7 @@ def encode_reply(reply: RenewalReply) -> host_pb2.RenewalReply:
         version=reply.version,
         holding_known=reply.holding_known,
         leaves=reply.leaves,
+        drained_for=reply.drained_for,
         cancel=[host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id) for kind, actor_id in reply.cancel],
         grants=encode_held(reply.grants),
     )
@@ -354,6 +369,7 @@ def decode_reply(message: host_pb2.RenewalReply) -> RenewalReply:
         holding_known=message.holding_known,
         grants=decode_held(message.grants, "grants"),
         leaves=message.leaves,
+        drained_for=message.drained_for,
         cancel=tuple((turn.actor_type, turn.actor_id) for turn in message.cancel),
     )
 

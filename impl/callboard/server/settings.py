@@ -33,6 +33,8 @@ class HostServiceSettings:
     """Likewise: 2^slot_bits slots for each actor type."""
     handoff: HandoffSettings = Factory(HandoffSettings)
     """Likewise: the times, which are fixed with the namespace."""
+    auto_drain: bool = True
+    """Whether this replica, while it leads, drains hosts that cannot serve. If not, it readmits them all."""
     for_development: bool = False
     """Set by `callboard dev`. Its namespaces serve one application after another, each with a state store of its own,
     and its hosts do not count the time at a breakpoint against calls."""

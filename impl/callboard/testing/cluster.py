@@ -30,6 +30,7 @@ from callboard.host.host import Host
 from callboard.host.router import Router
 from callboard.host.settings import HostSettings
 from callboard.host.stores.base import MemoryStore, StateStore, check_store
+from callboard.host.stores.ping import ping_store
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
@@ -577,7 +578,8 @@ class _SharedStore:
             if (process := current_process()) is not None and (process.frozen or not process.alive):
                 # At the end of a test, Python runs the `finally` blocks of killed and frozen hosts.
                 raise StoreError(f"{process.name} does not run")
-            accessed = getattr(self._store, name)(*arguments, **named)
+            method = partial(ping_store, self._store) if name == "ping" else getattr(self._store, name)
+            accessed = method(*arguments, **named)
             task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, accessed)
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be left to ask
             return task

@@ -54,6 +54,7 @@ def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
     timed: list[object] = [cluster.log, cluster._router._watch._timeout]
     timed += [host.runner._timer for host in hosts.values()]
     timed += [host.runner for host in hosts.values()]  # each polls the owner of its store
+    timed += [host._prober for host in hosts.values()]
     # asyncpg drops idle connections and statements after five minutes. If that counted as a timer of the test, the
     # cluster would run for QUIET_MS_MIN after each use of a PostgresStore.
     owners = (getattr(timer.callback, "__self__", None) for _, _, timer in loop._timers)
@@ -88,6 +89,10 @@ def _capture_state(cluster: ActorTestCluster) -> object:
         if not all(
             cluster._is_reachable(name, each) and cluster._is_reachable(each, name) for each in cluster.replicas
         ):
+            return None
+    for host in cluster.hosts.values():
+        protocol = host.runner.protocol
+        if protocol.drained_for and not protocol.health.faults:  # the leader has to see the time until readmission
             return None
     return processes, list(cluster.hosts.values()), cluster._find_leader(), cluster._get_namespace()
 

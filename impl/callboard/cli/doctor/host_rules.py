@@ -14,9 +14,10 @@ from attrs import evolve
 from callboard.cli.doctor.reports import DiagnosticReport, Finding, HostReport, Unanswered, format_remove_command
 from callboard.cli.printing import escape_unprintable, format_age, format_duration, format_names, format_times
 from callboard.core.state.host_history import FLAPS
-from callboard.core.state.slot_records import Cause
-from callboard.protos.generated import actors_pb2
+from callboard.core.state.slot_records import Cause, HostFault
+from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.server.hosts.history import list_recent_losses
+from callboard.server.hosts.views import explain_fault
 from callboard.transport.identity import ANONYMOUS, Claim, HostIdentity, OperatorIdentity, ReplicaIdentity
 
 FINDINGS_MAX = 10
@@ -33,6 +34,7 @@ REJECTED_MIN = 3
 RENEW = (
     "Write a new certificate and its key to the same files, or repair a file that cannot be read. No restart is needed."
 )
+NOT_DRAINED = " It keeps its slots because too few other hosts are healthy, or the leader has --no-auto-drain."
 FAILURES = {
     "exception": ("actors raised exceptions", "Its log has their tracebacks."),
     "activation": ("actors could not be activated", "Look at their `on_activate` and their stored state."),
@@ -42,6 +44,12 @@ FAILURES = {
     "bad_call": ("the host could not accept them", "Compare the callers' code with the actors' methods."),
 }
 """For each reason by which hosts count failed calls: what it means, and the remedy."""
+FAULT_REMEDIES: dict[str, str] = {
+    HostFault.CPU: "Check its CPU limit, swapping, and blocking calls in its event loop.",
+    HostFault.LEASE: "Check its links to the replicas, and whether its process pauses.",
+    HostFault.STORE: "Check its link to the database.",
+    HostFault.PORT: "Check that other hosts can reach the address that it advertises.",
+}
 
 
 def check_hosts(found: DiagnosticReport) -> Iterator[Finding]:
@@ -68,8 +76,14 @@ def check_hosts(found: DiagnosticReport) -> Iterator[Finding]:
 
 def _check_host(host: HostReport, found: DiagnosticReport) -> Iterator[Finding]:
     symptom, cause = _describe_symptom(host, found), _find_cause(host, found)
+    faulty = _find_faulty(host, found)
+    if faulty is not None:
+        symptom = ". It ".join(filter(None, (symptom, f"is {explain_fault(faulty)}")))
     if symptom or cause:
         what, remedy = cause or ("", _suggest_remedy(host))
+        if faulty is not None:
+            remedy = remedy if cause else FAULT_REMEDIES.get(faulty.drained_for or faulty.fault, remedy)
+            remedy += " It is readmitted once its probes pass." if faulty.drained_for else NOT_DRAINED
         command = ""
         if host.departed is not None and host.departed.has_vanished:
             remedy, command = f"{remedy} If it is not to come back:", format_remove_command(host.namespace, host.name)
@@ -88,6 +102,15 @@ def _check_host(host: HostReport, found: DiagnosticReport) -> Iterator[Finding]:
     if host.health.store_error:
         explained = {"store", "activation", "cancelled", "busy"}
     yield from _check_failed_calls(host, host.health, explained)
+
+
+def _find_faulty(host: HostReport, found: DiagnosticReport) -> admin_pb2.Member | None:
+    """Return the leader's entry of a faulty or drained host, unless `_check_stores` says all about it."""
+    for each in found.handoff.faulty if found.handoff is not None else ():
+        if (each.namespace, each.name) == (host.namespace, host.name):
+            is_reported = each.fault == HostFault.STORE and host.health is not None and host.health.store_error
+            return None if is_reported and not each.drained_for else each
+    return None
 
 
 def _format_title(host: HostReport) -> str:

@@ -59,6 +59,7 @@ from callboard.core.hosts.leases import NEVER_MS, NO_LEASE, Deadlines, compute_d
 from callboard.core.hosts.messages import (
     NO_INCARNATION,
     Deregistration,
+    HealthReport,
     HeldSpan,
     Hello,
     Renewal,
@@ -71,7 +72,7 @@ from callboard.core.hosts.messages import (
 from callboard.core.hosts.slot_index import Slot, exclude_actors, merge_held_runs, merge_slot_runs
 from callboard.core.hosts.tables import TableDelta, changed_types, find_former_owners, patch
 from callboard.core.hosts.tracing import to_host_step
-from callboard.core.state.slot_records import HandoffSettings, HostRecord
+from callboard.core.state.slot_records import HandoffSettings, HostFault, HostRecord
 from callboard.core.state.table_view import HostEntry, TableError, TableView, empty_view
 from callboard.core.state.tracing import Step, TraceSink, iter_steps, table_fields
 from callboard.core.state.versions import Policy
@@ -155,6 +156,17 @@ class HostProtocol:
     """The installed table."""
     epoch: int = field(init=False, default=0)
     """Of the newest leader that this host has heard."""
+    health: HealthReport = field(init=False, factory=HealthReport)
+    """The results of the last probes."""
+    drained_for: str = field(init=False, default="")
+    """The fault for which the leader has drained this host, if any."""
+    _grace_ends_ms: int = field(init=False, default=NEVER_MS)
+    """When a drained host cancels its retained turns or, if `_grace_cancelled`, shuts their gate."""
+    _grace_cancelled: bool = field(init=False, default=False)
+    _lapses_at_ms: int = field(init=False, default=NEVER_MS)
+    """The lease counts as lapsed from then on. The first one is due as if the welcome had granted one."""
+    _has_lapsed: bool = field(init=False, default=False)
+    """Whether the lease has lapsed since the last renewal."""
     _connection: int = field(init=False, default=0)
     _last_connection: int = field(init=False, default=0)
     _welcomed: bool = field(init=False, default=False)
@@ -249,7 +261,7 @@ class HostProtocol:
         """When the next `Tick` is due, or None if only other events can change anything."""
         if self.phase is HostPhase.OVER:
             return None
-        due = [self._hello_due_ms, self._renew_due_ms if self._may_renew() else NEVER_MS]
+        due = [self._hello_due_ms, self._grace_ends_ms, self._renew_due_ms if self._may_renew() else NEVER_MS]
         if self._held_grants.any_live():
             due.append(self._deadlines.serve_until_ms)
             if not self._cancelled:
@@ -291,6 +303,10 @@ class HostProtocol:
         effects, self._effects = self._effects, []
         self._trace_steps(effects, now_ms)
         return effects
+
+    def set_health(self, report: HealthReport) -> None:
+        """Send these probe results with the next renewals."""
+        self.health = report
 
     def _is_over(self) -> bool:
         return self.phase is HostPhase.OVER
@@ -376,6 +392,7 @@ class HostProtocol:
             self.incarnation, self.settings = welcome.incarnation, welcome.settings
             self._trace_step("Welcomed", name=self.record.name, namespace=self.namespace, epoch=welcome.epoch)
             self._deadlines = compute_deadlines(self.policy, self.settings, None)
+            self._lapses_at_ms = compute_deadlines(self.policy, self.settings, now_ms).admit_until_ms
             self.phase = HostPhase.RUNNING
         if welcome.incarnation == self.incarnation:
             self._welcomed, self._hello_due_ms = True, NEVER_MS
@@ -520,6 +537,8 @@ class HostProtocol:
             (taken, retained), dropped = self._held_grants.list_held(), ()
         if self.policy is Policy.EVENTUAL:
             taken, dropped, retained = (), (), ()
+        health = evolve(self.health, faults=(*self.health.faults, HostFault.LEASE)) if self._has_lapsed else self.health
+        self._has_lapsed = False
         renewal = Renewal(
             number=self._renewals.number,
             incarnation=self.incarnation,
@@ -532,6 +551,7 @@ class HostProtocol:
             requests=self._held_grants.list_requests() if self.policy is Policy.EXCLUSIVE else (),
             leaving=self.phase is HostPhase.LEAVING,
             retained=retained,
+            health=health,
         )
         self._renew_due_ms = now_ms + renew_every_ms(self.policy, self.settings)
         self._effects.append(SendRenewal(self._connection, renewal))
@@ -543,6 +563,7 @@ class HostProtocol:
         if sent_ms is not None and (self._base_ms is None or sent_ms > self._base_ms):
             self._base_ms, self._cancelled = sent_ms, False
             self._deadlines = compute_deadlines(self.policy, self.settings, sent_ms)
+            self._lapses_at_ms = self._deadlines.admit_until_ms
             serve_until_ms = self._deadlines.serve_until_ms
             self._trace_step("RecvReply", number=reply.number, base_ms=sent_ms, serve_until_ms=serve_until_ms)
         if not reply.holding_known and self._renewals.start_over(reply.number):
@@ -551,6 +572,9 @@ class HostProtocol:
             self._take_owned(now_ms)
         self._accept(reply.grants, now_ms)
         self._effects += [CancelTurn(*actor) for actor in reply.cancel]
+        self.drained_for = reply.drained_for
+        if self._is_drained_but_busy() and self._grace_ends_ms == NEVER_MS:
+            self._grace_ends_ms, self._grace_cancelled = now_ms + self.settings.drain_ms, False
         have_version = 0 if self.view is None else self.view.version
         if reply.leaves and reply.version <= have_version:
             self._give_away(now_ms)
@@ -559,6 +583,7 @@ class HostProtocol:
             self._ask_for_table(now_ms)
 
     def _expire(self, now_ms: int) -> None:
+        self._has_lapsed |= now_ms >= self._lapses_at_ms
         if now_ms >= self._hello_due_ms:
             self._send_hello(now_ms)
         if now_ms >= self._deadlines.serve_until_ms:
@@ -568,7 +593,26 @@ class HostProtocol:
             slots = self._held_grants.live_slots()
             self._effects.append(CancelTurns(merge_slot_runs(slots), self._deadlines.serve_until_ms))
         self._end_drains(now_ms)
+        if now_ms >= self._grace_ends_ms:
+            self._end_grace(now_ms)
         self._finish()
+
+    def _is_drained_but_busy(self) -> bool:
+        held = self._held_grants
+        return bool(self.drained_for and held.retained) and not any(held.live.values())
+
+    def _end_grace(self, now_ms: int) -> None:
+        """Cancel the turns that a drained host retains, and shut their gate a margin later."""
+        self._grace_ends_ms = NEVER_MS
+        if not self._is_drained_but_busy():
+            return
+        if self._grace_cancelled:
+            self._emit_ended(self._held_grants.expire_all(), EndReason.DRAINED)
+            self._renew_soon(now_ms)
+        else:
+            self._grace_cancelled = True
+            self._grace_ends_ms = min(now_ms + self.settings.margin_ms, self._deadlines.serve_until_ms)
+            self._effects.append(CancelTurns(self.live_runs(), self._grace_ends_ms))
 
     def _end_grants(self) -> None:
         ended = self._held_grants.expire_all()

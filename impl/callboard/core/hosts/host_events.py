@@ -245,6 +245,8 @@ class EndReason(StrEnum):
 
     RELEASED = "released"
     LEASE = "lease"
+    DRAINED = "drained"
+    """An automatic drain ended the rights of retained actors. Their slots were released before."""
 
 
 @frozen

@@ -12,6 +12,7 @@ to L5 of ExclusiveHandoff and "The rule, as checked" of Leases (tla):
 * The leader removes members that leave, are silent for the failure timeout, or are overdue (`_remove_overdue`). The log
   refuses removals by a deposed leader. A removed incarnation is gone, and its tombstone removed, after its farewell, or
   `wait_ms` after the later of the start of this epoch and this leader's last answer to it.
+* The leader drains members that are heard but cannot serve, and readmits them (`DrainPolicy`).
 * The leader has at most one proposal of each kind in flight: batches of members, confirmed slots, removed tombstones,
   raised fences. It computes each proposal from the present state, and so computes a failed one anew.
 
@@ -27,6 +28,7 @@ from typing import assert_never
 
 from attrs import define, evolve, field
 
+from callboard.core.hosts.auto_drain import LEADER, DrainPolicy
 from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases, find_renewal_problem
 from callboard.core.hosts.leader_events import (
     CloseStream,
@@ -35,6 +37,8 @@ from callboard.core.hosts.leader_events import (
     LeaderEffect,
     LeaderEvent,
     LeaderLimits,
+    PortProbed,
+    ProbePort,
     ProposalDone,
     ProposalFailed,
     Propose,
@@ -58,6 +62,7 @@ from callboard.core.hosts.messages import (
     Deregistration,
     Gone,
     Grants,
+    HealthReport,
     HeldSpan,
     Hello,
     Renewal,
@@ -302,6 +307,7 @@ class LeaderProtocol:
     _releases: Releases = field(init=False)
     _checks: RenewalChecks = field(init=False)
     _proposals: Proposals = field(init=False, factory=Proposals)
+    _drains: DrainPolicy = field(init=False)
     _feed: TableFeed = field(init=False)
     views: OperatorViews = field(init=False)
     """The leader's knowledge, as operators see it."""
@@ -316,7 +322,9 @@ class LeaderProtocol:
         self._joins = Joins(self.limits.batch_items_max)
         self._releases = Releases(SlotIndex(self.namespace), self._hosts)
         self._feed = TableFeed(self.limits.steps_kept, build_view(self.namespace))
-        self.views = OperatorViews(self._releases, self._liveness)
+        self._drains = DrainPolicy(self.namespace, self.limits.auto_drain)
+        self._drains.follow(self.namespace, self._now_ms)
+        self.views = OperatorViews(self._releases, self._liveness, self._drains)
         self._follow_members()
         self.views.note_waits(self._now_ms)
         self._trace_step("NewLeader", version=self.namespace.version.wire)
@@ -341,6 +349,16 @@ class LeaderProtocol:
             self.close()
         if self._over:
             return []
+        self._on_event(event)
+        self._remove_overdue()
+        self._remove_unresponsive()
+        self._begin_check()
+        self._propose()
+        effects, self._effects = self._effects, []
+        self._trace_steps(effects)
+        return effects
+
+    def _on_event(self, event: LeaderEvent) -> None:
         match event:
             case RenewalReceived(stream_id, renewal):
                 self._on_renewal(stream_id, renewal)
@@ -362,20 +380,17 @@ class LeaderProtocol:
                 self._on_table_requested(stream_id, request)
             case StreamEnded(stream_id):
                 self._forget_stream(stream_id)
+            case PortProbed(name, is_reached):
+                self._drains.record_probe(name, LEADER, is_reached=is_reached)
             case Tick():
                 pass
             case unreachable:
                 assert_never(unreachable)
-        self._remove_overdue()
-        self._begin_check()
-        self._propose()
-        effects, self._effects = self._effects, []
-        self._trace_steps(effects)
-        return effects
 
     def was_late(self, now_ms: int) -> None:
         """Restart all timeouts for silent hosts: this process was frozen or overloaded until now."""
         self._liveness.reset_silence(now_ms)
+        self._drains.note_stall(now_ms)
         self._removes_overdue_from_ms = now_ms + self.namespace.settings.failure_timeout_ms
 
     def close(self) -> None:
@@ -392,6 +407,7 @@ class LeaderProtocol:
         due = self._liveness.timeouts_ms()
         due += self._releases.overdue_times_ms(self._liveness.removals)
         due.append(self._removes_overdue_from_ms)
+        due += map(self._compute_lease_end_ms, self._list_unresponsive())
         if self._liveness.is_majority_lagging():
             due.append(self._installed_by_ms)
         tombstone_ms = self._liveness.tombstone_due_ms
@@ -482,6 +498,7 @@ class LeaderProtocol:
         known.on_connected(stream_id, hello.connection)
         if not hello.by_relay:
             self._liveness.note_heard(known, self._now_ms)
+            self._drains.observe(known.name, None, self._now_ms)
         namespace = self.namespace
         welcome = Welcome(
             known.incarnation,
@@ -561,6 +578,7 @@ class LeaderProtocol:
             self._close(stream_id, "INVALID_ARGUMENT", f"renewal {renewal.number} of host {known.name}: {problem}")
             return
         self._liveness.note_heard(known, self._now_ms)
+        self._observe_health(known.name, renewal.health)
         who, number = renewal.incarnation, renewal.number
         self._trace_step("RecvReport", by="renewal", incarnation=who, version=renewal.version, number=number)
         if known.take_in(renewal):
@@ -628,11 +646,15 @@ class LeaderProtocol:
             known = self._hosts.get(incarnation)
             if known is None or known.stream_id is None or known.deregistration or known.removed_as_overdue:
                 continue
+            if self._is_unresponsive(known):
+                continue
             known.answered_ms = self._now_ms
             grants = self._collect_grants(known)
             version = self._feed.view.version
             leaves = self.namespace.members[known.name].host.leaving
             reply = RenewalReply(number, incarnation, self.epoch, version, known.holding_known, grants, leaves=leaves)
+            if fault := self.namespace.get_drain_fault(known.name):
+                reply = evolve(reply, drained_for=fault.value)
             self._effects.append(SendReply(known.stream_id, reply))
         for stream_id in self._streams.take_deferred(check_id):
             hello = self._streams.get(stream_id)
@@ -653,6 +675,8 @@ class LeaderProtocol:
         if namespace.version != before.version:
             members = (member.incarnation for member in namespace.members.values())
             self._trace_step("FollowLog", version=namespace.version.wire, members=members)
+        if namespace.members is not before.members or namespace.drains is not before.drains:
+            self._drains.follow(namespace, self._now_ms)
         affected = self._releases.update(namespace, self._now_ms)
         for incarnation in affected:
             if incarnation in self._hosts:
@@ -694,6 +718,45 @@ class LeaderProtocol:
             if known.stream_id is not None:
                 self._send_tables(known, known.stream_id, self._feed.find_deltas(known.sent_version))
 
+    # ---- automatic drains
+
+    def _observe_health(self, name: str, report: HealthReport) -> None:
+        self._drains.observe(name, report, self._now_ms)
+        members = self.namespace.members
+        for suspect in report.unreached:
+            if self._drains.find_lone_accuser(suspect) == name:
+                hosts = members[suspect].host, members[name].host
+                self._effects.append(ProbePort(*hosts, self.namespace.cluster_id, self._drains.period_ms))
+
+    def _is_unresponsive(self, known: KnownHost) -> bool:
+        """Whether slots wait for a drained member whose release may never arrive. Its lease is not renewed meanwhile,
+        so the handoff takes one lease at most."""
+        return known.incarnation in self._releases.index.waiting and self._drains.is_unresponsive(known.name)
+
+    def _list_unresponsive(self) -> list[KnownHost]:
+        members = self.namespace.members
+        drained = (self._hosts[members[name].incarnation] for name in self._drains.drained)
+        return [known for known in drained if self._is_unresponsive(known)]
+
+    def _compute_lease_end_ms(self, known: KnownHost) -> int:
+        return max(self.started_ms, known.answered_ms or self.started_ms) + self.namespace.settings.wait_ms()
+
+    def _remove_unresponsive(self) -> None:
+        """Safety does not depend on this timing: slots wait for the tombstone, as after any removal."""
+        for known in self._list_unresponsive():
+            if self._now_ms >= self._compute_lease_end_ms(known):
+                known.removed_as_overdue = True
+                reason = f"{known.name} was drained, and did not release its slots in time"
+                self._liveness.removals.setdefault(known.incarnation, (Cause.OVERDUE, reason))
+
+    def _build_drains(self) -> Command | None:
+        changes = self._drains.decide(self._now_ms)
+        if not changes:
+            return None
+        batch = CommitHostBatch(self.epoch, self.name)
+        room = EntryBudget.for_command(evolve(batch, at_s=LATEST_S), self.limits.command_bytes_max)
+        return evolve(batch, drains=room.take(changes))
+
     # ---- time and proposals
 
     def _remove_overdue(self) -> None:
@@ -725,6 +788,7 @@ class LeaderProtocol:
     def _propose(self) -> None:
         for kind, work in (
             ("batch", self._build_batch),
+            ("drains", self._build_drains),
             ("tombstones", self._build_remove_tombstones),
             ("confirm", self._build_confirmation),
             ("fence", self._build_raise_fences),

@@ -20,7 +20,7 @@ from callboard.core.hosts.messages import (
 from callboard.core.hosts.tables import TableDelta
 from callboard.core.state.commands import Command
 from callboard.core.state.records import CommandResult
-from callboard.core.state.slot_records import HostNamespace
+from callboard.core.state.slot_records import HostNamespace, HostRecord
 
 
 @frozen
@@ -29,7 +29,8 @@ class LeaderLimits:
 
     `steps_kept`: how many changes of version a host may have missed to get deltas and no snapshot.
     `command_bytes_max`: the largest command that the log takes. `stores_may_change`: whether hosts may bring another
-    state store than the namespace had, without an operator's word, once no host has the former one.
+    state store than the namespace had, without an operator's word, once no host has the former one. `auto_drain`:
+    whether to drain hosts that cannot serve.
     """
 
     streams_max: int = 20_000
@@ -38,6 +39,7 @@ class LeaderLimits:
     grants_max: int = 5000
     steps_kept: int = 64
     stores_may_change: bool = False
+    auto_drain: bool = False
 
 
 # -- events ----------------------------------------------------------------------------------------------
@@ -129,6 +131,14 @@ class ProposalFailed:
     proposal_id: int
 
 
+@frozen
+class PortProbed:
+    """The result of `ProbePort`. `is_reached` is None if the leader has reached neither host."""
+
+    name: str
+    is_reached: bool | None
+
+
 MessageFromHost = HelloReceived | RenewalReceived | DeregistrationReceived | TableRequested
 LeaderEvent = (
     StateChanged
@@ -139,6 +149,7 @@ LeaderEvent = (
     | QuorumCheckFailed
     | ProposalDone
     | ProposalFailed
+    | PortProbed
     | Tick
 )
 
@@ -215,5 +226,15 @@ class Propose:
     command: Command
 
 
+@frozen
+class ProbePort:
+    """Ping a member that only `accuser` cannot reach. Ping the accuser too: replicas may have no route to any host."""
+
+    suspect: HostRecord
+    accuser: HostRecord
+    cluster_id: str
+    timeout_ms: int
+
+
 MessageToHost = SendWelcome | SendReply | SendGrants | SendGone
-LeaderEffect = MessageToHost | SendTable | CloseStream | RequestQuorumCheck | Propose
+LeaderEffect = MessageToHost | SendTable | CloseStream | RequestQuorumCheck | Propose | ProbePort

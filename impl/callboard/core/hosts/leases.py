@@ -64,6 +64,11 @@ def renew_every_ms(policy: Policy, settings: HandoffSettings) -> int:
     return max(1, min(max(settings.tick_ms, serving_ms // 3), serving_ms - settings.tick_ms))
 
 
+def probe_period_ms(settings: HandoffSettings) -> int:
+    """The timeout of a health probe, and the unit of the times for automatic drains. Longer leases tolerate more."""
+    return max(BLOCKED_MS, settings.lease_ms // 6)
+
+
 def was_stalled(due_ms: int, now_ms: int) -> bool:
     """Whether this process was frozen or blocked until now, and so did not act at `due_ms`. Then it must not give up
     others for their silence: their messages may wait to be read."""

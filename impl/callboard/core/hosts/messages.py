@@ -15,7 +15,7 @@ from __future__ import annotations
 from attrs import field, frozen
 from attrs.validators import ge
 
-from callboard.core.state.slot_records import HandoffSettings, HostRecord, StoreOwnership
+from callboard.core.state.slot_records import HandoffSettings, HostFault, HostRecord, StoreOwnership
 from callboard.core.state.versions import Policy
 
 NO_INCARNATION = 0
@@ -85,6 +85,27 @@ class Hello:
     cluster_id: str = ""
 
 
+WITNESSES = 2
+"""How many peers each host probes, and how many witnesses it takes to call a port unreachable."""
+
+
+@frozen
+class HealthReport:
+    """The results of a host's last probes.
+
+    Attributes:
+        faults: The host's own.
+        reached: The peers whose ports answered, by name.
+        unreached: The peers whose ports did not.
+        is_overloaded: The application's own work delays the event loop.
+    """
+
+    faults: tuple[HostFault, ...] = ()
+    reached: tuple[str, ...] = ()
+    unreached: tuple[str, ...] = ()
+    is_overloaded: bool = False
+
+
 @frozen
 class Renewal:
     """Asks the leader to renew the lease, and reports what the host holds.
@@ -107,6 +128,7 @@ class Renewal:
     requests: tuple[HeldSpan, ...] = ()
     leaving: bool = False
     retained: tuple[RetainedActors, ...] = ()
+    health: HealthReport = field(factory=HealthReport)
 
 
 @frozen
@@ -153,7 +175,8 @@ class RenewalReply:
 
     `holding_known`: the leader knows what the host holds, as of that renewal; else it asks for a full report.
     `leaves`: the tables up to `version` take from this host what others can have, because it leaves. `cancel`: actors
-    that have moved, by type and id, whose last turns here an operator cancels.
+    that have moved, by type and id, whose last turns here an operator cancels. `drained_for`: the `HostFault` for which
+    the host is drained automatically, if any.
     """
 
     number: int
@@ -164,6 +187,7 @@ class RenewalReply:
     grants: tuple[HeldSpan, ...] = ()
     leaves: bool = field(kw_only=True)
     cancel: tuple[tuple[str, str], ...] = field(default=(), kw_only=True)
+    drained_for: str = field(default="", kw_only=True)
 
 
 @frozen

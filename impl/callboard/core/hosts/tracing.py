@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from callboard.core.hosts.host_events import (
     CancelTurns,
     Ended,
+    EndReason,
     Granted,
     HostEffect,
     SendHello,
@@ -47,7 +48,7 @@ def to_host_step(effect: HostEffect, epoch: int) -> Step | None:
             return "SendRenewal", _renewal_fields(renewal)
         case Granted(spans, again=False) if spans[0].fence:  # else the policy is `eventual`
             return "Accept", {"grants": held_fields(spans), "epoch": epoch}
-        case Ended(spans, reason):
+        case Ended(spans, reason) if reason is not EndReason.DRAINED:
             return "Release", {"slots": run_fields(spans), "reason": reason.value}
         case CancelTurns(turns_of=TurnsOf.ALL):
             return "Cancel", {}

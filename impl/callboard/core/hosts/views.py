@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 
 from attrs import define, field, frozen
 
+from callboard.core.hosts.auto_drain import DrainPolicy
 from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases
 from callboard.core.hosts.leases import overdue_after_ms
-from callboard.core.state.slot_records import NOBODY
+from callboard.core.state.slot_records import NOBODY, HostFault
 
 # -- views of operators ----------------------------------------------------------------------------------
 
@@ -57,13 +58,14 @@ class PendingHandoff:
 @frozen
 class LeaseState:
     """One member as the leader sees it. `heard_ms`: since its last renewal. `margin_ms`: the rest of the failure
-    timeout, after which the leader removes the member."""
+    timeout, after which the leader removes the member. `fault`: a lasting one, whether or not the member is drained."""
 
     incarnation: int
     name: str
     connected: bool
     heard_ms: int
     margin_ms: int
+    fault: HostFault | None = None
 
 
 GiverOf = Callable[[int, str, int, int], Giver]
@@ -75,6 +77,7 @@ class OperatorViews:
 
     _releases: Releases
     _liveness: Liveness
+    _drains: DrainPolicy
     _waits_from_ms: dict[int, int] = field(init=False, factory=dict)
     """Since when slots have waited, by their `since`."""
 
@@ -137,6 +140,7 @@ class OperatorViews:
                 connected=known.stream_id is not None,
                 heard_ms=now_ms - known.heard_ms,
                 margin_ms=max(0, known.heard_ms + timeout_ms - now_ms),
+                fault=self._drains.get_fault(known.name),
             )
             for known in _list_members(self._releases)
         ]

@@ -17,7 +17,7 @@ from attrs import Factory, define, field, frozen
 from attrs.validators import ge
 
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, Cause, HandoffSettings, HostMark, HostRecord
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, AutoDrain, Cause, HandoffSettings, HostMark, HostRecord
 from callboard.core.state.versions import Policy
 
 ENCODING_VERSION = 3
@@ -167,6 +167,7 @@ class CommitHostBatch:
     An upsert with the process token of the present member changes nothing if the record is equal, and the member's
     record if it is not; any other token under that name is a new incarnation. `reason` is kept with tombstones.
     `at_s`: the leader's time in seconds since 1970, for the history of hosts; with 0 the history stays as it is.
+    `drains`: automatic drains and readmissions, which apply last.
     """
 
     epoch: int
@@ -176,6 +177,7 @@ class CommitHostBatch:
     marks: tuple[HostMark, ...] = ()
     reason: str = ""
     at_s: int = field(default=0, validator=ge(0))
+    drains: tuple[AutoDrain, ...] = ()
 
 
 @frozen

@@ -24,6 +24,7 @@ from callboard.core.state.commands import (
     encoded_bytes,
 )
 from callboard.core.state.deleted_namespaces import find_start, record_deletion
+from callboard.core.state.drains import apply_drains
 from callboard.core.state.host_history import record_history
 from callboard.core.state.records import (
     ACTOR_TYPES_PER_HOST_MAX,
@@ -156,6 +157,7 @@ def commit_batch(state: ReplicatedState, command: CommitHostBatch) -> tuple[Repl
     after = evolve(before, members=dict(sorted(members.items())), marks=marks, tombstones=tombstones)
     after = _prune_unused_types(before, after)
     after = record_history(namespace, after, command)
+    after = apply_drains(namespace, after, command)
     problem = _check_limits(after)
     if problem is not None:
         return state, CommandResult(ResultCode.LIMIT, detail=problem)
@@ -269,7 +271,7 @@ def _list_candidates(namespace: HostNamespace) -> dict[str, tuple[Candidate, ...
     for member in sorted(namespace.members.values(), key=lambda member: member.incarnation):
         mark = namespace.marks.get(member.name, HostMark(member.name))
         weight = member.host.weight if mark.weight is None else mark.weight
-        draining = mark.draining or member.host.leaving
+        draining = mark.draining or member.host.leaving or namespace.get_drain_fault(member.name) is not None
         candidate = Candidate(member.incarnation, weight, mark.cordoned, draining)
         for kind in member.host.actor_types:
             found.setdefault(kind, []).append(candidate)

@@ -141,6 +141,41 @@ class HostMark:
         return not self.cordoned and not self.draining and self.weight is None
 
 
+class HostFault(StrEnum):
+    """Why a running host cannot serve. A fault may cause those after it."""
+
+    CPU = "cpu"
+    LEASE = "lease"
+    STORE = "store"
+    PORT = "port"
+
+
+def describe_fault(fault: str) -> str:
+    """Return a clause about a host with this `HostFault`, which may be one of a newer release."""
+    descriptions: dict[str, str] = {
+        HostFault.CPU: "its event loop is starved of CPU",
+        HostFault.LEASE: "it cannot renew its lease in time",
+        HostFault.STORE: "its link to the state store is down or slow",
+        HostFault.PORT: "its port is unreachable or slow",
+    }
+    return descriptions.get(fault, f"it has fault {fault!r}")
+
+
+@frozen
+class AutoDrain:
+    """The leader's drain of a host name. It is independent of the operator's `HostMark`.
+
+    Attributes:
+        count: The host's drains in a row, which set the backoff. In a command, 0 deletes the record.
+        is_active: False once the host is readmitted.
+    """
+
+    name: str
+    fault: HostFault
+    count: int = 1
+    is_active: bool = True
+
+
 FORMER_LIFE = "(earlier hosts)"
 """Name of the tombstone that stands for all hosts of a former life of a namespace: of a restored backup, of a memory
 engine that was started again, of another cluster that used the state store. They may still hold leases, so that every
@@ -311,6 +346,7 @@ class HostNamespace:
     restored_store_id: str = ""
     cluster_id: str = ""
     may_take_store: bool = False
+    drains: dict[str, AutoDrain] = Factory(dict)
 
     @property
     def store_id(self) -> str:
@@ -321,6 +357,11 @@ class HostNamespace:
     def slots(self) -> int:
         """Slots of each actor type."""
         return 1 << self.slot_bits
+
+    def get_drain_fault(self, name: str) -> HostFault | None:
+        """Return the fault for which a host is drained automatically, or None."""
+        drain = self.drains.get(name)
+        return drain.fault if drain is not None and drain.is_active else None
 
     def find_member(self, incarnation: int) -> HostMember | None:
         """The member that is this incarnation, if it is one."""

@@ -18,6 +18,7 @@ from callboard.core.state.feature_levels import require_known_level
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import (
     SLOT_BITS_MAX,
+    AutoDrain,
     HandoffSettings,
     HostHistory,
     HostMark,
@@ -63,6 +64,7 @@ class StoredNamespace:
     restored_store_id: str = ""
     cluster_id: str = ""
     may_take_store: bool = False
+    drains: dict[str, AutoDrain] = Factory(dict)
 
 
 VERBATIM_FIELDS = tuple(each for each in fields_dict(StoredNamespace) if each not in {"actor_types", "tables"})

@@ -357,6 +357,26 @@ class PostgresStore(StateStore):
             raise StoreUnavailableError(text)
         return str(row["id"])
 
+    async def ping(self, _namespace: str, /) -> None:
+        """Make one round trip to the server, on a temporary connection if the whole pool is in use.
+
+        Raises:
+            StoreUnavailableError: The server does not answer.
+        """
+        import asyncpg
+
+        if not self._connections.exhausted:
+            async with self._borrow_connection() as session:
+                await session.execute("SELECT 1")
+            return
+        seconds = self._timeout_ms / 1000
+        try:
+            with suppress(asyncpg.PostgresError):  # "too many connections" is an answer too
+                connection = await asyncpg.connect(self._dsn, timeout=seconds)
+                await connection.close(timeout=seconds)
+        except (OSError, asyncpg.InterfaceError) as error:
+            raise StoreUnavailableError(f"store {self.name}: {self._describe_connect_error(error)}") from None
+
     # -- floors ------------------------------------------------------------------------------------------
 
     async def get_ownership(self, namespace: str) -> StoreOwnership:

@@ -202,6 +202,16 @@ class SqliteStore(StateStore):
             if _read_format(alone) == FORMAT:
                 alone.execute("UPDATE callboard_floor SET lease_ms = 0 WHERE lease_ms <> 0")
 
+    async def ping(self, _namespace: str, /) -> None:
+        """Check that the file is still there, without waiting for a lock.
+
+        Raises:
+            StoreUnavailableError: The store is closed, or its file was deleted or replaced.
+        """
+        if self._connection is None:
+            raise StoreUnavailableError(f"store {self.path} is not open")
+        self._check_file()
+
     def _check_file(self) -> None:
         """Raises StoreUnavailableError if somebody has deleted or replaced the file: SQLite would go on to use the old
         one, and lose everything when the host ends."""

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0c\x61\x63tors.proto\x12\x13\x63\x61llboard.actors.v1\"\x0f\n\rHealthRequest\"\xa3\x03\n\nHostHealth\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07wall_ms\x18\x03 \x01(\x04\x12\x11\n\thas_lease\x18\x04 \x01(\x08\x12\x12\n\nno_contact\x18\x05 \x01(\t\x12\x1c\n\x14\x63\x65rtificate_problems\x18\x06 \x03(\t\x12*\n\x06stalls\x18\x07 \x03(\x0b\x32\x1a.callboard.actors.v1.Stall\x12\r\n\x05turns\x18\x08 \x01(\x04\x12\x30\n\x06\x66\x61iled\x18\t \x03(\x0b\x32 .callboard.actors.v1.FailedCalls\x12\x13\n\x0bstore_error\x18\n \x01(\t\x12\x41\n\tunreached\x18\x0b \x03(\x0b\x32..callboard.actors.v1.HostHealth.UnreachedEntry\x12\x13\n\x0bstore_taken\x18\x0c \x01(\x08\x12\x12\n\ncluster_id\x18\r \x01(\t\x1a\x30\n\x0eUnreachedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"R\n\x05Stall\x12\x0e\n\x06\x61go_ms\x18\x01 \x01(\x04\x12\n\n\x02ms\x18\x02 \x01(\x04\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x0e\n\x06\x63pu_ms\x18\x05 \x01(\x04\"O\n\x0b\x46\x61iledCalls\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\t\x12\x13\n\x0bstore_taken\x18\x04 \x01(\x08\"\x95\x01\n\rCallerMessage\x12\x12\n\ncluster_id\x18\x06 \x01(\t\x12\x11\n\tnamespace\x18\x07 \x01(\t\x12\x0c\n\x04host\x18\x08 \x01(\t\x12\x19\n\x11payload_bytes_max\x18\x02 \x01(\r\x12\r\n\x05\x63\x61lls\x18\x03 \x03(\x0c\x12\x10\n\x08given_up\x18\x04 \x03(\x04\x12\r\n\x05taken\x18\x05 \x03(\x04J\x04\x08\x01\x10\x02\"\x87\x01\n\x0bHostMessage\x12\x19\n\x11payload_bytes_max\x18\x01 \x01(\r\x12\x0f\n\x07replies\x18\x02 \x03(\x0c\x12\x16\n\tlast_call\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\rmessages_read\x18\x04 \x01(\x04\x12\x0f\n\x07\x63lock_s\x18\x05 \x01(\x01\x42\x0c\n\n_last_call\"\xd8\x02\n\rInvokeRequest\x12\x12\n\nactor_type\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\x0c\x12\x10\n\x08\x63hain_id\x18\x06 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x07 \x01(\r\x12\x0c\n\x04path\x18\x08 \x03(\t\x12\x0e\n\x06number\x18\n \x01(\x04\x12\x12\n\ntimeout_ms\x18\x0b \x01(\r\x12\x10\n\x08issued_s\x18\x0e \x01(\x01\x12K\n\rtrace_context\x18\r \x03(\x0b\x32\x34.callboard.actors.v1.InvokeRequest.TraceContextEntry\x12\x17\n\x0fresults_wait_ms\x18\x0c \x01(\r\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x7f\n\x0bInvokeReply\x12\x10\n\x06result\x18\x01 \x01(\x0cH\x00\x12/\n\x07\x66\x61ilure\x18\x02 \x01(\x0b\x32\x1c.callboard.actors.v1.FailureH\x00\x12\x12\n\x08streamed\x18\x04 \x01(\x0cH\x00\x12\x0e\n\x06number\x18\x03 \x01(\x04\x42\t\n\x07outcome\"\x83\x03\n\x07\x46\x61ilure\x12/\n\x04kind\x18\x01 \x01(\x0e\x32!.callboard.actors.v1.Failure.Kind\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x12\n\nerror_type\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\r\n\x05owner\x18\x05 \x01(\x04\x12\x12\n\nowner_name\x18\x06 \x01(\t\x12\x15\n\rowner_address\x18\x07 \x01(\t\x12\x0f\n\x07\x61t_turn\x18\x0b \x01(\x08\x12\x13\n\x0b\x65rror_class\x18\x08 \x01(\t\x12\x13\n\x0b\x65rror_state\x18\t \x01(\x0c\x12\x11\n\ttraceback\x18\n \x01(\t\"\x8b\x01\n\x04Kind\x12\x13\n\x0fUNKNOWN_OUTCOME\x10\x00\x12\r\n\tNOT_OWNER\x10\x01\x12\x0e\n\nNOT_SERVED\x10\x02\x12\x08\n\x04\x42USY\x10\x03\x12\x0c\n\x08\x42\x41\x44_CALL\x10\x04\x12\x0e\n\nREENTRANCY\x10\x05\x12\x10\n\x0c\x41\x43TOR_FAILED\x10\x06\x12\x15\n\x11\x41\x43TIVATION_FAILED\x10\x07\x32\xad\x01\n\x06\x41\x63tors\x12T\n\x08\x45xchange\x12\".callboard.actors.v1.CallerMessage\x1a .callboard.actors.v1.HostMessage(\x01\x30\x01\x12M\n\x06Health\x12\".callboard.actors.v1.HealthRequest\x1a\x1f.callboard.actors.v1.HostHealthb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0c\x61\x63tors.proto\x12\x13\x63\x61llboard.actors.v1\"B\n\x0bPingRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0c\n\x04host\x18\x03 \x01(\t\"\x0b\n\tPingReply\"\x0f\n\rHealthRequest\"\xa3\x03\n\nHostHealth\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07wall_ms\x18\x03 \x01(\x04\x12\x11\n\thas_lease\x18\x04 \x01(\x08\x12\x12\n\nno_contact\x18\x05 \x01(\t\x12\x1c\n\x14\x63\x65rtificate_problems\x18\x06 \x03(\t\x12*\n\x06stalls\x18\x07 \x03(\x0b\x32\x1a.callboard.actors.v1.Stall\x12\r\n\x05turns\x18\x08 \x01(\x04\x12\x30\n\x06\x66\x61iled\x18\t \x03(\x0b\x32 .callboard.actors.v1.FailedCalls\x12\x13\n\x0bstore_error\x18\n \x01(\t\x12\x41\n\tunreached\x18\x0b \x03(\x0b\x32..callboard.actors.v1.HostHealth.UnreachedEntry\x12\x13\n\x0bstore_taken\x18\x0c \x01(\x08\x12\x12\n\ncluster_id\x18\r \x01(\t\x1a\x30\n\x0eUnreachedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"R\n\x05Stall\x12\x0e\n\x06\x61go_ms\x18\x01 \x01(\x04\x12\n\n\x02ms\x18\x02 \x01(\x04\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x0e\n\x06\x63pu_ms\x18\x05 \x01(\x04\"O\n\x0b\x46\x61iledCalls\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\t\x12\x13\n\x0bstore_taken\x18\x04 \x01(\x08\"\x95\x01\n\rCallerMessage\x12\x12\n\ncluster_id\x18\x06 \x01(\t\x12\x11\n\tnamespace\x18\x07 \x01(\t\x12\x0c\n\x04host\x18\x08 \x01(\t\x12\x19\n\x11payload_bytes_max\x18\x02 \x01(\r\x12\r\n\x05\x63\x61lls\x18\x03 \x03(\x0c\x12\x10\n\x08given_up\x18\x04 \x03(\x04\x12\r\n\x05taken\x18\x05 \x03(\x04J\x04\x08\x01\x10\x02\"\x87\x01\n\x0bHostMessage\x12\x19\n\x11payload_bytes_max\x18\x01 \x01(\r\x12\x0f\n\x07replies\x18\x02 \x03(\x0c\x12\x16\n\tlast_call\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\rmessages_read\x18\x04 \x01(\x04\x12\x0f\n\x07\x63lock_s\x18\x05 \x01(\x01\x42\x0c\n\n_last_call\"\xd8\x02\n\rInvokeRequest\x12\x12\n\nactor_type\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63tor_id\x18\x03 \x01(\t\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\x0c\x12\x10\n\x08\x63hain_id\x18\x06 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x07 \x01(\r\x12\x0c\n\x04path\x18\x08 \x03(\t\x12\x0e\n\x06number\x18\n \x01(\x04\x12\x12\n\ntimeout_ms\x18\x0b \x01(\r\x12\x10\n\x08issued_s\x18\x0e \x01(\x01\x12K\n\rtrace_context\x18\r \x03(\x0b\x32\x34.callboard.actors.v1.InvokeRequest.TraceContextEntry\x12\x17\n\x0fresults_wait_ms\x18\x0c \x01(\r\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x7f\n\x0bInvokeReply\x12\x10\n\x06result\x18\x01 \x01(\x0cH\x00\x12/\n\x07\x66\x61ilure\x18\x02 \x01(\x0b\x32\x1c.callboard.actors.v1.FailureH\x00\x12\x12\n\x08streamed\x18\x04 \x01(\x0cH\x00\x12\x0e\n\x06number\x18\x03 \x01(\x04\x42\t\n\x07outcome\"\x83\x03\n\x07\x46\x61ilure\x12/\n\x04kind\x18\x01 \x01(\x0e\x32!.callboard.actors.v1.Failure.Kind\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x12\n\nerror_type\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\r\n\x05owner\x18\x05 \x01(\x04\x12\x12\n\nowner_name\x18\x06 \x01(\t\x12\x15\n\rowner_address\x18\x07 \x01(\t\x12\x0f\n\x07\x61t_turn\x18\x0b \x01(\x08\x12\x13\n\x0b\x65rror_class\x18\x08 \x01(\t\x12\x13\n\x0b\x65rror_state\x18\t \x01(\x0c\x12\x11\n\ttraceback\x18\n \x01(\t\"\x8b\x01\n\x04Kind\x12\x13\n\x0fUNKNOWN_OUTCOME\x10\x00\x12\r\n\tNOT_OWNER\x10\x01\x12\x0e\n\nNOT_SERVED\x10\x02\x12\x08\n\x04\x42USY\x10\x03\x12\x0c\n\x08\x42\x41\x44_CALL\x10\x04\x12\x0e\n\nREENTRANCY\x10\x05\x12\x10\n\x0c\x41\x43TOR_FAILED\x10\x06\x12\x15\n\x11\x41\x43TIVATION_FAILED\x10\x07\x32\xf7\x01\n\x06\x41\x63tors\x12T\n\x08\x45xchange\x12\".callboard.actors.v1.CallerMessage\x1a .callboard.actors.v1.HostMessage(\x01\x30\x01\x12M\n\x06Health\x12\".callboard.actors.v1.HealthRequest\x1a\x1f.callboard.actors.v1.HostHealth\x12H\n\x04Ping\x12 .callboard.actors.v1.PingRequest\x1a\x1e.callboard.actors.v1.PingReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,30 +35,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_options = b'8\001'
   _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._loaded_options = None
   _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_options = b'8\001'
-  _globals['_HEALTHREQUEST']._serialized_start=37
-  _globals['_HEALTHREQUEST']._serialized_end=52
-  _globals['_HOSTHEALTH']._serialized_start=55
-  _globals['_HOSTHEALTH']._serialized_end=474
-  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_start=426
-  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_end=474
-  _globals['_STALL']._serialized_start=476
-  _globals['_STALL']._serialized_end=558
-  _globals['_FAILEDCALLS']._serialized_start=560
-  _globals['_FAILEDCALLS']._serialized_end=639
-  _globals['_CALLERMESSAGE']._serialized_start=642
-  _globals['_CALLERMESSAGE']._serialized_end=791
-  _globals['_HOSTMESSAGE']._serialized_start=794
-  _globals['_HOSTMESSAGE']._serialized_end=929
-  _globals['_INVOKEREQUEST']._serialized_start=932
-  _globals['_INVOKEREQUEST']._serialized_end=1276
-  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_start=1225
-  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_end=1276
-  _globals['_INVOKEREPLY']._serialized_start=1278
-  _globals['_INVOKEREPLY']._serialized_end=1405
-  _globals['_FAILURE']._serialized_start=1408
-  _globals['_FAILURE']._serialized_end=1795
-  _globals['_FAILURE_KIND']._serialized_start=1656
-  _globals['_FAILURE_KIND']._serialized_end=1795
-  _globals['_ACTORS']._serialized_start=1798
-  _globals['_ACTORS']._serialized_end=1971
+  _globals['_PINGREQUEST']._serialized_start=37
+  _globals['_PINGREQUEST']._serialized_end=103
+  _globals['_PINGREPLY']._serialized_start=105
+  _globals['_PINGREPLY']._serialized_end=116
+  _globals['_HEALTHREQUEST']._serialized_start=118
+  _globals['_HEALTHREQUEST']._serialized_end=133
+  _globals['_HOSTHEALTH']._serialized_start=136
+  _globals['_HOSTHEALTH']._serialized_end=555
+  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_start=507
+  _globals['_HOSTHEALTH_UNREACHEDENTRY']._serialized_end=555
+  _globals['_STALL']._serialized_start=557
+  _globals['_STALL']._serialized_end=639
+  _globals['_FAILEDCALLS']._serialized_start=641
+  _globals['_FAILEDCALLS']._serialized_end=720
+  _globals['_CALLERMESSAGE']._serialized_start=723
+  _globals['_CALLERMESSAGE']._serialized_end=872
+  _globals['_HOSTMESSAGE']._serialized_start=875
+  _globals['_HOSTMESSAGE']._serialized_end=1010
+  _globals['_INVOKEREQUEST']._serialized_start=1013
+  _globals['_INVOKEREQUEST']._serialized_end=1357
+  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_start=1306
+  _globals['_INVOKEREQUEST_TRACECONTEXTENTRY']._serialized_end=1357
+  _globals['_INVOKEREPLY']._serialized_start=1359
+  _globals['_INVOKEREPLY']._serialized_end=1486
+  _globals['_FAILURE']._serialized_start=1489
+  _globals['_FAILURE']._serialized_end=1876
+  _globals['_FAILURE_KIND']._serialized_start=1737
+  _globals['_FAILURE_KIND']._serialized_end=1876
+  _globals['_ACTORS']._serialized_start=1879
+  _globals['_ACTORS']._serialized_end=2126
 # @@protoc_insertion_point(module_scope)

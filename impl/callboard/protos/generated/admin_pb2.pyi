@@ -695,6 +695,8 @@ class Member(_message.Message):
     HEARD_AGO_MS_FIELD_NUMBER: _builtins.int
     REMOVED_IN_MS_FIELD_NUMBER: _builtins.int
     JOINED_AGO_S_FIELD_NUMBER: _builtins.int
+    DRAINED_FOR_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     name: _builtins.str
     incarnation: _builtins.int
@@ -714,6 +716,10 @@ class Member(_message.Message):
     removed_in_ms: _builtins.int
     """if it stays silent"""
     joined_ago_s: _builtins.int
+    drained_for: _builtins.str
+    """the fault for which it is drained automatically: cpu, lease, store or port"""
+    fault: _builtins.str
+    """a present and lasting one, drained or not; only from the leader"""
     @_builtins.property
     def host(self) -> _host_pb2.HostDescription:
         """of a sidecar: its actor types only"""
@@ -735,10 +741,12 @@ class Member(_message.Message):
         heard_ago_ms: _builtins.int | None = ...,
         removed_in_ms: _builtins.int | None = ...,
         joined_ago_s: _builtins.int | None = ...,
+        drained_for: _builtins.str = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_heard_ago_ms", b"_heard_ago_ms", "_joined_ago_s", b"_joined_ago_s", "_removed_in_ms", b"_removed_in_ms", "heard_ago_ms", b"heard_ago_ms", "host", b"host", "joined_ago_s", b"joined_ago_s", "removed_in_ms", b"removed_in_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_heard_ago_ms", b"_heard_ago_ms", "_joined_ago_s", b"_joined_ago_s", "_removed_in_ms", b"_removed_in_ms", "app_id", b"app_id", "awaited_slots", b"awaited_slots", "cordoned", b"cordoned", "draining", b"draining", "heard_ago_ms", b"heard_ago_ms", "host", b"host", "incarnation", b"incarnation", "joined_ago_s", b"joined_ago_s", "name", b"name", "namespace", b"namespace", "removed_in_ms", b"removed_in_ms", "slots", b"slots", "state", b"state", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_heard_ago_ms", b"_heard_ago_ms", "_joined_ago_s", b"_joined_ago_s", "_removed_in_ms", b"_removed_in_ms", "app_id", b"app_id", "awaited_slots", b"awaited_slots", "cordoned", b"cordoned", "drained_for", b"drained_for", "draining", b"draining", "fault", b"fault", "heard_ago_ms", b"heard_ago_ms", "host", b"host", "incarnation", b"incarnation", "joined_ago_s", b"joined_ago_s", "name", b"name", "namespace", b"namespace", "removed_in_ms", b"removed_in_ms", "slots", b"slots", "state", b"state", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__heard_ago_ms: _TypeAlias = _typing.Literal["heard_ago_ms"]  # noqa: Y015
     _WhichOneofArgType__heard_ago_ms: _TypeAlias = _typing.Literal["_heard_ago_ms", b"_heard_ago_ms"]  # noqa: Y015
@@ -1245,6 +1253,7 @@ class HandoffReply(_message.Message):
     LEFT_OUT_FIELD_NUMBER: _builtins.int
     EMPTY_NAMESPACES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    FAULTY_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     members: _builtins.int
     """native hosts of the namespaces asked for"""
@@ -1264,6 +1273,10 @@ class HandoffReply(_message.Message):
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """that hosts have reported, each with the names of host and namespace"""
 
+    @_builtins.property
+    def faulty(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+        """those with `drained_for` or `fault`"""
+
     def __init__(
         self,
         *,
@@ -1274,10 +1287,11 @@ class HandoffReply(_message.Message):
         left_out: _builtins.int = ...,
         empty_namespaces: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
+        faulty: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "faulty", b"faulty", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -443,6 +443,7 @@ class Renewal(_message.Message):
     REQUESTS_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     RETAINED_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     incarnation: _builtins.int
@@ -462,6 +463,8 @@ class Renewal(_message.Message):
         """whose last turns still run here, though the slot is released; no ids: none"""
 
     @_builtins.property
+    def health(self) -> Global___HealthReport: ...
+    @_builtins.property
     def load(self) -> Global___Load:
         """for operators; decides nothing"""
 
@@ -479,15 +482,54 @@ class Renewal(_message.Message):
         requests: Global___Spans | None = ...,
         leaving: _builtins.bool = ...,
         retained: _abc.Iterable[Global___SlotActors] | None = ...,
+        health: Global___HealthReport | None = ...,
         load: Global___Load | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["dropped", b"dropped", "load", b"load", "requests", b"requests", "taken", b"taken"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dropped", b"dropped", "health", b"health", "load", b"load", "requests", b"requests", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_number", b"base_number", "connection", b"connection", "dropped", b"dropped", "epoch", b"epoch", "incarnation", b"incarnation", "leaving", b"leaving", "load", b"load", "number", b"number", "requests", b"requests", "retained", b"retained", "taken", b"taken", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_number", b"base_number", "connection", b"connection", "dropped", b"dropped", "epoch", b"epoch", "health", b"health", "incarnation", b"incarnation", "leaving", b"leaving", "load", b"load", "number", b"number", "requests", b"requests", "retained", b"retained", "taken", b"taken", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Renewal: _TypeAlias = Renewal  # noqa: Y015
+
+@_typing.final
+class HealthReport(_message.Message):
+    """The results of a host's last probes, by which the leader drains hosts that cannot serve."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FAULTS_FIELD_NUMBER: _builtins.int
+    REACHED_FIELD_NUMBER: _builtins.int
+    UNREACHED_FIELD_NUMBER: _builtins.int
+    IS_OVERLOADED_FIELD_NUMBER: _builtins.int
+    is_overloaded: _builtins.bool
+    """the application's own work delays its event loop"""
+    @_builtins.property
+    def faults(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """its own: cpu, lease or store; leaders ignore others"""
+
+    @_builtins.property
+    def reached(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """peers whose ports answered; together with the next, two names at most"""
+
+    @_builtins.property
+    def unreached(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        faults: _abc.Iterable[_builtins.str] | None = ...,
+        reached: _abc.Iterable[_builtins.str] | None = ...,
+        unreached: _abc.Iterable[_builtins.str] | None = ...,
+        is_overloaded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["faults", b"faults", "is_overloaded", b"is_overloaded", "reached", b"reached", "unreached", b"unreached"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HealthReport: _TypeAlias = HealthReport  # noqa: Y015
 
 @_typing.final
 class Load(_message.Message):
@@ -568,6 +610,7 @@ class RenewalReply(_message.Message):
     GRANTS_FIELD_NUMBER: _builtins.int
     LEAVES_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
+    DRAINED_FOR_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     incarnation: _builtins.int
     epoch: _builtins.int
@@ -575,6 +618,8 @@ class RenewalReply(_message.Message):
     holding_known: _builtins.bool
     leaves: _builtins.bool
     """tables up to this version know that the host leaves"""
+    drained_for: _builtins.str
+    """the fault for which the host is drained automatically; it cancels its last turns"""
     @_builtins.property
     def grants(self) -> Global___Spans: ...
     @_builtins.property
@@ -592,10 +637,11 @@ class RenewalReply(_message.Message):
         grants: Global___Spans | None = ...,
         leaves: _builtins.bool = ...,
         cancel: _abc.Iterable[Global___MovedTurn] | None = ...,
+        drained_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grants", b"grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "epoch", b"epoch", "grants", b"grants", "holding_known", b"holding_known", "incarnation", b"incarnation", "leaves", b"leaves", "number", b"number", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "drained_for", b"drained_for", "epoch", b"epoch", "grants", b"grants", "holding_known", b"holding_known", "incarnation", b"incarnation", "leaves", b"leaves", "number", b"number", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

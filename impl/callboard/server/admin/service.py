@@ -249,6 +249,8 @@ class AdminService:
                 reply.waiting.extend(views.explain_waits(name, namespace, shown, runner.moved_turns))
                 reply.silent.extend(silent[: room[1]])
                 reply.left_out += max(0, len(waiting) - room[0]) + max(0, len(silent) - room[1])
+                faulty = filter(views.explain_fault, views.list_members(name, namespace, runner.leases()))
+                reply.faulty.extend(list(faulty)[: HANDOFF_MAX - len(reply.faulty)])
                 reply.problems.extend(runner.problems())
                 reply.members += len(namespace.members)
                 reply.empty_namespaces.extend(() if namespace.members else (name,))

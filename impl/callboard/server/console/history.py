@@ -9,7 +9,7 @@ from attrs import asdict, frozen
 
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HostMark, HostNamespace
-from callboard.server.hosts.history import REASONS
+from callboard.server.hosts.history import REASONS, list_drain_changes
 
 CHANGES_KEPT = 200
 
@@ -85,6 +85,8 @@ def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState
             mark = new.marks.get(host, HostMark(host))
             if mark != marks.get(host, HostMark(host)):
                 yield "marked", f"{host} {_format_mark(mark)}"
+        for host, reason in list_drain_changes(old if isinstance(old, HostNamespace) else new, new):
+            yield "marked", f"{host} is drained automatically: {reason}" if reason else f"{host} is readmitted"
 
 
 def _format_names(hosts: set[str]) -> str:

@@ -123,6 +123,7 @@ def _render_host(member: admin_pb2.Member) -> Json:
         "slots": member.slots,
         "awaited": member.awaited_slots,
         "marks": [mark for mark in ("cordoned", "draining") if getattr(member, mark)],
+        "fault": views.explain_fault(member),
         "state": member.state,
         "heard_ms": member.heard_ago_ms if member.HasField("heard_ago_ms") else None,
         "removed_in_ms": member.removed_in_ms if member.HasField("removed_in_ms") else None,

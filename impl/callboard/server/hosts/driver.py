@@ -19,6 +19,8 @@ from callboard.core.hosts.leader_events import (
     LeaderEffect,
     LeaderEvent,
     LeaderLimits,
+    PortProbed,
+    ProbePort,
     ProposalDone,
     ProposalFailed,
     Propose,
@@ -37,7 +39,8 @@ from callboard.core.hosts.tables import TableDelta
 from callboard.core.hosts.views import LeaseState, PendingHandoff
 from callboard.core.state.commands import Command, CommitHostBatch
 from callboard.core.state.records import ResultCode
-from callboard.core.state.slot_records import HostMember, HostNamespace
+from callboard.core.state.slot_records import HostMember, HostNamespace, HostRecord
+from callboard.port_probe import PortProbe
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.logs import BatchedLog, get_logger
@@ -51,6 +54,8 @@ log = get_logger(__name__)
 
 LATE_MS = 500
 """A leader that acts so much later than it wanted to has been frozen, or is overloaded."""
+PROBES_MAX = 8
+"""Suspected hosts of one namespace that the leader probes concurrently."""
 TABLES_KEPT = 64
 """Encoded deltas and snapshots that are kept for further streams."""
 TABLE_BYTES_MAX = convert.MESSAGE_BYTES_MAX
@@ -108,6 +113,8 @@ class LeaderRunner:
         self._due_ms: int | None = None
         """When the protocol wanted to act next."""
         self._proposals: set[asyncio.Task[None]] = set()
+        self._ports = PortProbe(epoch.transport, epoch.certificates, name)
+        self._probes: dict[str, asyncio.Task[None]] = {}
         self._closed = False
         self._protocol = LeaderProtocol(name, epoch.number, namespace, now_ms(), limits, trace=epoch.trace)
         self._dispatch(Tick())
@@ -169,7 +176,7 @@ class LeaderRunner:
         self._closed = True
         self._protocol.close()
         self._timer.cancel()
-        for task in self._proposals:
+        for task in (*self._proposals, *self._probes.values()):
             task.cancel()
         streams, self._streams = self._streams, {}
         for stream in streams.values():
@@ -257,6 +264,9 @@ class LeaderRunner:
                 task = asyncio.ensure_future(self._propose(proposal_id, command))
                 self._proposals.add(task)
                 task.add_done_callback(self._proposals.discard)
+            case ProbePort(suspect):
+                if suspect.name not in self._probes and len(self._probes) < PROBES_MAX:
+                    self._probes[suspect.name] = asyncio.ensure_future(self._probe_port(effect))
             case SendReply(stream_id, reply):
                 self._send_reply(stream_id, reply)
             case message:
@@ -305,6 +315,21 @@ class LeaderRunner:
             while len(self._tables) > TABLES_KEPT:
                 self._tables.popitem(last=False)
         return payload
+
+    async def _probe_port(self, probe: ProbePort) -> None:
+        async def ping(host: HostRecord) -> bool:
+            channel = self._ports.dial(host.name, host.address)
+            try:
+                return await self._ports.ping(channel, probe.cluster_id, host.name, probe.timeout_ms)
+            finally:
+                await channel.close()
+
+        try:
+            is_reached = await ping(probe.suspect)
+            is_conclusive = is_reached or await ping(probe.accuser)
+        finally:
+            del self._probes[probe.suspect.name]
+        self._dispatch(PortProbed(probe.suspect.name, is_reached if is_conclusive else None))
 
     def _on_check_ended(self, check_id: int, confirmed: bool) -> None:
         self._dispatch(QuorumConfirmed(check_id) if confirmed else QuorumCheckFailed(check_id))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from callboard.core.state.host_history import LOSSES, RECENT_S, find_recent_loss, list_recent_departures
-from callboard.core.state.slot_records import Cause, HostNamespace
+from callboard.core.state.slot_records import Cause, HostNamespace, describe_fault
 from callboard.protos.convert import build_description
 from callboard.protos.generated import admin_pb2
 from callboard.server.logs import get_logger
@@ -26,6 +26,11 @@ REASONS = {
 def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metrics: Metrics) -> None:
     """Log and count each removal and each join between two states of a namespace. Only the leader calls this, so that
     a replica that reads its log again at a restart counts nothing twice."""
+    for host, reason in list_drain_changes(before, after):
+        if reason:
+            log.warning("a host is drained automatically", namespace=name, host=host, reason=reason)
+        else:
+            log.info("a drained host is readmitted", namespace=name, host=host)
     if before.members is after.members:
         return
     earlier, present = ({each.incarnation: each for each in state.members.values()} for state in (before, after))
@@ -41,6 +46,14 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
         record = present[number].host
         where = {"address": record.address, "process": build_description(record).process_id}
         log.info("a host joined", namespace=name, host=record.name, incarnation=number, **where)
+
+
+def list_drain_changes(before: HostNamespace, after: HostNamespace) -> Iterator[tuple[str, str]]:
+    """Yield each member whose automatic drain has begun, with the reason, or has ended, with an empty one."""
+    if before.drains is not after.drains:
+        for host in sorted((before.drains.keys() | after.drains.keys()) & after.members.keys()):
+            if (fault := after.get_drain_fault(host)) != before.get_drain_fault(host):
+                yield host, describe_fault(fault) if fault else ""
 
 
 def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:

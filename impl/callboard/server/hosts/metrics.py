@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from callboard.core.state.slot_records import HostFault
 from callboard.server.group import GroupView
 from callboard.server.hosts.history import list_departures, list_recent_losses
 from callboard.server.hosts.views import list_unserved_types
@@ -40,6 +41,19 @@ class HostNamespaceCollector(Collector):
         yield members
         yield from self._collect_leader_metrics()
         yield from self._collect_host_metrics()
+        yield from self._collect_faults()
+
+    def _collect_faults(self) -> Iterator[GaugeMetricFamily]:
+        drained = _make_gauge("auto_drained_members", "Members that are drained automatically", "fault")
+        faulty = _make_gauge("faulty_members", "Members with a lasting fault that are not drained", "fault")
+        for name, runner in sorted(self._epochs.leader_runners().items()):
+            namespace = self._group.state.native[name]
+            drains = Counter(map(namespace.get_drain_fault, namespace.members))
+            faults = Counter(each.fault for each in runner.leases() if not namespace.get_drain_fault(each.name))
+            for fault in HostFault:
+                drained.add_metric([name, fault.value], drains[fault])
+                faulty.add_metric([name, fault.value], faults[fault])
+        yield from (drained, faulty)
 
     def _collect_host_metrics(self) -> Iterator[GaugeMetricFamily]:
         """The leader alone reports the history of hosts: its clock dated the departures."""
@@ -59,8 +73,9 @@ class HostNamespaceCollector(Collector):
                 losses.add_metric([name, host.name], len(list_recent_losses(host)))
                 if host.has_vanished:
                     vanished.add_metric([name, host.name], host.departures[-1].ago_s)
-            marks = [mark for mark in namespace.marks.values() if mark.name in namespace.members]
-            receiving.add_metric([name], len(namespace.members) - sum(each.cordoned or each.draining for each in marks))
+            excluded = {mark.name for mark in namespace.marks.values() if mark.cordoned or mark.draining}
+            excluded |= {drain.name for drain in namespace.drains.values() if drain.is_active}
+            receiving.add_metric([name], len(namespace.members.keys() - excluded))
             unserved = set(list_unserved_types(namespace))
             for actor_type in namespace.tables:
                 served.add_metric([name, actor_type], actor_type not in unserved)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from callboard.core.hosts.views import THE_LEADER, LeaseState, PendingHandoff
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import NOBODY, HostMark, HostMember, HostNamespace, slot_of
+from callboard.core.state.slot_records import NOBODY, HostMark, HostMember, HostNamespace, describe_fault, slot_of
 from callboard.protos.convert import build_description, to_message
 from callboard.protos.generated import admin_pb2, host_pb2
 
@@ -92,9 +92,18 @@ def list_members(
             weight=member.host.weight if mark.weight is None else mark.weight,
             cordoned=mark.cordoned,
             draining=mark.draining,
+            drained_for=namespace.get_drain_fault(member.name) or "",
+            fault="" if lease is None else lease.fault or "",
             slots=owned[member.incarnation],
             awaited_slots=awaited[member.incarnation],
         )
+
+
+def explain_fault(member: admin_pb2.Member) -> str:
+    """Return what follows "the host is" for a faulty or automatically drained member; empty for any other."""
+    if member.drained_for:
+        return f"drained automatically: {describe_fault(member.drained_for)}"
+    return f"faulty, but not drained: {describe_fault(member.fault)}" if member.fault else ""
 
 
 def list_marked(name: str, namespace: HostNamespace) -> Iterator[admin_pb2.Member]:

@@ -40,6 +40,8 @@ from callboard.server.metrics import Metrics
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import Clock, System
+from callboard.transport import Transport
+from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import format_redirect
 
 log = get_logger(__name__)
@@ -96,6 +98,8 @@ class LeaderEpoch:
     _metrics: Metrics
     _settings: ServerSettings
     clock: Clock
+    transport: Transport
+    certificates: CertificateReloader | None
     closed: bool = field(init=False, default=False)
     runners: dict[str, SidecarRunner] = field(init=False, factory=dict)
     leader_runners: dict[str, LeaderRunner] = field(init=False, factory=dict)
@@ -122,6 +126,7 @@ class LeaderEpoch:
         on_deposed: Callable[[str], None],
         *,
         system: System,
+        certificates: CertificateReloader | None,
         address: str,
         failing: FailingWork,
         commits: CommitTimer,
@@ -156,7 +161,18 @@ class LeaderEpoch:
         service = LeaderService(engine.replica_id, address)
         if address and service != state_machine.state.leader_service:
             await proposer.propose(AnnounceService(result.number, engine.replica_id, address))
-        leader_epoch = cls(engine, proposer, result.number, on_deposed, state_machine, metrics, settings, system.clock)
+        leader_epoch = cls(
+            engine,
+            proposer,
+            result.number,
+            on_deposed,
+            state_machine,
+            metrics,
+            settings,
+            system.clock,
+            system.transport,
+            certificates,
+        )
         awaited = restore_awaited(state_machine.state, settings)
         if awaited is not None:
             log.warning("started an epoch, and admits nobody", epoch=leader_epoch.number, because=awaited)
@@ -261,6 +277,8 @@ class LeaderEpoch:
             streams_max=self._settings.host_service.streams_max,
             command_bytes_max=self.engine.limits.command_bytes,
             stores_may_change=self._settings.host_service.for_development,
+            # A host at a breakpoint is not faulty.
+            auto_drain=self._settings.host_service.auto_drain and not self.for_development,
         )
         self._metrics.joins.labels(name)  # from 0, or Prometheus would miss the first increase
         for cause in Cause:

@@ -18,6 +18,7 @@ from callboard.server.metrics import Metrics
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
+from callboard.transport.tls import CertificateReloader
 
 log = get_logger(__name__)
 
@@ -41,6 +42,7 @@ class EpochManager:
         *,
         metrics: Metrics,
         system: System,
+        certificates: CertificateReloader | None,
         failing: FailingWork,
         on_halt: Callable[[str], None],
     ) -> None:
@@ -50,6 +52,7 @@ class EpochManager:
         self._group = group
         self._metrics = metrics
         self._system = system
+        self._certificates = certificates
         self._failing = failing
         self._on_halt = on_halt
         self.current: LeaderEpoch | None = None
@@ -91,6 +94,7 @@ class EpochManager:
                     self._settings,
                     self._on_deposed,
                     system=self._system,
+                    certificates=self._certificates,
                     address=address,
                     failing=self._failing,
                     commits=self.commits,

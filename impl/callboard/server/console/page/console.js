@@ -321,6 +321,7 @@ function hostRow(host, sum, most) {
 function state(host) {
   const marks = host.marks.includes("draining") ? (host.slots ? "draining" : host.awaited ? "ending its last turns" : "drained") : host.marks.join(", ");
   if (host.state === "silent") return [`silent${host.heard_ms ? `, last renewal ${seconds(host.heard_ms)} ago` : ""}`, true];
+  if (host.fault) return [[...host.marks, host.fault].join(", "), true];
   return [marks || host.state || "not known", Boolean(marks)];
 }
 

@@ -1,0 +1,58 @@
+"""Bugs of automatic drains. The fault matrix catches each."""
+
+from __future__ import annotations
+
+import pytest
+
+from callboard.core.hosts import auto_drain
+from callboard.core.hosts.auto_drain import DrainPolicy
+from callboard.core.state.slot_records import HostFault
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
+
+BUGS: list[Bug] = []
+bug = Registrar(BUGS)
+
+
+def _ignore_faults(patched: pytest.MonkeyPatch, *ignored: HostFault) -> None:
+    find_faults = DrainPolicy._find_faults
+
+    def find_others(self: DrainPolicy, name: str, *, is_late: bool) -> tuple[HostFault, ...]:
+        return tuple(each for each in find_faults(self, name, is_late=is_late) if each not in ignored)
+
+    patched.setattr(DrainPolicy, "_find_faults", find_others)
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
+def unreachable_hosts_keep_slots(patched: pytest.MonkeyPatch) -> None:
+    """The leader ignores the witnesses of an unreachable port."""
+    _ignore_faults(patched, HostFault.PORT)
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
+def hosts_without_store_keep_slots(patched: pytest.MonkeyPatch) -> None:
+    """The leader ignores a host's report about its state store."""
+    _ignore_faults(patched, HostFault.STORE)
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
+def hosts_without_lease_keep_slots(patched: pytest.MonkeyPatch) -> None:
+    """The leader ignores that a host's lease keeps lapsing."""
+    _ignore_faults(patched, HostFault.LEASE)
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
+def starved_hosts_keep_slots(patched: pytest.MonkeyPatch) -> None:
+    """The leader ignores a starved event loop, and the late pings that it causes."""
+    _ignore_faults(patched, HostFault.CPU, HostFault.STORE, HostFault.PORT)
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
+def one_passing_probe_readmits(patched: pytest.MonkeyPatch) -> None:
+    """A flapping host counts as healthy as soon as a probe passes."""
+    patched.setattr(auto_drain, "RECOVERY_PERIODS", 1)
+
+
+@bug("DrainsWithinLimits", needs=Scope.CLUSTER)
+def shared_faults_drain_hosts(patched: pytest.MonkeyPatch) -> None:
+    """The leader drains hosts although all others have the same fault."""
+    patched.setattr(DrainPolicy, "_is_free_of", lambda *_: True)

@@ -1,0 +1,229 @@
+"""Decides which hosts the leader drains and readmits (tla/handoff/AutoDrain.tla).
+
+Each renewal or hello is one observation of its host. It shows a fault if the host reports one, if the renewal is
+late, or if two witnesses cannot reach its port. The time since the previous observation counts as faulty or as
+healthy. Faulty time adds up across short recoveries, so a flapping host is drained too. A silent host is not observed:
+the failure timeout removes it.
+
+Times are in probe periods (`probe_period_ms`, one second by default). The evidence belongs to one leader; only the
+decisions are replicated.
+"""
+
+from __future__ import annotations
+
+from attrs import define, evolve, field
+
+from callboard.core.hosts.leases import NEVER_MS, compute_deadlines, probe_period_ms, renew_every_ms
+from callboard.core.hosts.messages import WITNESSES, HealthReport
+from callboard.core.state.drains import select_drainable
+from callboard.core.state.slot_records import AutoDrain, Cause, HostFault, HostNamespace
+
+FAULTY_PERIODS = 5
+"""The faulty time after which a host is drained."""
+CONFIRM_PERIODS = 3
+"""The least time between the first and the last observation of a fault. A host that has paused once recovers sooner,
+and a shared fault shows at the other hosts meanwhile."""
+RECOVERY_PERIODS = 15
+"""The uninterrupted healthy time that clears the evidence and ends a first drain. It doubles with each further one."""
+DOUBLINGS_MAX = 6
+RESET_PERIODS = 3600
+"""The uninterrupted healthy time that resets the backoff."""
+EVICTIONS = frozenset({Cause.SILENT, Cause.OVERDUE})
+LEADER = ""
+"""The leader's name as a witness."""
+
+
+@define(eq=False)
+class Evidence:
+    """The observations of one host name.
+
+    Attributes:
+        faults: Those of the last observation.
+        recent: Those since the evidence was last cleared, first observed at `since_ms`.
+    """
+
+    observed_ms: int
+    renewed_ms: int
+    report: HealthReport = field(factory=HealthReport)
+    faults: tuple[HostFault, ...] = ()
+    recent: set[HostFault] = field(factory=set)
+    since_ms: int = 0
+    faulty_ms: int = 0
+    healthy_ms: int = 0
+
+
+@define(eq=False)
+class DrainPolicy:
+    """Collects evidence in constant time for each renewal, and derives drains and readmissions from it."""
+
+    namespace: HostNamespace
+    is_enabled: bool
+    drained: list[str] = field(init=False, factory=list)
+    """The members that are drained."""
+    _resumed_ms: int = field(init=False, default=-NEVER_MS)
+    _decide_at_ms: int = field(init=False, default=-NEVER_MS)
+    _evidence: dict[str, Evidence] = field(init=False, factory=dict)
+    _suspects: set[str] = field(init=False, factory=set)
+    """The members whose last observation showed a fault."""
+    _probes: dict[str, dict[str, bool]] = field(init=False, factory=dict)
+    """By member and witness: whether the last probe reached the port."""
+
+    @property
+    def period_ms(self) -> int:
+        """The probe period."""
+        return probe_period_ms(self.namespace.settings)
+
+    def follow(self, namespace: HostNamespace, now_ms: int) -> None:
+        """Follow a change of members or drains. Evidence outlives an eviction, because a faulty host rejoins."""
+        before, self.namespace = self.namespace, namespace
+        members = namespace.members
+        self.drained = [name for name in namespace.drains if name in members and namespace.get_drain_fault(name)]
+        for name, evidence in list(self._evidence.items()):
+            if name not in members:
+                self._replace_report(name, HealthReport())
+                self._probes.pop(name, None)
+                self._suspects.discard(name)
+                evidence.healthy_ms = 0
+                if now_ms - evidence.observed_ms > 2 * RECOVERY_PERIODS * self.period_ms:
+                    del self._evidence[name]
+        for name in members:
+            departures = namespace.history[name].departures if name in namespace.history else ()
+            is_new = name not in before.members and not (departures and departures[-1].cause in EVICTIONS)
+            if is_new or name not in self._evidence:
+                self._evidence[name] = Evidence(now_ms, now_ms)
+
+    def note_stall(self, now_ms: int) -> None:
+        """Blame no host for renewals that waited while the leader itself stood still."""
+        self._resumed_ms = now_ms
+
+    def observe(self, name: str, report: HealthReport | None, now_ms: int) -> None:
+        """Record a member's renewal with its `report`, or a hello (None)."""
+        evidence = self._evidence[name]
+        is_late = self._is_late(evidence, now_ms)
+        elapsed_ms, evidence.observed_ms = now_ms - evidence.observed_ms, now_ms
+        if report is not None:
+            evidence.renewed_ms = now_ms
+            self._replace_report(name, report)
+        evidence.faults = self._find_faults(name, is_late=is_late)
+        if evidence.faults:
+            self._suspects.add(name)
+            if not evidence.recent:
+                evidence.since_ms, evidence.faulty_ms = now_ms, 0
+            evidence.recent.update(evidence.faults)
+            evidence.faulty_ms += elapsed_ms
+            evidence.healthy_ms = 0
+            return
+        self._suspects.discard(name)
+        if self.namespace.get_drain_fault(name) is not HostFault.PORT or any(self._probes.get(name, {}).values()):
+            evidence.healthy_ms += elapsed_ms
+        if evidence.healthy_ms >= RECOVERY_PERIODS * self.period_ms:
+            evidence.recent.clear()
+
+    def _is_late(self, evidence: Evidence, now_ms: int) -> bool:
+        """Whether the host has not renewed for so long that its lease is about to lapse."""
+        policy, settings = self.namespace.policy, self.namespace.settings
+        gap_ms = now_ms - max(evidence.renewed_ms, self._resumed_ms)
+        if gap_ms < 2 * self.period_ms:
+            return False
+        return gap_ms + renew_every_ms(policy, settings) >= compute_deadlines(policy, settings, 0).admit_until_ms
+
+    def _find_faults(self, name: str, *, is_late: bool) -> tuple[HostFault, ...]:
+        report = self._evidence[name].report
+        found = set(report.faults)
+        if is_late:
+            found.add(HostFault.LEASE)
+        if len(self._list_accusers(name)) >= WITNESSES:
+            found.add(HostFault.PORT)
+        if report.is_overloaded:  # its load explains delays, and would follow its slots
+            found &= {HostFault.STORE}
+        return tuple(each for each in HostFault if each in found) if found else ()
+
+    # ---- witnesses
+
+    def _replace_report(self, witness: str, report: HealthReport) -> None:
+        evidence = self._evidence[witness]
+        former, evidence.report = evidence.report, report
+        for name in (*former.reached, *former.unreached):
+            self.record_probe(name, witness, is_reached=None)
+        for name in (*report.reached, *report.unreached):
+            self.record_probe(name, witness, is_reached=name in report.reached)
+        for name in former.unreached:
+            if self.find_lone_accuser(name) is None:  # the leader probes no further, so its result would go stale
+                self.record_probe(name, LEADER, is_reached=None)
+
+    def record_probe(self, name: str, witness: str, *, is_reached: bool | None) -> None:
+        """Record whether a witness has reached the port of a member. None withdraws its last result."""
+        if is_reached is None or (witness == LEADER and self.find_lone_accuser(name) is None):
+            self._probes.get(name, {}).pop(witness, None)
+        elif name in self.namespace.members:
+            self._probes.setdefault(name, {})[witness] = is_reached
+
+    def _list_accusers(self, name: str) -> list[str]:
+        return [witness for witness, is_reached in self._probes.get(name, {}).items() if not is_reached]
+
+    def find_lone_accuser(self, name: str) -> str | None:
+        """Return the only host that cannot reach this member, if there is one. The leader is the second witness."""
+        hosts = [each for each in self._list_accusers(name) if each != LEADER]
+        return hosts[0] if len(hosts) == 1 else None
+
+    # ---- decisions
+
+    def get_fault(self, name: str) -> HostFault | None:
+        """Return a member's present fault, if it has lasted long enough for a drain."""
+        evidence = self._evidence[name]
+        if not evidence.faults or evidence.faulty_ms < FAULTY_PERIODS * self.period_ms:
+            return None
+        is_confirmed = evidence.observed_ms - evidence.since_ms >= CONFIRM_PERIODS * self.period_ms
+        return evidence.faults[0] if is_confirmed else None
+
+    def is_unresponsive(self, name: str) -> bool:
+        """Whether a member is drained, and too slow to be relied on for releasing its slots."""
+        fault = self.namespace.get_drain_fault(name)
+        return fault is not None and HostFault.LEASE in {fault, *self._evidence[name].recent}
+
+    def decide(self, now_ms: int) -> list[AutoDrain]:
+        """Return the drain records to change. This may look at all members, so it does so once a tick at most."""
+        if now_ms < self._decide_at_ms or not (self.namespace.drains or self._suspects):
+            return []
+        self._decide_at_ms = now_ms + self.namespace.settings.tick_ms
+        if not self.is_enabled:
+            return [evolve(each, count=0) for each in self.namespace.drains.values()]
+        return self._list_readmissions() + self._list_drains(now_ms)
+
+    def _list_readmissions(self) -> list[AutoDrain]:
+        changes = []
+        for name, drain in self.namespace.drains.items():
+            periods = self._evidence[name].healthy_ms // self.period_ms if name in self.namespace.members else 0
+            if drain.is_active and periods >= RECOVERY_PERIODS << min(drain.count - 1, DOUBLINGS_MAX):
+                changes.append(evolve(drain, is_active=False))
+            elif periods >= RESET_PERIODS:
+                changes.append(evolve(drain, count=0))
+        return changes
+
+    def _list_drains(self, now_ms: int) -> list[AutoDrain]:
+        namespace, members = self.namespace, self.namespace.members
+        faults = {
+            name: fault
+            for name in sorted(self._suspects)
+            if (fault := self.get_fault(name)) and not namespace.get_drain_fault(name)
+            if not members[name].host.leaving
+        }
+        if not faults:
+            return []
+        drained = list(self.drained)
+        changes = []
+        for fault in dict.fromkeys(faults.values()):
+            healthy = [name for name in members if self._is_free_of(name, fault, now_ms)]
+            if 2 * len(healthy) < len(members):
+                continue
+            wanted = [name for name in faults if faults[name] is fault]
+            replaceable = select_drainable(namespace, wanted, set(healthy).difference(drained, faults))
+            for name in select_drainable(namespace, [*drained, *replaceable], members)[len(drained) :]:
+                drained.append(name)
+                earlier = namespace.drains.get(name)
+                changes.append(AutoDrain(name, fault, 1 if earlier is None else earlier.count + 1))
+        return changes
+
+    def _is_free_of(self, name: str, fault: HostFault, now_ms: int) -> bool:
+        evidence = self._evidence[name]
+        return fault not in evidence.recent and not self._is_late(evidence, now_ms)

@@ -1,0 +1,38 @@
+"""Tests whether a host's port is reachable. Other hosts and the leader use it to witness a fault."""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+from callboard.protos.generated.actors_pb2 import PingRequest
+from callboard.transport import Channel, StatusError, Transport
+from callboard.transport.identity import HostIdentity
+from callboard.transport.tls import CertificateReloader
+
+PING = "/callboard.actors.v1.Actors/Ping"
+REPLY_BYTES_MAX = 1024
+
+
+@frozen
+class PortProbe:
+    """Pings the hosts of one namespace."""
+
+    transport: Transport
+    certificates: CertificateReloader | None
+    namespace: str
+
+    def dial(self, name: str, address: str) -> Channel:
+        """Return a channel to a host. The caller closes it."""
+        expects = HostIdentity.for_host(self.namespace, name)
+        return self.transport.dial(
+            address, message_bytes=REPLY_BYTES_MAX, certificates=self.certificates, expects=expects
+        )
+
+    async def ping(self, channel: Channel, cluster_id: str, name: str, timeout_ms: int) -> bool:
+        """Return whether this very host answers in time."""
+        request = PingRequest(cluster_id=cluster_id, namespace=self.namespace, host=name)
+        try:
+            await channel.unary(PING, request.SerializeToString(), timeout_ms=timeout_ms)
+        except StatusError:
+            return False
+        return True

@@ -1,0 +1,26 @@
+"""Which hosts may be drained automatically (tla/handoff/AutoDrain.tla)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+Members = Mapping[str, Collection[str]]
+"""The actor types of each host."""
+
+
+def DrainsWithinLimits(drained: Collection[str], members: Members, marked: Collection[str]) -> bool:
+    """At most a third of the members (one of two) are drained, and each of their actor types has a host that is
+    neither drained nor `marked`: leaving, or cordoned or drained by an operator."""
+    present = [name for name in drained if name in members]
+    offered = {kind for name in members if name not in drained and name not in marked for kind in members[name]}
+    few = 3 * len(present) <= len(members) or (len(present), len(members)) == (1, 2)
+    return few and all(kind in offered for name in present for kind in members[name])
+
+
+def trim(wanted: Sequence[str], members: Members, marked: Collection[str]) -> list[str]:
+    """Return the drains that hold after a change. Earlier ones in `wanted` take precedence."""
+    drained: list[str] = []
+    for name in wanted:
+        if DrainsWithinLimits([*drained, name], members, marked):
+            drained.append(name)
+    return drained

@@ -1,0 +1,177 @@
+"""Automatic drains with real hosts and replicas, on virtual time. The fault matrix covers further kinds of faults."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from attrs import evolve
+
+from callboard.cli.doctor.host_rules import check_hosts
+from callboard.cli.doctor.reports import DiagnosticReport, HostReport
+from callboard.core.state.slot_records import HostNamespace
+from callboard.core.state.versions import Policy
+from callboard.host import Actor, CallError, MemoryStore, StoreUnavailableError, method
+from callboard.host import probes as host_probes
+from callboard.protos.generated import admin_pb2
+from callboard.server.hosts.metrics import HostNamespaceCollector
+from callboard.testing import ActorTestCluster
+from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
+from callboard.testing.virtual_time import compute, current_process
+
+
+class Worker(Actor):
+    @method
+    async def hang(self) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(3600)
+        await asyncio.sleep(3600)
+
+    @method
+    async def answer(self) -> int:
+        return 1
+
+
+@pytest.fixture
+def without_store(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The hosts whose pings of the store fail."""
+    hosts: set[str] = set()
+
+    async def ping(_store: MemoryStore, _namespace: str) -> None:
+        if (process := current_process()) is not None and process.name in hosts:
+            raise StoreUnavailableError("no route")
+
+    monkeypatch.setattr(host_probes, "ping_store", ping)
+    return hosts
+
+
+def get_namespace(cluster: ActorTestCluster) -> HostNamespace:
+    namespace = cluster._get_namespace()
+    assert namespace is not None
+    return namespace
+
+
+def list_drained(cluster: ActorTestCluster) -> dict[str, str]:
+    return {name: each.fault for name, each in get_namespace(cluster).drains.items() if each.is_active}
+
+
+async def close_port(cluster: ActorTestCluster, name: str) -> None:
+    await cluster.processes[name].start(cluster.hosts[name]._service.stop(0))
+
+
+async def diagnose(cluster: ActorTestCluster) -> list[str]:
+    channel = cluster.network.transport("operator").dial(f"{cluster.log.leader}:{REPLICA_PORT}", message_bytes=1 << 20)
+    reply = admin_pb2.HandoffReply.FromString(await channel.unary(f"/{ADMIN}/Handoff", b"", timeout_ms=1000))
+    await channel.close()
+    hosts = [HostReport(NAMESPACE, name, "", is_member=True) for name in cluster.hosts]
+    return [each.what for each in check_hosts(DiagnosticReport([], handoff=reply, hosts=hosts))]
+
+
+def count_by_fault(cluster: ActorTestCluster, metric: str) -> dict[str, float]:
+    leader = cluster.replicas[cluster.log.leader or ""]
+    families = HostNamespaceCollector(leader.group, leader.epochs, cluster.clock).collect()
+    (found,) = (each for each in families if each.name == f"callboard_native_{metric}")
+    return {each.labels["fault"]: each.value for each in found.samples if each.value}
+
+
+@pytest.mark.parametrize(("hosts", "policy"), [(2, Policy.EXCLUSIVE), (4, Policy.EVENTUAL)])
+async def test_an_unreachable_host_is_drained_until_it_is_the_last(hosts: int, policy: Policy) -> None:
+    async with ActorTestCluster([Worker], hosts=hosts, policy=policy) as cluster:
+        name = cluster.owner(Worker, "a")
+        await close_port(cluster, name)
+        await cluster.advance(14_000)
+        assert list_drained(cluster) == {name: "port"}
+        assert await cluster.client.actor(Worker, "a").answer() == 1
+        reason = "is drained automatically: its port is unreachable or slow"
+        assert cluster.hosts[name].metrics.explain_unready() == f"this host {reason}"
+        assert await diagnose(cluster) == [f"Host {name} of namespace test {reason}."]
+        assert count_by_fault(cluster, "auto_drained_members") == {"port": 1}
+        for other in sorted(cluster.hosts.keys() - {name}):
+            await cluster.stop(other)
+        assert (list_drained(cluster), cluster.owner(Worker, "a")) == ({}, name)
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+async def test_one_witness_drains_nobody(hosts: int) -> None:
+    async with ActorTestCluster([Worker], hosts=hosts) as cluster:
+        cluster.network.cut("host-1", "host-2")
+        await cluster.advance(20_000)
+        assert not get_namespace(cluster).drains
+        assert not count_by_fault(cluster, "faulty_members")
+
+
+@pytest.mark.parametrize(("hosts", "faulty", "drained"), [(1, 1, 0), (2, 2, 0), (6, 3, 2), (6, 6, 0)])
+async def test_drains_are_limited(without_store: set[str], hosts: int, faulty: int, drained: int) -> None:
+    async with ActorTestCluster([Worker], hosts=hosts) as cluster:
+        without_store.update(list(cluster.hosts)[:faulty])
+        await cluster.advance(12_000)
+        assert count_by_fault(cluster, "faulty_members") == {"store": faulty - drained}
+        for name in sorted(without_store, reverse=True):  # the last to recover from a shared fault is not drained
+            assert "state store" in (cluster.hosts[name].metrics.explain_unready() or "")
+            without_store.remove(name)
+            await cluster.advance(1000)
+        assert len(get_namespace(cluster).drains) == drained
+
+
+async def test_a_drain_ends_a_turn_that_resists_cancellation(without_store: set[str]) -> None:
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        worker, name = cluster.client.actor(Worker, "a"), cluster.owner(Worker, "a")
+        hanging, began_ms = asyncio.ensure_future(worker.hang()), cluster.clock.now_ms()
+        without_store.add(name)
+        await cluster.until(lambda: bool(list_drained(cluster)))
+        await cluster.advance(1000)
+        assert not hanging.done()
+        assert await worker.answer() == 1
+        assert cluster.clock.now_ms() - began_ms < 15_000
+        with pytest.raises(CallError):
+            await hanging
+
+
+async def test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store: set[str]) -> None:
+    async with ActorTestCluster([Worker], hosts=2, replicas=3) as cluster:
+        for leader, wait_ms in (("replica-2", 15_000), ("replica-3", 30_000)):
+            without_store.add("host-1")
+            await cluster.until(lambda: bool(list_drained(cluster)))
+            mark = admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="host-1", cordoned=True)
+            await cluster.operate("MarkHost", mark)
+            cluster.log.elect(leader)
+            without_store.clear()
+            await cluster.advance(wait_ms - 1000)
+            assert list_drained(cluster) == {"host-1": "store"}
+            await cluster.advance(7000)
+            assert not list_drained(cluster)
+            assert cluster.hosts["host-1"].metrics.explain_unready() is None
+            assert set(get_namespace(cluster).tables["Worker"].owners) == {cluster.hosts["host-2"].incarnation}
+
+
+async def test_turning_it_off_readmits_and_still_reports(without_store: set[str]) -> None:
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        without_store.add("host-1")
+        await cluster.until(lambda: bool(list_drained(cluster)))
+        await cluster.kill("replica-1")
+        cluster._host_service_settings = evolve(cluster._host_service_settings, auto_drain=False)
+        await cluster.start_replica("replica-1")
+        await cluster.advance(12_000)
+        assert not get_namespace(cluster).drains
+        (finding,) = await diagnose(cluster)
+        assert "faulty, but not drained: its link to the state store" in finding
+
+
+@pytest.mark.parametrize("pause_ms", [3000, 5500, 12_000])
+async def test_a_single_pause_drains_nobody(pause_ms: int) -> None:
+    async with ActorTestCluster([Worker], hosts=3) as cluster:
+        cluster.processes["host-1"].freeze()
+        await cluster.advance(pause_ms)
+        cluster.processes["host-1"].thaw()
+        await cluster.advance(10_000)
+        assert not get_namespace(cluster).drains
+
+
+async def test_a_loop_that_lags_because_it_computes_is_not_faulty() -> None:
+    async with ActorTestCluster([Worker]) as cluster:
+        for _ in range(30):
+            compute(700)
+            await asyncio.sleep(0)
+            assert not cluster.hosts["host-1"].runner.protocol.health.faults
+        assert cluster.hosts["host-1"].runner.protocol.health.is_overloaded
