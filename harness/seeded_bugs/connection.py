@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.core.hosts import connection
-from callboard.core.hosts.connection import Connection
+from callboard.core.hosts.connection import Connection, Probe
+from callboard.core.hosts.known_hosts import Liveness
 from callboard.core.hosts.leases import NEVER_MS
-from harness.seeded_bugs.registry import Bug, Registrar
+from callboard.server.hosts.admission import QuorumProbes
+from callboard.server.hosts.service import HostService
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
@@ -29,3 +35,34 @@ def stalls_count_as_silence(patched: pytest.MonkeyPatch) -> None:
 def deregistration_is_sent_once(patched: pytest.MonkeyPatch) -> None:
     """A host does not repeat a farewell that no leader has, so that its slots wait for the end of its lease."""
     patched.setattr(Connection, "_deregister", lambda _self, _stream, _now_ms: None)
+
+
+@bug("Convergence", needs=Scope.CLUSTER)
+def late_hosts_do_not_probe(patched: pytest.MonkeyPatch) -> None:
+    """A host with a late renewal asks no other replica."""
+    patched.setattr(connection, "Probe", lambda number, _addresses: Probe(number, ()))
+
+
+@bug("Convergence", needs=Scope.CLUSTER)
+def split_votes_wait_a_timeout(patched: pytest.MonkeyPatch) -> None:
+    """A candidate waits for a whole election timeout after a split vote."""
+    patched.setattr(GuardedRaft, "_schedule_revote", lambda _self: None)
+
+
+@bug("Convergence", needs=Scope.CLUSTER)
+def waiting_streams_are_not_woken(patched: pytest.MonkeyPatch) -> None:
+    """A host stream that waits for a leader misses the election, and so do the probes."""
+    patched.setattr(HostService, "_wait_for_route", lambda _self, _reason: asyncio.Event().wait())
+    patched.setattr(QuorumProbes, "_confirm", lambda _self: asyncio.sleep(0))
+
+
+@bug("Convergence", needs=Scope.CLUSTER)
+def stalls_excuse_dead_hosts(patched: pytest.MonkeyPatch) -> None:
+    """Each stall of the leader restarts the failure timeout of a dead host."""
+    patched.setattr(Liveness, "_find_silent_despite_stalls", lambda _self: [])
+
+
+@bug("Convergence", needs=Scope.CLUSTER)
+def blackouts_evict_all_hosts(patched: pytest.MonkeyPatch) -> None:
+    """The leader removes every host when all of them are silent for a while."""
+    patched.setattr(Liveness, "_is_blackout", lambda _self, _now_ms: False)

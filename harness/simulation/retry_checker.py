@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from attrs import define, field, frozen
 
-from callboard.host.common.changes import ChangeNotifier
 from callboard.server.hosts.watches import Watch
+from callboard.util.changes import ChangeNotifier
 from harness.checkers.violation import PropertyViolation
 
 if TYPE_CHECKING:

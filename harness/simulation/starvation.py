@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from random import Random
 
-from attrs import define, field
+from attrs import define, field, frozen
 
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
@@ -29,9 +29,9 @@ from harness.simulation.transport import CountingNetwork
 
 REPLICAS = ("r1", "r2", "r3")
 NAMESPACE = "shop"
-HOSTS, CALLBACK_MS, SLOWER = 100, 0.75, 10.0
-"""The processor carries so many hosts, but not all their dials at once. For a while it is so much slower."""
-SLOW_S, RECOVERY_S, CALM_S = 3, 9, 2
+CALLBACK_MS = 0.75
+"""At this cost per callback, 400 hosts saturate the CPU."""
+SLOWDOWN, SLOW_S, WATCH_S = 10, 20, 10
 
 
 @define(eq=False)
@@ -94,7 +94,7 @@ class StarvedCluster:
 
     # -- hosts -------------------------------------------------------------------------------------------------------
 
-    async def start(self, hosts: int = HOSTS) -> None:
+    async def start(self, hosts: int) -> None:
         """Start replicas, then hosts."""
         for name in REPLICAS:
             self.start_replica(name)
@@ -123,24 +123,40 @@ class StarvedCluster:
             while not condition():
                 await advance(50)
 
-    def count_streams_ended(self) -> int:
-        """Return how many streams to replicas all hosts have given up so far."""
-        return sum(runner.connection.streams_ended for runner in self.hosts)
+    def measure_served_percent(self) -> int:
+        """Return the share of slots that some host holds under a lease."""
+        served = sum(run.count for host in self.hosts for run in host.protocol.live_runs())
+        return 100 * served >> HostServiceSettings().slot_bits
 
 
-async def starve() -> int:
-    """Let the processor be slower for `SLOW_S`. Returns how many streams hosts gave up in the last `CALM_S` of
-    `RECOVERY_S` after it."""
+@frozen
+class Recovery:
+    """The lowest share of served slots during `WATCH_S`, and the number of hosts that had to rejoin."""
+
+    served_percent: int
+    evictions: int
+
+
+async def starve(hosts: int, callback_ms: float, recovery_s: float) -> Recovery:
+    """Slow the replicas down for `SLOW_S`, give them `recovery_s`, and then watch them."""
     cluster = StarvedCluster()
     try:
-        await cluster.start()
-        cluster.processor.callback_ms = CALLBACK_MS * SLOWER
+        cluster.processor.callback_ms = 0.01
+        await cluster.start(hosts)
+        await asyncio.sleep(8)  # the leader hands its hosts over to relays
+        cluster.processor.callback_ms = callback_ms
+        await asyncio.sleep(WATCH_S)
+        assert cluster.measure_served_percent() == 100, "too many hosts even without a fault"
+        cluster.processor.callback_ms = callback_ms * SLOWDOWN
         await asyncio.sleep(SLOW_S)
-        cluster.processor.callback_ms = CALLBACK_MS
-        await asyncio.sleep(RECOVERY_S - CALM_S)
-        before = cluster.count_streams_ended()
-        await asyncio.sleep(CALM_S)
-        return cluster.count_streams_ended() - before
+        assert cluster.measure_served_percent() < 100, "the fault had no effect"
+        cluster.processor.callback_ms = callback_ms
+        await asyncio.sleep(recovery_s)
+        served = []
+        for _ in range(WATCH_S):
+            await asyncio.sleep(1)
+            served.append(cluster.measure_served_percent())
+        return Recovery(min(served), sum(host.protocol.incarnation > hosts for host in cluster.hosts))
     finally:
         for process in cluster.processes:
             process.kill()

@@ -138,6 +138,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Replica {{ $labels.instance }} is unfit to lead ({{ $labels.condition }}), and leads only if no other replica is fit.
+      - alert: CallboardReplicaDegraded
+        expr: callboard_replica_degraded{job="callboard"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} serves hosts late or not at all ({{ $labels.condition }}).
       - alert: CallboardLeaderFlaps
         expr: sum(increase(callboard_leadership_lost_total{job="callboard"}[15m])) > 3.5
         labels: {severity: warning}

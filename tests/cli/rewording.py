@@ -12,7 +12,7 @@ from callboard.cli.doctor.reports import DiagnosticReport, Finding
 
 MESSAGES = {
     "StatusReply": ("engine_details", "engine_needs", "restore_awaited"),
-    "Health": ("failing_work", "unfit"),
+    "Health": ("failing_work", "unfit", "degraded"),
     "Peer": ("last_error",),
     "Rejection": ("caller", "reason"),
     "Certificate": ("use", "problems"),

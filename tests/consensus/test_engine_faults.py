@@ -62,6 +62,20 @@ async def test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_
             assert_outcomes(await settled(cluster), commands, await asyncio.gather(*proposals), others=[b"after"])
 
 
+async def test_a_split_vote_is_retried_before_an_election_timeout() -> None:
+    async with EngineCluster(settings=evolve(SETTINGS, election_min_ms=3000, election_max_ms=4000)) as cluster:
+        leader = await cluster.leader()
+        await cluster.append(b"before")
+        await asyncio.sleep(1)
+        rivals, term = cluster.others(leader), cluster.view(leader).term
+        for name in rivals:
+            cluster.hear(name, leader, codec.TimeoutNow(term, successor=True))
+        await cluster.kill(leader)
+        await asyncio.sleep(1.5)
+        assert sorted(cluster.view(name).role for name in rivals) == ["follower", "leader"]
+        assert cluster.view(rivals[0]).term > term + 1, "the first vote was not split"
+
+
 async def test_a_deposed_leader_gives_up_its_entries_for_a_snapshot() -> None:
     """V2: the library takes entries for committed that no message has compared."""
     async with EngineCluster(settings=SMALL) as cluster:

@@ -9,6 +9,7 @@ import pytest
 
 from callboard.core.hosts.connection import (
     FIRST_PAUSE_MS,
+    GIVE_UP_MS,
     LONGEST_PAUSE_MS,
     SILENCE_MS,
     Connection,
@@ -19,7 +20,8 @@ from callboard.core.hosts.connection import (
     Failed,
     LeaseRenewed,
     Left,
-    Reached,
+    Probe,
+    ReplicaFound,
     StoreAwaited,
     Welcomed,
 )
@@ -127,10 +129,10 @@ class Driver:
         reply = RenewalReply(renewal.renewal.number, 7, 1, 0, True, grants, leaves=False)
         self.event(ReplyReceived(self.number, reply))
 
-    def silent_for(self) -> int:
+    def silent_for(self, until: type = EndStream) -> int:
         """How long the host then waits for an answer, in milliseconds."""
         began_ms = self.now_ms
-        while not self.of(EndStream):
+        while not self.of(until):
             due_ms = self.connection.next_deadline_ms()
             assert due_ms is not None, "the host never leaves the replica"
             self.now_ms = due_ms
@@ -300,40 +302,65 @@ def test_a_host_does_not_blame_the_replica_while_its_store_is_slow() -> None:
     assert driver.of(Welcomed)
 
 
+def test_a_late_member_keeps_its_stream_and_moves_to_the_first_replica_that_answers_a_probe() -> None:
+    driver = Driver()
+    driver.join()
+    assert driver.silent_for(Probe) == TIMEOUT_MS
+    assert driver.effects == [Probe(1, ("r2:1", "r3:1"))]
+    driver.event(ReplicaFound(1, "r3:1"))
+    assert driver.of(Probe) == [Probe(1, ())]
+    assert driver.of(EndStream)
+    assert driver.event(ReplicaFound(1, "r2:1")) == []
+    driver.end()
+    assert driver.dial().address == "r3:1"
+
+
+def test_a_reply_ends_the_probes() -> None:
+    driver = Driver()
+    driver.join()
+    driver.silent_for(Probe)
+    driver.reply()
+    assert driver.of(Probe) == [Probe(1, ())]
+    assert driver.event(ReplicaFound(1, "r2:1")) == []
+
+
+def test_a_late_reply_does_not_restart_the_timeout_of_the_next_renewal() -> None:
+    driver = Driver()
+    driver.join()
+    driver.effects = []
+    driver.silent_for(SendRenewal)
+    driver.now_ms += 500
+    driver.event(ReplyReceived(1, RenewalReply(1, 7, 1, 0, True, (), leaves=False)))
+    assert driver.silent_for(Probe) == TIMEOUT_MS - 500
+
+
+def test_a_member_stops_writing_to_a_silent_stream_and_finally_gives_it_up() -> None:
+    driver = Driver()
+    driver.join()
+    began_ms = written_ms = driver.now_ms
+    while not driver.of(EndStream):
+        driver.now_ms += 100
+        driver.event(Tick())
+        written_ms = driver.now_ms if driver.of(SendRenewal) else written_ms
+    assert TIMES.lease_ms - TIMEOUT_MS < written_ms - began_ms <= TIMES.lease_ms
+    assert driver.now_ms - began_ms == TIMEOUT_MS + GIVE_UP_MS
+
+
 def test_a_member_waits_longer_with_each_silent_replica_until_one_answers() -> None:
     driver, waited = Driver(), []
     driver.join()
+    driver.end()
+    driver.connect()
     for _ in range(6):
-        driver.event(Tick())
-        waited.append(driver.silent_for())
+        waited.append(driver.silent_for(Probe))
+        driver.event(ReplicaFound(driver.number, driver.of(Probe)[0].addresses[0]))
         driver.end()
         driver.connect()
-        driver.event(Reached(driver.number))
-    assert waited == [TIMEOUT_MS << doubled for doubled in (0, 1, 2, 3, 4, 4)]
+    assert waited == [TIMEOUT_MS // 2 << doubled for doubled in (0, 1, 2, 3, 4, 4)]
     driver.welcome()
     driver.reply()
     assert driver.of(LeaseRenewed)
-    sent_ms = driver.now_ms
-    driver.effects = []
-    driver.silent_for()
-    assert driver.now_ms < sent_ms + 2 * TIMEOUT_MS
-
-
-@pytest.mark.parametrize(
-    ("lease_ms", "waits_ms"), [(6000, [2000, 1000, 8000]), (30_003, [10_001, 5000, 40_004]), (3000, [1000, 1000, 4000])]
-)
-def test_a_member_soon_leaves_the_second_silent_replica_if_it_accepts_no_connection(
-    lease_ms: int, waits_ms: list[int]
-) -> None:
-    """Only the second one: all connections may be slow."""
-    driver = Driver()
-    driver.connect()
-    driver.welcome(times=HandoffSettings(lease_ms=lease_ms))
-    for wait_ms in waits_ms:
-        driver.end()
-        driver.connect()
-        driver.event(Reached(driver.number - 1))
-        assert driver.silent_for() == wait_ms
+    assert driver.silent_for(Probe) < 2 * TIMEOUT_MS
 
 
 def test_a_host_that_stood_still_gives_its_replica_time_to_answer() -> None:

@@ -28,6 +28,7 @@ from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.transport import Code, ServerCall, Status, StatusError, StreamCall
+from callboard.util.changes import ChangeNotifier
 from harness.cluster.processes import open_channel
 from tests.server.support import (
     LONG_TIMEOUTS,
@@ -238,7 +239,7 @@ async def test_nor_does_it_while_no_leader_is_known() -> None:
         await asyncio.Event().wait()
         raise AssertionError
 
-    runner = HostStream(cast("ServerCall", call), waiting_max=1, contact=LeaderContact())
+    runner = HostStream(cast("ServerCall", call), waiting_max=1, contact=LeaderContact(), changes=ChangeNotifier())
     hello = host_pb2.Hello(namespace="n", name="h")
     status = await runner.serve(hello, check=lambda _: None, attach=nobody_leads)
     assert status == Status(Code.INVALID_ARGUMENT, "host name changed from h to h2 on one stream")

@@ -35,7 +35,7 @@ async def freeze_leader(after_ms: int) -> bool:
 
 
 @pytest.mark.simulated
-def test_a_host_that_dials_the_frozen_leader_during_the_election_keeps_its_lease() -> None:
+def test_hosts_keep_their_leases_and_never_move_to_the_frozen_leader() -> None:
     went_there = [run(freeze_leader(after_ms)) for after_ms in range(4000, 5400, 350)]
     gc.collect()  # asyncio logs the broken connections of the killed replicas now, and not in another test
-    assert any(went_there)
+    assert not any(went_there)

@@ -1,20 +1,25 @@
-"""Replicas whose processor was too slow for a while serve their hosts again. Hosts must not dial them ever anew."""
+"""An overload of the replicas ends with its cause."""
 
 from __future__ import annotations
 
 import pytest
 
 from callboard.core.hosts import connection
+from callboard.host.common import quorum_probe
 from callboard.testing.virtual_time import run
-from harness.simulation.starvation import starve
+from harness.simulation.starvation import CALLBACK_MS, Recovery, starve
+
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
+RECOVERED = Recovery(served_percent=100, evictions=0)
 
 
-@pytest.mark.simulated
-def test_hosts_stop_to_dial_anew_once_the_processor_is_fast_enough() -> None:
-    assert run(starve()) == 0
+@pytest.mark.parametrize(("hosts", "callback_ms", "recovery_s"), [(100, 1.5, 20), (400, CALLBACK_MS, 50)])
+def test_all_hosts_serve_again_and_none_is_evicted(hosts: int, callback_ms: float, recovery_s: int) -> None:
+    assert run(starve(hosts, callback_ms, recovery_s)) == RECOVERED
 
 
 @pytest.mark.control
-def test_hosts_that_dial_at_a_fixed_interval_keep_replicas_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "TIMEOUT_DOUBLINGS_MAX", 0)
-    assert run(starve()) > 0
+def test_probes_without_backoff_prolong_the_overload(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (connection, quorum_probe):
+        monkeypatch.setattr(module, "probe_backoff_ms", lambda _view: 0)
+    assert run(starve(100, 1.5, 20)) != RECOVERED

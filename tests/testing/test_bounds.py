@@ -51,6 +51,7 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Channel, Code, ServerCall, Status
 from callboard.util import log_throttle
+from callboard.util.changes import ChangeNotifier
 from callboard.util.log_throttle import RejectionThrottle
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.host.lone_host import LoneHost
@@ -252,7 +253,10 @@ async def test_a_host_that_stops_waits_for_seconds_for_an_answer_to_its_farewell
 
 
 async def test_a_stream_ends_when_too_many_messages_wait_for_it() -> None:
-    sidecar, host = SidecarStream(1, report_of()), HostStream(cast("ServerCall", None), 3, LeaderContact())
+    sidecar, host = (
+        SidecarStream(1, report_of()),
+        HostStream(cast("ServerCall", None), 3, LeaderContact(), ChangeNotifier()),
+    )
     streams: list[tuple[int, Callable[[], None], asyncio.Future[Status]]] = [
         (WAITING_ORDERS_MAX, lambda: sidecar.send(OutgoingOrder(Phase.LOCK, 1, b"")), sidecar.status),
         (3, lambda: host.deliver(b""), host._ended),

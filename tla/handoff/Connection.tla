@@ -1,44 +1,53 @@
 ----------------------------- MODULE Connection -----------------------------
-(* Which replica a host talks to.  It has one at a time.  A replica may be   *)
-(* dead, cut off from its leader, or so busy that it answers late.  The host *)
-(* leaves a replica that does not answer, and goes to the next one.  After   *)
-(* each silent replica in a row it waits twice as long: otherwise a host     *)
-(* would never hear replicas that are all busy.                              *)
+(* Which replica a host talks to.  It has one stream at a time.  A replica   *)
+(* may be dead, cut off from the quorum, or so busy that it answers late.    *)
+(* When a reply is late, the host keeps its stream, probes all other         *)
+(* replicas concurrently, and moves to the first that answers.  Each move    *)
+(* without a reply doubles the timeout: a probe is cheaper than a renewal,   *)
+(* so the host could otherwise move between busy replicas for ever.          *)
 (*                                                                           *)
 (* These are the rules C1 and C2 of spec/README.md, for a member.  Left out: *)
-(* pauses between streams, hosts that join, farewells.                       *)
+(* pauses between streams, joins, deregistration, and giving up a stream     *)
+(* when no probe succeeds.                                                   *)
 EXTENDS Naturals
 
 CONSTANTS
   Replicas,             \* how many; their numbers begin with 0
-  Delays,               \* how long an answer may take; 0 is at once
+  Delays,               \* how long a reply may take; 0 is immediately
   TimeoutDoublingsMax,
   MaxChanges            \* for TLC: how often something happens to replicas or to the host
 
 VARIABLES
   \* @owner: host
   address,              \* the replica that the host talks to
-  unanswered,           \* for how long the host has waited for an answer
+  unanswered,           \* for how long the host has waited for a reply, up to its timeout
   silentReplicas,       \* how many silent replicas it has left in a row, as far as that matters
   \* @owner: network
-  delay,                \* by replica: how long an answer takes now
+  delay,                \* by replica: how long a reply takes now
   \* @owner: environment
   changes,
   \* @owner: ghost
-  heard                 \* flips with each answer: an answer that comes at once may change nothing else
+  heard                 \* flips with each reply: an immediate reply may change nothing else
 
 vars == <<address, unanswered, silentReplicas, delay, changes, heard>>
 
 ReplyTimeout == 2 ^ silentReplicas
+
+\* Any other replica answers neither renewals nor probes.
+HasQuorum(r) == delay[r] < 2 ^ TimeoutDoublingsMax
+
+Probed == IF unanswered >= ReplyTimeout THEN (0..(Replicas - 1)) \ {address} ELSE {}
 
 Init ==
     /\ address \in 0..(Replicas - 1)
     /\ unanswered = 0 /\ silentReplicas = 0 /\ changes = 0 /\ heard = FALSE
     /\ delay \in [0..(Replicas - 1) -> Delays]
 
+\* After the timeout, the reply races with the probes.
 \* @actor: host
 RecvReply ==
-    /\ unanswered >= delay[address]
+    /\ HasQuorum(address)
+    /\ unanswered >= delay[address] \/ unanswered >= ReplyTimeout
     /\ unanswered' = 0 /\ silentReplicas' = 0
     /\ heard' = ~heard
     /\ UNCHANGED <<address, delay, changes>>
@@ -52,13 +61,12 @@ Wait ==
 
 \* @actor: host
 LeaveSilentReplica ==
-    /\ unanswered >= ReplyTimeout
-    /\ address' = (address + 1) % Replicas
+    /\ address' \in {r \in Probed : HasQuorum(r)}
     /\ unanswered' = 0
     /\ silentReplicas' = IF silentReplicas < TimeoutDoublingsMax THEN silentReplicas + 1 ELSE silentReplicas
     /\ UNCHANGED <<delay, changes, heard>>
 
-\* The host stands still for longer than its patience.  The answer may wait to be read, so the host waits anew.
+\* The host stalls for longer than its timeout.  The reply may wait to be read, so the timeout restarts.
 \* @actor: environment
 Stall ==
     /\ changes < MaxChanges /\ changes' = changes + 1
@@ -78,13 +86,12 @@ Next == RecvReply \/ Wait \/ LeaveSilentReplica \/ Stall \/ \E r \in 0..(Replica
 Spec == Init /\ [][Next]_vars /\ WF_vars(RecvReply) /\ WF_vars(Wait) /\ WF_vars(LeaveSilentReplica)
 
 -----------------------------------------------------------------------------
-\* A host never leaves a replica that answers at once.
-StaysWhereAnswered == [][address' # address => delay[address] > 0]_vars
+\* A host never leaves a replica that answers immediately, and never moves to one that cannot answer.
+StaysWhereAnswered == [][address' # address => delay[address] > 0 /\ HasQuorum(address')]_vars
 
-\* A host waits for no answer longer than the longest patience.
+\* A host starts to probe within the longest timeout.
 LeavesInTime == unanswered <= 2 ^ TimeoutDoublingsMax
 
-\* While some replica answers before the longest patience is over, the host hears answers again and again.
-ReceivesReplies ==
-    <>[](\E r \in 0..(Replicas - 1) : delay[r] < 2 ^ TimeoutDoublingsMax) => []<><<RecvReply>>_heard
+\* While some replica has a quorum, the host receives replies again and again.
+ReceivesReplies == <>[](\E r \in 0..(Replicas - 1) : HasQuorum(r)) => []<><<RecvReply>>_heard
 =============================================================================

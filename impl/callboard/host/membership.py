@@ -14,7 +14,6 @@ from callboard.core.state.table_view import TableView
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.client.client import NOT_STARTED
-from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.logs import get_logger
 from callboard.host.router import WATCH_SILENCE_S, TableWatch
 from callboard.host.runtime.driver import HostRunner
@@ -22,6 +21,7 @@ from callboard.host.stores.base import StateStore
 from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport.tls import CertificateReloader
+from callboard.util.changes import ChangeNotifier
 
 log = get_logger(__name__)
 

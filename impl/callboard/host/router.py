@@ -14,9 +14,9 @@ from callboard.core.hosts.tables import TableDelta, patch
 from callboard.core.state.table_view import TableError, TableView, empty_view
 from callboard.host.client.client import NOT_STARTED, Client
 from callboard.host.client.settings import CallSettings
-from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.errors import NotServedError
 from callboard.host.common.logs import MismatchLog, get_logger
+from callboard.host.common.quorum_probe import find_replica
 from callboard.host.settings import HostTls, check_certificate, check_namespace, parse_cluster
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
@@ -24,6 +24,7 @@ from callboard.system import System
 from callboard.transport import StatusError, StreamCall
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import add_advice
+from callboard.util.changes import ChangeNotifier
 from callboard.util.forks import check_not_forked, check_threads
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import LogThrottle
@@ -132,24 +133,43 @@ class TableWatch:
             self._timeout.reschedule(asyncio.get_running_loop().time())
 
     async def _watch(self) -> None:
-        failures = 0
+        failures, address = 0, self._replicas.next()
         while True:
-            address = self._replicas.next()
             heard = self.watched
+            candidates: Sequence[str] = ()
             try:
                 await self._watch_at(address)
                 self.last_error = f"{address} has lost its leader"
+                candidates = self._replicas.addresses
             except (StatusError, TableError, DecodeError, ValueError, TimeoutError) as error:
                 reason = error.text if isinstance(error, StatusError) else str(error)
                 self.last_error = f"{address}: {add_advice(reason) or 'silent'}"
                 if isinstance(error, StatusError) and self._replicas.follow(error.text):
                     failures = 0
+                if isinstance(error, TimeoutError):
+                    candidates = [each for each in self._replicas.addresses if each != address]
             log.debug("a watch ended", namespace=self.namespace, reason=self.last_error)
             spoke = self.watched is not None and self.watched is not heard and self.watched.leader_known
             failures = 0 if spoke else failures + 1
-            if failures >= len(self._replicas) and self._unheard.record_failure(asyncio.get_running_loop().time()):
-                log.warning("no replica sends this router tables", namespace=self.namespace, reason=self.last_error)
+            if failures >= len(self._replicas):
+                self._warn_of_no_contact()
             await asyncio.sleep(0.05 if address in self._replicas.former else min(0.05 * 2 ** min(failures, 5), 1.0))
+            address = await self._probe(candidates) or self._replicas.next(avoid=address)
+
+    async def _probe(self, addresses: Sequence[str]) -> str | None:
+        """Return the first replica that confirms a quorum, if one does in time. The next in turn may be frozen too."""
+        if not addresses or self.view is None:  # a first table is useful even from a replica without a quorum
+            return None
+        try:
+            async with TimeLimit(WATCH_SILENCE_S):
+                return await find_replica(addresses, self.view, self._system, self._certificates)
+        except TimeoutError:
+            self._warn_of_no_contact()
+            return None
+
+    def _warn_of_no_contact(self) -> None:
+        if self._unheard.record_failure(asyncio.get_running_loop().time()):
+            log.warning("no replica sends this router tables", namespace=self.namespace, reason=self.last_error)
 
     async def _watch_at(self, address: str) -> None:
         """Follow one replica for as long as it knows a leader."""

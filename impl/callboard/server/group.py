@@ -43,6 +43,15 @@ class GroupView:
         """Id of the leader, as far as this replica knows; None if it knows none."""
         return self._engine.leadership().leader
 
+    def reaches_quorum(self) -> bool:
+        """Whether this replica knows a leader, or has the links to take part in an election."""
+        status = self._engine.status()
+        if status.leadership.leader is not None:
+            return True
+        if status.needs:  # the quorum is that of an external service
+            return not status.unreachable
+        return 2 * (len(status.peers_connected) + 1) > len(self.replica_ids() | {self.replica_id})
+
     def find_cluster_mismatch(self, expected: str) -> str | None:
         """Return why a caller that expects this cluster has reached the wrong replica, or None."""
         return find_cluster_mismatch(self.state.cluster_id, expected)

@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector
 from callboard.consensus.interface import Engine, EngineStatus, LinkFailure
 from callboard.core.state.commands import ConfirmEpoch, StartEpoch
 from callboard.protos.generated import admin_pb2
+from callboard.server.degradation import Degradation, DegradationMonitor
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.stream import LeaderContact
@@ -76,6 +77,7 @@ class HealthReporter:
         contact: LeaderContact,
         rejected: RejectedCallers,
         fitness: FitnessMonitor,
+        degradation: DegradationMonitor,
         failure: Callable[[], str | None],
     ) -> None:
         self._settings = settings
@@ -86,6 +88,7 @@ class HealthReporter:
         self._contact = contact
         self._rejected = rejected
         self.fitness = fitness
+        self._degradation = degradation
         self.failure = failure
         self.files: list[Path] = []
         """The engine's files on the real file system, once it has started."""
@@ -130,6 +133,7 @@ class HealthReporter:
             failing_work=[*self._failing.list_persistent(), *self._contact.list_persistent()],
             epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
             unfit={condition.value: text for condition, text in self.fitness.problems.items()},
+            degraded={condition.value: text for condition, text in self._degradation.describe().items()},
             sync_ms=int(1000 * status.last_syncs_s),
             disk_stalled_ms=int(1000 * status.disk_stalled_s),
             stderr_blocked_ms=int(1000 * measure_blocked_s()),
@@ -182,6 +186,8 @@ class HealthCollector(Collector):
         yield GaugeMetricFamily("callboard_failing_work", what, failing)
         unfit = {each.value: int(each.value in now.unfit) for each in Condition}
         yield _make_gauge("replica_unfit", "1 while this condition makes the replica unfit to lead", unfit, "condition")
+        degraded = {each.value: int(each.value in now.degraded) for each in Degradation}
+        yield _make_gauge("replica_degraded", "1 while this condition delays or stops hosts", degraded, "condition")
         what = "Times this replica stopped leading while it was unfit"
         yield CounterMetricFamily("callboard_step_downs", what, self._health.fitness.step_downs)
         what, made_s = "When the last backup was made; 0 if none was", self._group.state.last_backup_ms / 1000

@@ -134,7 +134,7 @@ async def host_at(
     await server.stop(0)
 
 
-async def test_a_member_waits_longer_at_the_second_silent_replica_if_it_accepts_the_connection() -> None:
+async def test_a_member_with_one_address_redials_it_and_waits_longer() -> None:
     hellos: list[int] = []
     dialled_thrice = asyncio.Event()
 
@@ -147,7 +147,7 @@ async def test_a_member_waits_longer_at_the_second_silent_replica_if_it_accepts_
 
     async with host_at(welcomes_once, MemoryStore()) as host, asyncio.timeout(60), host:
         await dialled_thrice.wait()
-        assert hellos.count(2) >= 4, "one each second, for twice the first wait"
+        assert hellos.count(2) == 3, "one each second, for twice the timeout of a hello"
 
 
 async def test_a_host_that_leaves_while_it_joins_again_does_not_touch_its_store() -> None:

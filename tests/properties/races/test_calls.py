@@ -13,7 +13,6 @@ from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.host import CallError, CallSettings, Client
 from callboard.host.client.stream import ServerCallStream
-from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
 from callboard.host.common.invocation import encode_failure
 from callboard.host.common.limits import REPLY_MS
@@ -21,6 +20,7 @@ from callboard.host.common.results import Results, Sink
 from callboard.protos.generated.actors_pb2 import InvokeReply, InvokeRequest
 from callboard.testing.virtual_time import advance, compute, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
+from callboard.util.changes import ChangeNotifier
 from tests.properties.races.held import Event, nothing
 from tests.properties.races.machine import Machine, guarantees_hold
 

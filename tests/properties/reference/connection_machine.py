@@ -21,7 +21,8 @@ from callboard.core.hosts.connection import (
     Dial,
     EndStream,
     Left,
-    Reached,
+    Probe,
+    ReplicaFound,
 )
 from callboard.core.hosts.host_events import (
     Connected,
@@ -62,6 +63,7 @@ class ConnectionMachine(SideBySide):
         self.dialled: list[tuple[int, str]] = []
         """When the host dialled a replica, and whether that one was well."""
         self.stream: Dial | None = None
+        self.probe = Probe(0, ())
         self.heard = False
         random = Random(1)
         record = HostRecord("a", "a:1", ("cart",), process="-")
@@ -88,7 +90,10 @@ class ConnectionMachine(SideBySide):
                 if state == "down":
                     return [Disconnected(connection, "refused", is_reached=False)]
                 self.stream = effect
-                return [Connected(connection), Reached(connection)] if state == "well" else [Connected(connection)]
+                return [Connected(connection)]
+            case Probe():
+                self.probe = effect
+                return self.answer_probe()
             case EndStream():
                 return self.end_stream()
             case SendHello() | SendRenewal() | SendDeregistration() if self.stream and self.stream.connection:
@@ -99,6 +104,10 @@ class ConnectionMachine(SideBySide):
                 agree("Convergence", is_heard or last == ["down"] * len(REPLICAS), True)
                 self.heard = is_heard
         return []
+
+    def answer_probe(self) -> list[ConnectionEvent]:
+        well = [each for each in self.probe.addresses if self.replicas[each] == "well"]
+        return [ReplicaFound(self.probe.connection, each) for each in well]
 
     def end_stream(self) -> list[ConnectionEvent]:
         stream, self.stream = self.stream, None
@@ -145,6 +154,8 @@ class ConnectionMachine(SideBySide):
 
     @rule(duration_ms=st.sampled_from((10, 300, 3000, 30_000)))
     def time_passes(self, duration_ms: int) -> None:
+        for event in self.answer_probe():
+            self.tell(event)
         until_ms = self.now_ms + duration_ms
         while (due_ms := self.connection.next_deadline_ms()) is not None and due_ms <= until_ms:
             agree("Convergence", due_ms > self.now_ms, True)

@@ -30,6 +30,7 @@ from callboard.cli.printing import format_age, format_duration, format_names, fo
 from callboard.core.state.slot_records import FORMER_LIFE
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
+from callboard.server.degradation import Degradation
 from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
 from callboard.server.leader.fitness import Condition
@@ -84,6 +85,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
     )
     others = (
         _check_fitness,
+        _check_degradation,
         _check_disks,
         _check_logs,
         _check_open_files,
@@ -412,6 +414,14 @@ def _check_fitness(found: DiagnosticReport) -> Iterator[Finding]:
         for condition, remedy in UNFIT_REMEDIES.items():
             if text := reply.health.unfit.get(condition):
                 yield Finding(f"Replica {name} is unfit to lead: {text}.{effect}", remedy)
+
+
+def _check_degradation(found: DiagnosticReport) -> Iterator[Finding]:
+    """Report throttled admissions. The rules for links and etcd explain a missing quorum."""
+    for name, reply in sorted(found.replies.items()):
+        if text := reply.health.degraded.get(Degradation.ADMISSIONS_THROTTLED):
+            remedy = "This is normal just after an outage. If it lasts, give the replica more CPU."
+            yield Finding(f"Replica {name} is degraded: {text}.", remedy)
 
 
 def _check_disks(found: DiagnosticReport) -> Iterator[Finding]:

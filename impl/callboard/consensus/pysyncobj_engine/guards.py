@@ -91,6 +91,8 @@ class GuardedRaft(LibraryRaft):
         self._voters: set[str] = set()
         self._pre_vote: _PreVote | None = None
         self._leader_heard = float("-inf")
+        self._campaigns = 0
+        """Since this replica last knew a leader."""
         self._ticked_at = clock()
         self._stall_forgiven = False
         super().__init__(
@@ -115,7 +117,12 @@ class GuardedRaft(LibraryRaft):
         self._compensate_for_stall()
         self._guard_campaign()
         was_leader = self.role() == LEADER
+        term = self.term()
         self.doTick(0)
+        if self.leader_id() is not None:
+            self._campaigns = 0
+        elif self.term() > term:
+            self._schedule_revote()
         if was_leader and self.role() != LEADER:
             # The library keeps the deadline from before it led, and would campaign at once.
             self._postpone_election()
@@ -526,6 +533,15 @@ class GuardedRaft(LibraryRaft):
 
     def _postpone_election(self) -> None:
         self.set_election_deadline(self._clock() + self.election_timeout())
+
+    def _schedule_revote(self) -> None:
+        """Retry a split vote within a few heartbeats: hosts' leases do not last for a second election timeout.
+
+        The wait doubles with each campaign, up to the election timeout, in case the votes are merely slow.
+        """
+        wait_s = self._generator.uniform(0.5, 2) * 2 ** min(self._campaigns, 8) * self._settings.heartbeat_ms / 1000
+        self._campaigns += 1
+        self.set_election_deadline(min(self.election_deadline(), self._clock() + wait_s))
 
     def _campaign_soon(self) -> None:
         """Ask for pre-votes within a few heartbeats, unless it would be sooner anyway."""

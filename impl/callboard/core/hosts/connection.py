@@ -33,13 +33,14 @@ from callboard.core.hosts.host_events import (
     TurnsLeft,
     WelcomeReceived,
 )
-from callboard.core.hosts.leases import NEVER_MS, REPLY_TIMEOUT_MIN_MS, reply_timeout_ms, was_stalled
+from callboard.core.hosts.leases import NEVER_MS, REPLY_TIMEOUT_MIN_MS, probe_backoff_ms, reply_timeout_ms, was_stalled
 from callboard.core.hosts.messages import NO_INCARNATION, Deregistration, Gone, Hello, Tick
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 
+NO_ANSWER = "the replica does not answer"
 FIRST_PAUSE_MS = 50
 LONGEST_PAUSE_MS = 2000
 SILENCE_MS = 3 * HELLO_REPEAT_MS
@@ -47,13 +48,19 @@ SILENCE_MS = 3 * HELLO_REPEAT_MS
 a repeated hello takes over the name of a connected member."""
 TIMEOUT_DOUBLINGS_MAX = 4
 """A member doubles its wait for an answer after each silent replica in a row, at most so many times."""
+MUTE_AFTER_TIMEOUTS = 3
+"""After so many reply timeouts of silence (a lease), a host stops repeating itself until the replica answers. Repeated
+messages would only pile up in front of an overloaded replica."""
+GIVE_UP_MS = 60_000
+"""If no probe succeeds for between one and two times this long, the host dials the next replica anyway."""
 
 
 @frozen
-class Reached:
-    """The replica has accepted the connection. A replica does so without a leader too, but not while it is frozen."""
+class ReplicaFound:
+    """The replica at `address` has answered a probe: it is in contact with a quorum."""
 
     connection: int
+    address: str
 
 
 @frozen
@@ -78,17 +85,25 @@ class Failed:
     reason: str
 
 
-StreamEvent = Connected | Disconnected | Reached | StoreAwaited | ClusterNamed | MessageFromLeader
+StreamEvent = Connected | Disconnected | ReplicaFound | StoreAwaited | ClusterNamed | MessageFromLeader
 ConnectionEvent = HostEvent | StreamEvent | Failed
 
 
 @frozen
 class Dial:
-    """Open a stream to the replica at `address`. Report `Connected` when messages can be sent, `Reached` when the
-    first one is written, and in any case `Disconnected` at the end."""
+    """Open a stream to the replica at `address`. Report `Connected` when messages can be sent, and in any case
+    `Disconnected` at the end."""
 
     connection: int
     address: str
+
+
+@frozen
+class Probe:
+    """Probe these replicas concurrently, instead of any earlier ones. Report the first answer as `ReplicaFound`."""
+
+    connection: int
+    addresses: tuple[str, ...]
 
 
 @frozen
@@ -122,17 +137,21 @@ class Left:
     is_heard: bool
 
 
-ConnectionEffect = HostEffect | Dial | EndStream | Welcomed | LeaseRenewed | ClusterReplaced | Left
+ConnectionEffect = HostEffect | Dial | Probe | EndStream | Welcomed | LeaseRenewed | ClusterReplaced | Left
 
 
 @define(eq=False)
 class Stream:
-    """A stream from its `Dial` to its end. `unanswered_ms`: since when the host has waited for an answer."""
+    """A stream from its `Dial` to its end.
+
+    `unanswered_ms`: since when the host has waited for an answer. `give_up_ms`: set while it probes other replicas.
+    """
 
     connection: int
     dialled_ms: int
     unanswered_ms: int | None = None
-    is_reached: bool = False
+    heard_ms: int = 0
+    give_up_ms: int | None = None
     is_welcomed: bool = False
     has_deregistration: bool = False
 
@@ -163,9 +182,13 @@ class Connection:
     """Whether the application wants to stop the host."""
     _stream: Stream | None = field(init=False, default=None)
     _dial_ms: int = field(init=False, default=0)
+    _found: str = field(init=False, default="")
+    """The replica to dial next, because it has answered a probe."""
     _pause_ms: int = field(init=False, default=FIRST_PAUSE_MS)
     _silent_replicas: int = field(init=False, default=0)
     """How many silent replicas the host has left since a leader last answered a renewal."""
+    _backoff_ms: int = field(init=False, default=0)
+    """The least wait before the host probes again; 0 once replies are on time."""
     _unwelcome: list[Disconnected] = field(init=False, factory=list)
     """How the streams since the last welcome ended, at most one for each replica."""
     _due_ms: int = field(init=False, default=0)
@@ -177,7 +200,8 @@ class Connection:
             self.streams_ended = self.departed_hello.connection
 
     def _create_incarnation(self) -> HostProtocol:
-        return HostProtocol(self.namespace, self.policy, evolve(self.record, process=self.new_token()), self.trace)
+        record = evolve(self.record, process=self.new_token())
+        return HostProtocol(self.namespace, self.policy, record, self.trace, self.random())
 
     @property
     def joins(self) -> bool:
@@ -207,7 +231,7 @@ class Connection:
         """Take in one event. Returns the effects, to be carried out in this order."""
         stream = self._stream
         if stream is not None and stream.unanswered_ms is not None and was_stalled(self._due_ms, now_ms):
-            stream.unanswered_ms = now_ms
+            self._restart_wait(stream, now_ms)
         match event:
             case Tick() | Drained() | TurnsLeft() | Evicted():
                 self._forward_to_host(event, now_ms)
@@ -220,7 +244,7 @@ class Connection:
                 self._on_stream_event(event, stream, now_ms)
         self._leave_silent_replica(now_ms)
         if self._stream is None and not self.has_left and now_ms >= self._dial_ms:
-            self.address = self.replicas.next()
+            self.address, self._found = self._found or self.replicas.next(avoid=self.address), ""
             self._stream = Stream(self.streams_ended + 1, now_ms)
             self._effects.append(Dial(self._stream.connection, self.address))
         self._due_ms = self._next_due_ms()
@@ -286,10 +310,13 @@ class Connection:
             case ClusterNamed(_, cluster_id):
                 if self.replicas.record_cluster(self.address, cluster_id):
                     self._on_cluster_replaced(now_ms)
-            case Reached():
-                stream.is_reached = True
+            case ReplicaFound(_, address):
+                if stream.give_up_ms is not None:
+                    self._found, self._pause_ms = address, FIRST_PAUSE_MS
+                    self._abandon(stream)
             case StoreAwaited():
-                stream.is_welcomed, stream.unanswered_ms = True, None
+                stream.is_welcomed = True
+                self._restart_wait(stream, None)
             case _:
                 self._on_message(event, stream, now_ms)
 
@@ -302,13 +329,20 @@ class Connection:
         if self._stream is not None:
             if self._stream.unanswered_ms is None:
                 self._stream.unanswered_ms = now_ms
+            if self._is_muted(self._stream, now_ms) and not isinstance(message, SendDeregistration):
+                return
             self._stream.has_deregistration |= isinstance(message, SendDeregistration)
             self._effects.append(message)
 
+    def _is_muted(self, stream: Stream, now_ms: int) -> bool:
+        silent_ms = now_ms - max(stream.heard_ms, stream.unanswered_ms or 0)
+        return silent_ms > MUTE_AFTER_TIMEOUTS * reply_timeout_ms(self.policy, self.host.settings)
+
     def _on_message(self, message: MessageFromLeader, stream: Stream, now_ms: int) -> None:
-        stream.unanswered_ms = None
+        stream.unanswered_ms, stream.heard_ms = None, now_ms
         match message:
             case WelcomeReceived(_, welcome):
+                self._restart_wait(stream, None)
                 self.replicas.record_cluster(self.address, welcome.cluster_id)
                 stream.is_welcomed, self._unwelcome = True, []
                 self._deregister(stream, now_ms)
@@ -322,6 +356,12 @@ class Connection:
                 self._effects.append(Welcomed(self._add_cluster_id(self.host.build_hello())))
             case ReplyReceived():
                 self._silent_replicas = 0
+                sent_ms = self.host.oldest_unanswered_ms
+                if sent_ms is None:
+                    self._backoff_ms = 0
+                    self._restart_wait(stream, None)
+                elif self.over is None:  # a slow replica is never silent for long, but each of its replies is late
+                    stream.unanswered_ms = max(sent_ms, stream.dialled_ms)
                 self._effects.append(LeaseRenewed())
 
     def _deregister(self, stream: Stream, now_ms: int) -> None:
@@ -344,27 +384,50 @@ class Connection:
         self._effects.append(Left(is_heard))
 
     def _reply_deadline_ms(self, stream: Stream) -> int:
-        """When the host leaves the replica of this stream, unless it answers."""
+        """When the host starts to probe other replicas or, if it already does, gives up the stream."""
+        if stream.give_up_ms is not None:
+            return stream.give_up_ms
         # A host that is welcomed, but no member yet, waits for its own state store and not for the replica.
         if stream.unanswered_ms is None or (self.joins and stream.is_welcomed):
             return NEVER_MS
         if self.host.incarnation == NO_INCARNATION:
             return stream.unanswered_ms + SILENCE_MS
         wait_ms = reply_timeout_ms(self.policy, self.host.settings)
-        # The first replica may have been silent because this one led and froze. The lease still lasts for a third one.
-        if self._silent_replicas == 1 and not stream.is_reached:
-            return stream.unanswered_ms + max(wait_ms // 2, REPLY_TIMEOUT_MIN_MS)
+        if not stream.is_welcomed:  # a hello needs no quorum check, and part of the lease is already used up
+            wait_ms = max(wait_ms // 2, REPLY_TIMEOUT_MIN_MS)
         longer = min(self._silent_replicas, TIMEOUT_DOUBLINGS_MAX)
-        return stream.unanswered_ms + (wait_ms << longer)
+        return (
+            stream.unanswered_ms + max(wait_ms << longer, self._backoff_ms) + self.host.compute_jitter_ms(wait_ms // 2)
+        )
 
     def _leave_silent_replica(self, now_ms: int) -> None:
         stream = self._stream
-        if stream is not None and now_ms >= self._reply_deadline_ms(stream):
-            stream.unanswered_ms = None
-            self._silent_replicas += 1
-            self._effects.append(EndStream("the replica does not answer"))
+        if stream is None or now_ms < self._reply_deadline_ms(stream):
+            return
+        others = tuple(each for each in self.replicas.addresses if each != self.address)
+        # A host without a lease to lose first visits each replica, to learn whether it is rejected everywhere.
+        is_first_round = self.host.incarnation == NO_INCARNATION and not self.is_unwelcome
+        if stream.give_up_ms is not None or is_first_round or not others:
+            self._abandon(stream)
+        else:
+            stream.give_up_ms = now_ms + round(GIVE_UP_MS * (1 + self.random()))
+            self._backoff_ms = round(probe_backoff_ms(self.host.view) * (1 - self.random() / 2))
+            self._effects.append(Probe(stream.connection, others))
+
+    def _restart_wait(self, stream: Stream, since_ms: int | None) -> None:
+        if stream.give_up_ms is not None:
+            self._effects.append(Probe(stream.connection, ()))
+        stream.unanswered_ms, stream.give_up_ms = since_ms, None
+
+    def _abandon(self, stream: Stream) -> None:
+        self._restart_wait(stream, None)
+        self._silent_replicas += 1
+        self._effects.append(EndStream(NO_ANSWER))
 
     def _on_disconnected(self, end: Disconnected, stream: Stream, now_ms: int) -> None:
+        if stream.give_up_ms is not None:  # the probes are interrupted, and the next replica may be frozen
+            self._backoff_ms = 0
+        self._restart_wait(stream, None)
         self._stream = None
         self.streams_ended += 1
         self._forward_to_host(end, now_ms)

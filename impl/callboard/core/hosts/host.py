@@ -136,6 +136,8 @@ HELLO_REPEAT_MS = 1000
 """How often a host repeats its hello until a leader answers."""
 
 
+JITTER_PER_HOST_MS = 10
+
 RETAIN_AFTER_MS = 200
 """How long turns of a lost slot may take before the host releases the rest of the slot. Most turns end sooner."""
 
@@ -148,6 +150,8 @@ class HostProtocol:
     policy: Policy
     record: HostRecord
     trace: TraceSink | None = None
+    jitter: float = 0
+    """From 0 to 1, and different for each host: see `compute_jitter_ms`."""
     incarnation: int = field(init=False, default=NO_INCARNATION)
     phase: HostPhase = field(init=False, default=HostPhase.JOINING)
     settings: HandoffSettings = field(init=False, factory=HandoffSettings)
@@ -256,6 +260,16 @@ class HostProtocol:
         """How long the gate stays open without another answer; None for ever."""
         until_ms = self._deadlines.serve_until_ms
         return None if until_ms == NEVER_MS else max(0, until_ms - now_ms)
+
+    @property
+    def oldest_unanswered_ms(self) -> int | None:
+        """When the host sent its oldest unanswered renewal, if there is one."""
+        return next(iter(self._renewals.sent_ms.values()), None)
+
+    def compute_jitter_ms(self, limit_ms: int) -> int:
+        """Return this host's offset for an action that all hosts would otherwise take at the same moment."""
+        hosts = 0 if self.view is None else len(self.view.hosts)
+        return int(self.jitter * min(limit_ms, JITTER_PER_HOST_MS * hosts))
 
     def next_deadline_ms(self) -> int | None:
         """When the next `Tick` is due, or None if only other events can change anything."""
@@ -553,7 +567,9 @@ class HostProtocol:
             retained=retained,
             health=health,
         )
-        self._renew_due_ms = now_ms + renew_every_ms(self.policy, self.settings)
+        every_ms = renew_every_ms(self.policy, self.settings)
+        # After an outage all hosts report their grants together. Without jitter they would stay in lockstep.
+        self._renew_due_ms = now_ms + every_ms - (self.compute_jitter_ms(every_ms - 1) if taken else 0)
         self._effects.append(SendRenewal(self._connection, renewal))
 
     def _on_reply(self, reply: RenewalReply, now_ms: int) -> None:

@@ -9,12 +9,12 @@ has ended. Rules L1, L2 and L4 of ExclusiveHandoff, and Leases, in tla/.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
-from itertools import groupby
+from itertools import groupby, takewhile
 from operator import attrgetter
 
 from attrs import define, evolve, field
 
-from callboard.core.hosts.leases import NEVER_MS, overdue_after_ms
+from callboard.core.hosts.leases import NEVER_MS, overdue_after_ms, renew_every_ms
 from callboard.core.hosts.messages import HeldSpan, Renewal, SlotRun
 from callboard.core.hosts.slot_index import NO_ACTORS, ReportedGrants, SlotIndex, exclude_actors, merge_held_runs
 from callboard.core.hosts.tables import find_runs
@@ -23,6 +23,11 @@ from callboard.core.state.slot_records import Cause, HostNamespace
 
 LAGGING_IGNORED = 20
 """Changes of members never wait for so few lagging hosts."""
+BLACKOUT_MEMBERS_MIN = 3
+"""If at least so many members all fall silent, they probably share a temporary fault: a blackout."""
+BLACKOUT_TIMEOUTS = 8
+"""A blackout protects a member for so many failure timeouts. Removing it sooner helps nobody, because no host could
+take its slots, and the first host to return would get all of them."""
 
 
 @define(eq=False)
@@ -123,6 +128,27 @@ class Liveness:
     """When each member last sent something, the longest silent first."""
     _behind: dict[int, int] = field(init=False, factory=dict)
     _grace_until_ms: int = field(init=False, default=-NEVER_MS)
+    _blackout_ended_ms: int = field(init=False, default=-NEVER_MS)
+    _answered_ms: int = field(init=False, default=-NEVER_MS)
+    """When the leader last answered renewals."""
+    _answering_since_ms: int = field(init=False, default=-NEVER_MS)
+    """Since when it has done so without a gap of `_gap_ms`."""
+
+    @property
+    def _gap_ms(self) -> int:
+        """A time without any renewal that does not occur while the leader and one member work."""
+        settings = self.namespace.settings
+        return max(settings.failure_timeout_ms, 3 * renew_every_ms(self.namespace.policy, settings)) // 2
+
+    def _is_blackout(self, now_ms: int) -> bool:
+        heard = self._heard.values()
+        return len(heard) >= BLACKOUT_MEMBERS_MIN and now_ms - next(reversed(heard)) >= self._gap_ms
+
+    def note_answered(self, now_ms: int) -> None:
+        """Note that the leader has answered renewals, which shows that it reads its streams."""
+        if now_ms - self._answered_ms >= self._gap_ms:
+            self._answering_since_ms = now_ms
+        self._answered_ms = now_ms
 
     def reset_silence(self, now_ms: int) -> None:
         """Count the silence of all hosts from now on, as at the start of an epoch: the leader's process stood still,
@@ -165,6 +191,8 @@ class Liveness:
 
     def note_heard(self, known: KnownHost, now_ms: int) -> None:
         """Note that the member itself sent something, and not a relay for it."""
+        if self._is_blackout(now_ms):
+            self._blackout_ended_ms = now_ms
         known.heard_ms = now_ms
         self._heard.pop(known.incarnation, None)
         self._heard[known.incarnation] = now_ms
@@ -185,7 +213,20 @@ class Liveness:
 
     def find_silent(self, now_ms: int) -> list[int]:
         """Members that the leader has not heard for the failure timeout, the longest silent first."""
+        if now_ms < self._grace_until_ms:
+            return self._find_silent_despite_stalls()
         return self._find_timed_out(self._heard, now_ms)
+
+    def _find_silent_despite_stalls(self) -> list[int]:
+        """Return the members that stayed silent for a failure timeout in which the leader kept answering others.
+
+        If these are more than a third, the leader's own overload is the likelier cause, and none is returned.
+        """
+        limit_ms = self._answered_ms - self.namespace.settings.failure_timeout_ms
+        if limit_ms < self._answering_since_ms:
+            return []
+        silent = list(takewhile(lambda each: self._heard[each] <= limit_ms, self._heard))
+        return silent if len(silent) <= max(1, len(self._heard) // 3) else []
 
     def to_remove(self, now_ms: int, items_max: int) -> dict[int, tuple[Cause, str]]:
         """Members to remove, with cause and reason, as many as one command takes; silent ones first."""
@@ -207,19 +248,24 @@ class Liveness:
     def _find_timed_out(self, from_ms: dict[int, int], now_ms: int) -> list[int]:
         limit_ms = now_ms - self.namespace.settings.failure_timeout_ms
         found: list[int] = []
-        if now_ms < self._grace_until_ms:
-            return found
         for incarnation, at_ms in from_ms.items():
-            if at_ms > limit_ms:
+            if at_ms > limit_ms or now_ms < self._compute_deadline_ms(at_ms, now_ms):
                 break
             found.append(incarnation)
         return found
 
-    def timeouts_ms(self) -> list[int]:
-        """When the longest silent member, and the one that lags longest, reach the failure timeout."""
+    def _compute_deadline_ms(self, from_ms: int, now_ms: int) -> int:
+        """Return when a failure timeout that began at `from_ms` expires, allowing for stalls and blackouts."""
         timeout_ms = self.namespace.settings.failure_timeout_ms
+        due_ms = max(from_ms, self._blackout_ended_ms) + timeout_ms
+        if now_ms >= due_ms and self._is_blackout(now_ms):
+            due_ms = NEVER_MS
+        return max(min(due_ms, from_ms + BLACKOUT_TIMEOUTS * timeout_ms), self._grace_until_ms)
+
+    def timeouts_ms(self, now_ms: int) -> list[int]:
+        """When the longest silent member, and the one that lags longest, reach the failure timeout."""
         oldest = (next(iter(from_ms.values()), None) for from_ms in (self._heard, self._behind))
-        return [max(at_ms + timeout_ms, self._grace_until_ms) for at_ms in oldest if at_ms is not None]
+        return [self._compute_deadline_ms(at_ms, now_ms) for at_ms in oldest if at_ms is not None]
 
     def wait_over_ms(self, incarnation: int) -> int:
         """When the last possible lease of a removed incarnation has surely run out (rule L2).

@@ -404,7 +404,7 @@ class LeaderProtocol:
         """When the next `Tick` is due, or None if only other events can change anything."""
         if self._over:
             return None
-        due = self._liveness.timeouts_ms()
+        due = self._liveness.timeouts_ms(self._now_ms)
         due += self._releases.overdue_times_ms(self._liveness.removals)
         due.append(self._removes_overdue_from_ms)
         due += map(self._compute_lease_end_ms, self._list_unresponsive())
@@ -642,6 +642,8 @@ class LeaderProtocol:
         renewals = self._checks.on_confirmed(check_id)
         if renewals is None:
             return
+        if renewals:
+            self._liveness.note_answered(self._now_ms)
         for incarnation, number in renewals.items():
             known = self._hosts.get(incarnation)
             if known is None or known.stream_id is None or known.deregistration or known.removed_as_overdue:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from attrs import frozen
 
 from callboard.core.state.slot_records import PARTS_PER_MILLION, HandoffSettings
+from callboard.core.state.table_view import TableView
 from callboard.core.state.versions import Policy
 
 NEVER_MS = 1 << 62
@@ -17,6 +18,8 @@ NEVER_MS = 1 << 62
 HEARTBEAT_MIN_MS = 2000
 REPLY_TIMEOUT_MIN_MS = 1000
 """The least patience, also under leases of less than three seconds, so that a host does not leave a busy replica."""
+PROBE_HOLD_MS = 3000
+"""How long a replica without a quorum holds a probe before it rejects it: about one election."""
 BLOCKED_MS = 1000
 """A process whose timers fire so late was frozen, or something blocked its event loop."""
 
@@ -76,13 +79,22 @@ def was_stalled(due_ms: int, now_ms: int) -> bool:
 
 
 def reply_timeout_ms(policy: Policy, settings: HandoffSettings) -> int:
-    """How long a member waits for an answer before it goes to another replica: a third of the time after which it stops
+    """How long a member waits for an answer before it probes other replicas: a third of the time after which it stops
     serving (its lease, its longest isolation) or is removed. Two thirds are left to be answered elsewhere."""
     if policy is Policy.EXCLUSIVE:
         limit_ms = settings.lease_ms
     else:
         limit_ms = min(settings.failure_timeout_ms, settings.max_isolation_ms or settings.failure_timeout_ms)
     return max(limit_ms // 3, REPLY_TIMEOUT_MIN_MS)
+
+
+def probe_backoff_ms(view: TableView | None) -> int:
+    """Return the longest pause between probes of replicas that may be overloaded.
+
+    It grows with the number of hosts in `view`, as RTCP's report interval does (RFC 3550, 6.2), so that all of them
+    together send a replica only a few probes a second.
+    """
+    return 0 if view is None else 250 * len(view.hosts)
 
 
 def sign_of_life_ms(policy: Policy, settings: HandoffSettings) -> int:

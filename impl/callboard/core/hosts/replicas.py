@@ -41,8 +41,10 @@ class ReplicaAddresses:
     def __len__(self) -> int:
         return len(self.addresses)
 
-    def next(self) -> str:
-        """The address to dial now."""
+    def next(self, avoid: str = "") -> str:
+        """Return the address to dial now. Skips `avoid` unless it is the only one."""
+        if self.addresses[self._next % len(self.addresses)] == avoid:
+            self._next += self._step
         address = self.addresses[self._next % len(self.addresses)]
         self._next += self._step
         return address

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from callboard.core.hosts.connection import (
     LONGEST_PAUSE_MS,
+    NO_ANSWER,
     ClusterNamed,
     Connection,
     ConnectionEffect,
@@ -25,8 +26,10 @@ from callboard.core.hosts.connection import (
     Dial,
     EndStream,
     Failed,
+    LeaseRenewed,
     Left,
-    Reached,
+    Probe,
+    ReplicaFound,
     StoreAwaited,
     Welcomed,
 )
@@ -50,8 +53,8 @@ from callboard.core.state.slot_records import HostRecord, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER, parse_owner_cluster
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
-from callboard.host.common.changes import ChangeNotifier
 from callboard.host.common.logs import MismatchLog, get_logger
+from callboard.host.common.quorum_probe import find_replica
 from callboard.host.runtime.stalls import StallDetector
 from callboard.host.stores.base import StateStore
 from callboard.host.stores.ownership import check_ownership, find_ownership, set_ownership
@@ -61,6 +64,7 @@ from callboard.system import System
 from callboard.transport import Code, StatusError, StreamCall
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import add_advice
+from callboard.util.changes import ChangeNotifier
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import LogThrottle
 from callboard.util.tick_timer import TickTimer
@@ -134,6 +138,7 @@ class HostRunner:
         """Runs the newest stream to a replica, which may have ended."""
         self._outgoing: asyncio.Queue[host_pb2.HostMessage] | None = None
         """Messages to write to the stream; None once it ends."""
+        self._probing: asyncio.Task[None] | None = None
         self._ending = ""
         """Why this host last ended a stream itself."""
         self._has_joined = self._is_hurried = self._is_stopped = False
@@ -216,7 +221,7 @@ class HostRunner:
         self._timer.cancel()
         if self._poll_timer is not None:
             self._poll_timer.cancel()
-        tasks = [task for task in (self._talking, self._polling) if task is not None]
+        tasks = [task for task in (self._talking, self._probing, self._polling) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -253,6 +258,9 @@ class HostRunner:
     def _tick(self) -> None:
         self._late_timers.record_tick(self._timer.due_ms, self.connection.record.name)
         self.handle(Tick())
+        if self._probing is not None and self.protocol.lease_remaining_ms(self._system.clock.now_ms()) == 0:
+            self.no_contact = f"{self.connection.address}: {NO_ANSWER}"
+            self._warn_of_no_contact(self.connection.address, NO_ANSWER)
 
     def _apply_effect(self, effect: ConnectionEffect) -> None:
         name = self.connection.record.name
@@ -265,13 +273,19 @@ class HostRunner:
                 self._talking = asyncio.ensure_future(self._run_stream(effect, self._outgoing))
                 self._talking.add_done_callback(partial(self._on_disconnected, effect))
                 return
+            case Probe(_, addresses):
+                if self._probing is not None:
+                    self._probing.cancel()
+                self._probing = asyncio.ensure_future(self._probe(effect)) if addresses else None
+                return
             case EndStream(reason):
                 self._end_stream(reason)
                 return
             case Welcomed():
-                self._has_joined, self.no_contact, self._has_lost_store = True, "", False
-                if self._unheard.record_success():
-                    log.warning("a replica takes this host now", host=name, replica=self.connection.address)
+                self._has_joined, self._has_lost_store = True, False
+                self._record_contact()
+            case LeaseRenewed() if self.no_contact:
+                self._record_contact()
             case Stopped(reason, returns=True):
                 log.warning("this host is no member any more, and joins again", host=name, reason=reason)
             case Stopped(reason, replaced=replaced):
@@ -303,6 +317,10 @@ class HostRunner:
             self._outgoing, self._ending = None, reason
             self._talking.cancel()
 
+    async def _probe(self, probe: Probe) -> None:
+        address = await find_replica(probe.addresses, self.protocol.view, self._system, self._certificates)
+        self.handle(ReplicaFound(probe.connection, address))
+
     async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
         """Open a stream to a replica, and take in messages until the replica ends it. Returns its reason."""
         ownership = None
@@ -318,7 +336,7 @@ class HostRunner:
             dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
         call = channel.stream(HOST_STREAM)
-        writing = asyncio.ensure_future(self._write(dial, call, outgoing))
+        writing = asyncio.ensure_future(self._write(call, outgoing))
         try:
             self.handle(Connected(dial.connection, ownership))
             while (payload := await call.read()) is not None:
@@ -372,9 +390,7 @@ class HostRunner:
                 "restore a backup with `callboard restore` before you restart this host",
             )
 
-    async def _write(self, dial: Dial, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
-        await call.write((await outgoing.get()).SerializeToString())  # waits until the replica accepts the connection
-        self.handle(Reached(dial.connection))
+    async def _write(self, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
         while True:
             await call.write((await outgoing.get()).SerializeToString())
 
@@ -400,9 +416,19 @@ class HostRunner:
         is_cause = (
             end.is_rejection or not self.connection.is_rejected
         )  # a replica that is down is not, if others refuse
-        if waits and is_cause and self._unheard.record_failure(self._system.clock.now_ms() / 1000):
-            reason = add_advice(end.reason)
-            log.warning("no replica takes this host", host=name, replica=dial.address, reason=reason)
+        if waits and is_cause:
+            self._warn_of_no_contact(dial.address, end.reason)
+
+    def _warn_of_no_contact(self, address: str, reason: str) -> None:
+        if self._unheard.record_failure(self._system.clock.now_ms() / 1000):
+            name = self.connection.record.name
+            log.warning("no replica takes this host", host=name, replica=address, reason=add_advice(reason))
+
+    def _record_contact(self) -> None:
+        self.no_contact = ""
+        if self._unheard.record_success():
+            name = self.connection.record.name
+            log.warning("a replica takes this host now", host=name, replica=self.connection.address)
 
     # -- the state store ---------------------------------------------------------------------------------
 

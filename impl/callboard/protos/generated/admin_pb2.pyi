@@ -243,6 +243,26 @@ class Health(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class DegradedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     WALL_MS_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
@@ -263,6 +283,7 @@ class Health(_message.Message):
     LOST_FILES_FIELD_NUMBER: _builtins.int
     EPOCH_WRITES_FAIL_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
+    DEGRADED_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     """the replica's clock when it answered: milliseconds since 1970"""
     feature_level_known: _builtins.int
@@ -314,6 +335,10 @@ class Health(_message.Message):
     def unfit(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """why this replica should not lead: descriptions by condition"""
 
+    @_builtins.property
+    def degraded(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """why it serves hosts late or not at all, likewise"""
+
     def __init__(
         self,
         *,
@@ -337,10 +362,11 @@ class Health(_message.Message):
         lost_files: _abc.Iterable[_builtins.str] | None = ...,
         epoch_writes_fail: _builtins.bool = ...,
         unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        degraded: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_stalled_ms", b"disk_stalled_ms", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "rejections", b"rejections", "stderr_blocked_ms", b"stderr_blocked_ms", "sync_ms", b"sync_ms", "unfit", b"unfit", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "degraded", b"degraded", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_stalled_ms", b"disk_stalled_ms", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "rejections", b"rejections", "stderr_blocked_ms", b"stderr_blocked_ms", "sync_ms", b"sync_ms", "unfit", b"unfit", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import islice
 
 from google.protobuf.message import DecodeError
 
@@ -15,6 +16,7 @@ from callboard.core.state.slot_records import HostNamespace
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.group import GroupView
+from callboard.server.hosts.admission import AdmissionQueue, QuorumProbes
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
 from callboard.server.hosts.stream import (
@@ -32,7 +34,7 @@ from callboard.server.leader.manager import EpochManager
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.logs import get_logger
 from callboard.server.rejected_callers import RejectedCallers
-from callboard.server.requests import read_request
+from callboard.server.requests import make_unary_handler, read_request
 from callboard.server.settings import HostServiceSettings
 from callboard.transport import Code, ServerCall, Service, Status, StatusError, Transport
 from callboard.transport.identity import READERS, CertificateError, Claim, HostIdentity, ReplicaIdentity, check
@@ -45,7 +47,11 @@ log = get_logger(__name__)
 
 SERVICE = "callboard.host.v1.Placement"
 RELAY_SERVICE = "callboard.relays.v1.Relays"
-LEADER_POLL_S = 0.05
+RETRY_PAUSE_S = 0.05
+CLOSES_PER_SECOND = 10
+"""Host streams that a replica without a quorum closes. The bound matters when no replica has one, so that every host
+comes back; otherwise the remaining hosts find another replica by probing."""
+NO_QUORUM = Status(Code.UNAVAILABLE, "no leader is known: this replica cannot reach a quorum")
 DIRECT_HOSTS_MAX = 10
 """A leader sends further hosts on to other replicas, since gRPC takes more processor time for a host's messages than
 the leader takes for relayed ones."""
@@ -69,6 +75,8 @@ class HostService:
         *,
         rejected: RejectedCallers,
         contact: LeaderContact,
+        admissions: AdmissionQueue,
+        probes: QuorumProbes,
         tls: CertificateReloader | None,
     ) -> None:
         self._group = group
@@ -80,6 +88,12 @@ class HostService:
         self._leaders: dict[tuple[str, str], Relay] = {}
         """The way to each leader, by its id and address."""
         self._contact = contact
+        self._admissions = admissions
+        self._probes = probes
+        self._no_route = ""
+        """Why a stream last found no route to the leader."""
+        self._unrouted = 0
+        """How many streams wait for one."""
         self._rejected = rejected
         self._rejections = RejectionThrottle()
         self._sent_on: dict[tuple[str, str], None] = {}
@@ -91,9 +105,10 @@ class HostService:
 
     def services(self) -> Sequence[Service]:
         """The methods of both services, by who may call them, for `Transport.bind`."""
+        await_quorum = make_unary_handler(host_pb2.AwaitQuorumRequest, self.await_quorum)
         return (
             Service(SERVICE, streams={"Session": self.host_stream}, callers=(HostIdentity,)),
-            Service(SERVICE, streams={"Watch": self.watch}, callers=READERS),
+            Service(SERVICE, unary={"AwaitQuorum": await_quorum}, streams={"Watch": self.watch}, callers=READERS),
             Service(RELAY_SERVICE, streams={"Relay": self.relay}, callers=(ReplicaIdentity,)),
         )
 
@@ -108,6 +123,15 @@ class HostService:
         for host_stream in self._host_streams:
             host_stream.end(SHUTTING_DOWN)
         self.watches.wake()
+        self._probes.close()
+
+    def check_streams(self) -> None:
+        """Report streams that wait for a leader, and close some if there is no quorum. Call this once a second."""
+        if self._unrouted:
+            self._contact.record_failure(self._no_route)
+        if self._host_streams and not self._group.reaches_quorum():
+            for host_stream in islice(self._host_streams, CLOSES_PER_SECOND):
+                host_stream.end(NO_QUORUM)
 
     def leader_changed(self, leader: str) -> None:
         """Find new routes for hosts whose streams this replica relayed to another leader than `leader`."""
@@ -130,7 +154,7 @@ class HostService:
         if len(self._host_streams) >= self._settings.streams_max:
             text = f"this replica holds {len(self._host_streams)} host streams, the most allowed"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
-        host_stream = HostStream(call, self._settings.waiting_messages_max, self._contact)
+        host_stream = HostStream(call, self._settings.waiting_messages_max, self._contact, self._epochs.changes)
         self._host_streams[host_stream] = None
         try:
             hello = await self._read_first_hello(call)
@@ -145,6 +169,15 @@ class HostService:
             if self._rejections.is_due(caller, end.text, asyncio.get_running_loop().time()):
                 log.warning("refused a host", caller=caller, reason=end.text)
         return end
+
+    async def await_quorum(self, _request: host_pb2.AwaitQuorumRequest, _call: ServerCall) -> host_pb2.AwaitQuorumReply:
+        """Answer a probe once this replica has reached a quorum."""
+        if self._probes.waiting >= self._settings.streams_max:
+            text = f"this replica holds {self._probes.waiting} probes, the most allowed"
+            raise StatusError(Code.RESOURCE_EXHAUSTED, text)
+        if not await self._probes.wait():
+            raise (SHUTTING_DOWN if self._epochs.stopped else NO_QUORUM).error()
+        return host_pb2.AwaitQuorumReply()
 
     async def _read_first_hello(self, call: ServerCall) -> host_pb2.Hello:
         timeout_s = self._settings.hello_timeout_ms / 1000
@@ -203,17 +236,29 @@ class HostService:
         try:
             async with TimeLimit(self._settings.leader_timeout_ms / 1000):
                 while True:
+                    await self._admissions.admit()
                     route = await self._route_to_leader(hello, to_host)
-                    if not isinstance(route, str):
+                    if isinstance(route, str):
+                        await self._wait_for_route(route)
+                    elif route is None:
+                        await asyncio.sleep(RETRY_PAUSE_S)
+                    else:
                         return route
-                    self._contact.record_failure(route)
-                    await asyncio.sleep(LEADER_POLL_S)
         except TimeoutError:
             return Status(Code.UNAVAILABLE, f"no leader within {self._settings.leader_timeout_ms} ms")
 
-    async def _route_to_leader(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status | str:
-        """Return the route to the leader; a Status, which ends the host's stream, if there will be none; or a text that
-        says why there is none yet."""
+    async def _wait_for_route(self, reason: str) -> None:
+        self._contact.record_failure(reason)
+        self._no_route = reason
+        self._unrouted += 1
+        try:
+            await self._epochs.changes.wait()
+        finally:
+            self._unrouted -= 1
+
+    async def _route_to_leader(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status | str | None:
+        """Return the route to the leader; a Status, which ends the host's stream, if there will be none; a text that
+        says why there is none until the leadership changes; or None if this attempt failed."""
         self._contact.address = ""
         awaited = self._group.restore_awaited()
         if awaited is not None:
@@ -228,14 +273,18 @@ class HostService:
                 if self._sending_on is None and len(self._group.replica_ids()) > 1:
                     self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
                 return LocalRoute(runner, to_host)
-            return runner or f"namespace {hello.namespace} could not be created yet"
+            if runner is None:
+                self._contact.record_failure(f"namespace {hello.namespace} could not be created yet")
+            return runner
         if leader is None or not cluster_id:
             return "no leader is known"
         if leader == self._group.replica_id:
             return "this replica was elected, but its epoch has not begun"
         return await self._relay_to(leader, hello, to_host)
 
-    async def _relay_to(self, leader: str, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status | str:
+    async def _relay_to(
+        self, leader: str, hello: host_pb2.Hello, to_host: HostSender
+    ) -> LeaderRoute | Status | str | None:
         try:
             address = self._group.leader_address(leader)
         except UnknownLeaderAddressError as error:
@@ -253,7 +302,8 @@ class HostService:
             self._leaders[leader, address] = Relay(channel)
         elif self._leaders[leader, address].is_silent():
             await self._leaders.pop((leader, address)).close()
-            return f"the leader {leader} does not answer at {address}"
+            self._contact.record_failure(f"the leader {leader} does not answer at {address}")
+            return None
         namespace = self._group.state.native.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
         gather_s = tick_ms * GATHERED_PART_OF_TICK / 1000
@@ -281,6 +331,9 @@ class HostService:
     async def _get_relay_runner(self, cluster_id: str, namespace: str) -> LeaderRunner | Status:
         if mismatch := self._group.find_cluster_mismatch(cluster_id):
             return Status(Code.UNAVAILABLE, mismatch)  # the relay logs it, and keeps its hosts for the next leader
+        # Relays learn of an election before the epoch begins. A rejection would make each of their streams retry.
+        while not (self._epochs.leads() or self._epochs.stopped) and self._group.leader_id() == self._group.replica_id:
+            await self._epochs.changes.wait()
         leader_epoch = self._epochs.current
         if leader_epoch is None or leader_epoch.closed:
             return Status(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")

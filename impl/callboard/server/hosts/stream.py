@@ -21,6 +21,7 @@ from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.relay import Relay, wait_first_status
 from callboard.server.logs import get_logger
 from callboard.transport import OK, Code, ServerCall, Status
+from callboard.util.changes import ChangeNotifier
 from callboard.util.futures import TimeLimit, await_shielded
 from callboard.util.log_throttle import LogThrottle
 
@@ -163,7 +164,8 @@ class LeaderContact:
 class HostStream:
     """One host's stream, from its hello to its end."""
 
-    def __init__(self, call: ServerCall, waiting_max: int, contact: LeaderContact) -> None:
+    def __init__(self, call: ServerCall, waiting_max: int, contact: LeaderContact, changes: ChangeNotifier) -> None:
+        self._leader_changes = changes
         self._call = call
         self._contact = contact
         self._waiting: asyncio.Queue[bytes] = asyncio.Queue(waiting_max)
@@ -213,7 +215,7 @@ class HostStream:
         return await wait_first_status(ended(), self._relay(attach), self._read(check), self._write())
 
     async def _relay(self, attach: Callable[[host_pb2.Hello, HostSender], Awaitable[LeaderRoute | Status]]) -> Status:
-        pause_s = 0.025  # doubled before the first pause
+        pause_s = 0.0125  # quadrupled before the first pause
         while True:
             assert self._hello is not None
             to_host = HostSender(self)
@@ -238,8 +240,8 @@ class HostStream:
                 return status
             log.debug("the route to the leader ended", reason=status.text)
             self._contact.record_failure(status.text)
-            pause_s = 0.05 if to_host.used else min(2 * pause_s, 1)
-            await asyncio.sleep(pause_s)
+            pause_s = 0.05 if to_host.used else min(4 * pause_s, 1)
+            await self._leader_changes.wait(pause_s)
 
     def deliver(self, payload: bytes) -> None:
         """Pass a message of the leader on to the host. A host that reads too slowly loses its stream."""

@@ -19,6 +19,7 @@ from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 from callboard.transport.tls import CertificateReloader
+from callboard.util.changes import ChangeNotifier
 
 log = get_logger(__name__)
 
@@ -61,7 +62,8 @@ class EpochManager:
         """Whether the server is shutting down: no epoch starts, and services reject new streams."""
         self._starting_epoch: asyncio.Task[None] | None = None
         self._term_of_epoch = -1
-        self._started = asyncio.Event()
+        self.changes = ChangeNotifier()
+        """Notified when the route to the leader may have changed: its identity, its address or its epoch."""
 
     def leads(self) -> bool:
         """Whether this replica serves hosts as leader."""
@@ -111,7 +113,7 @@ class EpochManager:
                 leader_epoch.close("FAILED_PRECONDITION", format_not_leader(self._settings.replica_id))
                 continue
             self.current = leader_epoch
-            self._started.set()
+            self.changes.notify()
             self._metrics.leader_status.set(1)
             return
 
@@ -125,7 +127,7 @@ class EpochManager:
     async def wait(self) -> LeaderEpoch:
         """Return this replica's epoch as soon as it leads. Cancel-safe."""
         while self.current is None:
-            await self._started.wait()
+            await self.changes.wait()
         return self.current
 
     def _end_epoch(self, code: str, text: str) -> None:
@@ -133,7 +135,7 @@ class EpochManager:
         if self._starting_epoch is not None:
             self._starting_epoch.cancel()
         leader_epoch, self.current = self.current, None
-        self._started.clear()
+        self.changes.notify()
         self._term_of_epoch = -1
         self._metrics.leader_status.set(0)
         if leader_epoch is not None:

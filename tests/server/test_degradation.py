@@ -1,0 +1,63 @@
+"""A replica without a quorum or with a long admission queue protects itself and says so."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.protos.generated import admin_pb2
+from callboard.server.degradation import Degradation
+from callboard.server.hosts.admission import BATCH_INTERVAL_S, BATCH_SIZE, AdmissionQueue
+from callboard.testing import ActorTestCluster
+from harness.simulation.starvation import StarvedCluster
+from tests.cli.rewording import diagnose
+from tests.cli.test_alerts import lasting, metrics
+from tests.support.cart import Cart
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def test_a_replica_without_a_quorum_closes_host_streams() -> None:
+    cluster = StarvedCluster()
+    try:
+        await cluster.start(hosts=4)
+        host = next(
+            each for each in cluster.hosts if not each.connection.address.startswith(f"{cluster.group.leader}:")
+        )
+        name = host.connection.address.partition(":")[0]
+        for other in cluster.replicas.keys() - {name}:
+            cluster.replicas[other].freeze()
+        await cluster.wait_until(lambda: not host.connection.address.startswith(name))
+        assert "cannot reach a quorum" in host.no_contact
+        replica = cluster.servers[name]
+        assert replica.metrics.registry.get_sample_value("callboard_replica_degraded", {"condition": "no_quorum"}) == 1
+        assert "2 of 3 replicas" in str(replica.explain_not_ready())
+    finally:
+        for process in cluster.processes:
+            process.kill()
+
+
+async def test_a_long_admission_queue_is_reported() -> None:
+    async with ActorTestCluster([Cart], hosts=1) as cluster:
+        (replica,) = cluster.replicas.values()
+        callers = asyncio.gather(*(replica._admissions.admit() for _ in range(2400)))
+        await cluster.advance(1105)
+        text = replica.degradation.describe()[Degradation.ADMISSIONS_THROTTLED]
+        assert replica.explain_not_ready() == text
+        assert "CallboardReplicaDegraded" in lasting(metrics(cluster), minutes=2)
+        reply = await replica.admin.status(admin_pb2.StatusRequest(health=True))
+        assert any(text in each.what for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)])))
+        await callers
+        assert replica.explain_not_ready() is None
+
+
+async def test_admissions_are_paced_in_order_and_skip_cancelled_callers() -> None:
+    queue = AdmissionQueue()
+    callers = [asyncio.ensure_future(queue.admit()) for _ in range(3 * BATCH_SIZE + 1)]
+    await asyncio.sleep(BATCH_INTERVAL_S / 2)
+    callers.pop(BATCH_SIZE).cancel()
+    for batches in (1, 2, 3):
+        assert [each for each in callers if each.done()] == callers[: batches * BATCH_SIZE]
+        await asyncio.sleep(BATCH_INTERVAL_S)
