@@ -46,7 +46,7 @@ def wait_ms(times: Times) -> int:
 def overdue_after_ms(times: Times) -> int:
     """How long after a host said that it installed a table it may still hold what that table took away: drain, margin
     and one ms of cut readings on its clock, and a lease for which it may have stood still, seen on the leader's clock;
-    two ticks for the word to travel, and one ms again."""
+    two ticks for the word to travel, and one ms again. Releasing one of those slots restarts this time."""
     return stretched(times.drain_ms + times.margin_ms + times.lease_ms + 1, times.rho) + 2 * times.tick_ms + 1
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
-from harness.benchmarks import calls, engines, hosts, slots
+from harness.benchmarks import calls, engines, hosts, large_host, slots
 from harness.benchmarks.overload import measure as overload
 from harness.cluster.processes import Cluster
 
@@ -35,6 +35,11 @@ async def test_overload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     (trial,) = await overload.measure(overload.Workload("cpu", 10, 1_000, local=False), [5], 1, print, tmp_path)
     assert trial.throughput >= trial.load.goodput > 0
     assert trial.load.rejected + trial.load.unknown + len(trial.load.latencies_s) == len(trial.load.lags_s)
+
+
+@pytest.mark.slow
+async def test_large_host(tmp_path: Path) -> None:
+    assert "Lease kept" in str((await large_host.measure(tmp_path, 500, hook=True)).caption)
 
 
 def test_deltas_beside_full_tables() -> None:

@@ -106,16 +106,6 @@ def as_operator(cluster: ActorTestCluster) -> Channel:
 # -- hosts and callers -------------------------------------------------------------------------------------------------
 
 
-async def test_a_full_host_refuses_further_actors_and_serves_those_that_it_has() -> None:
-    async with ActorTestCluster([Cart], hosts=1, limits=RuntimeLimits(activations_max=2)) as cluster:
-        first, second, third = (cluster.client.actor(Cart, name, timeout_ms=1000) for name in "abc")
-        assert [await first.add(), await second.add()] == [1, 1]
-        with pytest.raises(CallError, match="2 activations, the most allowed") as rejected:
-            await third.add()
-        assert rejected.value.definite
-        assert await first.add() == 2
-
-
 async def test_a_host_remembers_the_newest_actors_whose_saves_may_still_arrive() -> None:
     async with ActorTestCluster([Tickets], hosts=1, limits=RuntimeLimits(activations_max=2)) as cluster:
         for name in "abc":

@@ -36,6 +36,33 @@ async def await_shielded(future: asyncio.Future[Result]) -> Result:
     return future.result()
 
 
+class Latch:
+    """An `asyncio.Event` that cannot be cleared, and allocates the event's 800 bytes only while a task waits."""
+
+    __slots__ = ("_event", "_is_set")
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._event: asyncio.Event | None = None
+
+    def is_set(self) -> bool:
+        """Whether `set` was called."""
+        return self._is_set
+
+    def set(self) -> None:
+        """Wake all waiters, present and future."""
+        self._is_set = True
+        if self._event is not None:
+            self._event.set()
+            self._event = None
+
+    async def wait(self) -> None:
+        """Return once `set` has been called."""
+        if not self._is_set:
+            self._event = self._event or asyncio.Event()
+            await self._event.wait()
+
+
 class TimeLimit:
     """Ends an `async with` block with TimeoutError after `limit_s`, as `asyncio.timeout` does. None is no limit.
 

@@ -28,6 +28,7 @@ from callboard.core.hosts.host_events import (
     Connected,
     Disconnected,
     Drained,
+    DrainsPaused,
     Ended,
     EndReason,
     Evicted,
@@ -190,6 +191,7 @@ class HostProtocol:
     """Whether the host knows that it is no member any more, so that it renews no lease."""
     _gave_away: bool = field(init=False, default=False)
     """Whether the other hosts have taken over all slots that they can: this one admits no turn and accepts no grant."""
+    _drains_paused: bool = field(init=False, default=False)
     _heard_clock_ms: int = field(init=False, default=0)
     """The clock at the last event."""
     _effects: list[HostEffect] = field(init=False, factory=list)
@@ -331,6 +333,8 @@ class HostProtocol:
                 pass
             case Drained(actor_type, slots):
                 self._on_drained(actor_type, slots, now_ms)
+            case DrainsPaused(is_paused):
+                self._drains_paused = is_paused
             case TurnsLeft(grant, actor_ids):
                 self._on_turns_left(grant, actor_ids, now_ms)
             case LeaveRequested(reason):
@@ -641,7 +645,7 @@ class HostProtocol:
         Of the time between two events at most one tick counts as time of the turns: if the host stood still for longer,
         its turns did so too, and are not cancelled for that. Only the lease goes on meanwhile, and guards the slot.
         """
-        ran_ms = min(now_ms - self._heard_clock_ms, self.settings.tick_ms)
+        ran_ms = 0 if self._drains_paused else min(now_ms - self._heard_clock_ms, self.settings.tick_ms)
         self._heard_clock_ms = now_ms
         for drain in list(self._held_grants.drains):
             drain.left_ms -= ran_ms

@@ -112,6 +112,13 @@ class Drained:
 
 
 @frozen
+class DrainsPaused:
+    """Whether idle actors of draining slots are queued for deactivation. That time does not count as drain time."""
+
+    is_paused: bool
+
+
+@frozen
 class TurnsLeft:
     """Only these actors still have turns under a right that drains. The runtime reports this after `ReportTurns`, and
     again whenever one of these actors has finished its last turn."""
@@ -136,7 +143,9 @@ class Evicted:
 
 
 MessageFromLeader = WelcomeReceived | TableReceived | ReplyReceived | GrantsReceived | GoneReceived
-HostEvent = Connected | Disconnected | MessageFromLeader | Drained | TurnsLeft | LeaveRequested | Evicted | Tick
+HostEvent = (
+    Connected | Disconnected | MessageFromLeader | Drained | DrainsPaused | TurnsLeft | LeaveRequested | Evicted | Tick
+)
 
 
 # -- effects ---------------------------------------------------------------------------------------------

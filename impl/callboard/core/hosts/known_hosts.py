@@ -8,6 +8,7 @@ has ended. Rules L1, L2 and L4 of ExclusiveHandoff, and Leases, in tla/.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 from itertools import groupby, takewhile
 from operator import attrgetter
@@ -38,7 +39,8 @@ class KnownHost:
     something itself, or when the epoch began. `answered_ms`: when this leader last answered a renewal of it. `version`,
     `holding`: its newest report. `holding_number`: the renewal on `connection` that completed `holding`; 0 if a renewal
     was lost, so that the leader has to ask for a full report. `owing`: for slots that the host still holds although a
-    table took them away, the version of this table, and when the host first reported this version or a later one.
+    table took them away, the version of this table, and when the host first reported this version or a later one, or
+    last released one of these slots.
     `behind`: the oldest version that the leader sent and the host has not reported, and when it was sent.
     `removed_as_overdue`: the leader removes the host since it was overdue, and answers no renewal of it any more.
     `grants`: what the leader would grant now; None if it has to be computed anew. `snapshot_from_ms`: from when on the
@@ -60,6 +62,8 @@ class KnownHost:
     sent_version: int = 0
     behind: tuple[int, int] | None = None
     owing: dict[int, int] = field(factory=dict)
+    owed_slots: Counter[int] = field(factory=Counter)
+    """How many slots the host has yet to release, by the version that took them away."""
     removed_as_overdue: bool = False
     deregistration: bool = False
     grants: tuple[HeldSpan, ...] | None = None
@@ -335,7 +339,7 @@ class Releases:
     def find_clear_slots(self, host: KnownHost, now_ms: int) -> set[int]:
         """Find the slots that are clear now (rule L1), completely or except for retained actors, since this host has
         reported something or other slots wait for it. Returns the owners of slots whose retained actors changed."""
-        owed, owners = set[int](), set[int]()
+        owed, owners = Counter[int](), set[int]()
         for kind, slots in self.index.waiting.get(host.incarnation, {}).items():
             table, pending = self.namespace.tables[kind], self.namespace.grants[kind].pending
             since = table.since
@@ -349,10 +353,14 @@ class Releases:
                     if self.retained.get((kind, slot), NO_ACTORS) != retained:
                         self.retained[kind, slot] = retained
                         owners.add(table.owners[slot])
-                elif host.version >= since[slot]:
-                    owed.add(since[slot])
-        host.owing = {since: host.owing.get(since, now_ms) for since in sorted(owed)}
-        if owed:
+                else:
+                    owed[since[slot]] += 1
+        # A large host releases its slots one after another. It is not stuck while their number falls.
+        released = host.owed_slots - owed if owed.total() < host.owed_slots.total() else ()
+        stuck = {since: at_ms for since, at_ms in host.owing.items() if since not in released}
+        host.owing = {since: stuck.get(since, now_ms) for since in sorted(owed) if since <= host.version}
+        host.owed_slots = owed
+        if host.owing:
             from_ms = min(host.owing.values()) + overdue_after_ms(self.namespace.settings)
             self._overdue_from_ms[host.incarnation] = from_ms
         else:
@@ -379,7 +387,7 @@ class Releases:
     def overdue_ms(self, host: KnownHost, now_ms: int) -> int | None:
         """For how long the host has been overdue, or None if it is not.
 
-        A host is overdue if it reported a table and still holds slots that this table took away after
+        A host is overdue if it reported a table and releases none of the slots that this table took away for
         `overdue_after_ms`, or if it renews its lease but has not installed a table for the failure timeout.
         """
         late = [now_ms - at_ms - overdue_after_ms(self.namespace.settings) for at_ms in host.owing.values()]

@@ -112,7 +112,7 @@ def watch_timeout_ms(policy: Policy, settings: HandoffSettings) -> int:
 
 
 def overdue_after_ms(settings: HandoffSettings) -> int:
-    """How long a host may still hold slots after it has reported the table that took them away.
+    """How long a host may hold slots, without releasing any, after it has reported the table that took them away.
 
     This is drain, margin and a lease (for which the host may have been frozen), on the slowest clock of a host measured
     by the fastest of a leader, and two ticks until the host's renewal comes.

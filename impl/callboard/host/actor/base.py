@@ -38,7 +38,7 @@ class DeactivationReason(StrEnum):
     """Why an activation ends."""
 
     IDLE = "idle"
-    """The actor had no turn for its idle timeout."""
+    """The actor had no turn for its idle timeout, or was evicted because its host reached `activations_max`."""
     MOVED = "moved"
     """The cluster has given the actor to another host."""
     LEASE = "lease"
@@ -109,7 +109,7 @@ class ActorContext(ABC):
 
         On deactivation or a move, the host cancels the task after the last turn, and waits up to 10 s for it before
         `on_deactivate`. It also cancels the task on lease loss, and if the calling turn fails before its next commit.
-        The task does not keep the actor active. If it raises, the exception is logged.
+        The task prevents eviction at `activations_max`, but not the idle timeout. Its exception is logged.
 
         Args:
             work: The coroutine. Its calls have their own deadlines, and may go to this actor.

@@ -300,7 +300,7 @@ def _select_batched(kind: ActorType, *, is_persistent: bool) -> frozenset[str]:
     raise TypeError(f"{kind.actor_class.__qualname__}.batch_turns is True, but {problem}")
 
 
-def _awaits(function: Callable[..., Any]) -> bool:
+def _awaits(function: Any) -> bool:
     """Whether a function may suspend. `await`, `async with` and `async for` all compile to YIELD_VALUE."""
     if type(function) is not FunctionType or not function.__code__.co_flags & inspect.CO_COROUTINE:
         return True  # a proxy, compiled code, or a wrapper that returns another function's coroutine

@@ -19,7 +19,7 @@ caller has seen is stored. If a turn raises, the host undoes what the turn has c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from operator import is_not
 from threading import get_ident
@@ -277,7 +277,7 @@ class PersistentAttribute:
     """Fields that only other releases of the actor's class have."""
     retained: RetainedFields = field(init=False, factory=RetainedFields)
     """Such fields of objects that are not part of the attribute, but may become so."""
-    _objects: list[Any] = field(init=False, factory=list)
+    _objects: Sequence[Any] = field(init=False, default=())
     """The objects that the value had when `unknown` was set."""
 
     @property
@@ -339,7 +339,7 @@ class PersistentAttribute:
     def _set_unknown(self, value: Any, unknown: UnknownFields | None) -> None:
         self.retained.add(self.unknown, unknown)
         self.unknown = unknown
-        self._objects = list_objects(value, self.declared.codec.shape) if unknown or self.retained else []
+        self._objects = list_objects(value, self.declared.codec.shape) if unknown or self.retained else ()
 
     def find_unsaved_unknown(self) -> UnknownFields | None:
         """The unknown fields that the next save gives to the present objects."""

@@ -86,13 +86,15 @@ class ReminderSettings:
 class RuntimeLimits:
     """Bounds of one host.
 
-    `activations_max`: active actors; calls of further ones raise BusyError. `early_calls_max`: calls that wait for a
+    `activations_max`: active actors. At the limit, a new one evicts the least recently used idle one; if none is idle,
+    its call raises BusyError.
+    `early_calls_max`: calls that wait for a
     slot that is this host's but not granted yet. `early_wait_ms`: how long they wait, before their callers look for the
     owner anew. `retain_ms`: how long a turn may go on when its actor has moved. `idle_check_ms`: the shortest time
     between two searches for idle actors.
     """
 
-    activations_max: int = 1_000_000
+    activations_max: int = 250_000
     early_calls_max: int = 10_000
     early_wait_ms: int = 1_000
     retain_ms: int = 3_600_000

@@ -21,7 +21,7 @@ from callboard.host.common.errors import BusyError, NotOwnerError, NotServedErro
 from callboard.host.common.invocation import Chain
 from callboard.host.common.stats import TypeStats
 from callboard.host.stores.base import ActorKey, Finish, Reminder, ReminderChange
-from callboard.util.futures import fail
+from callboard.util.futures import Latch, fail
 
 Body: TypeAlias = Callable[[], Awaitable[None]]
 """What a turn runs. It leaves its result in the turn."""
@@ -123,6 +123,9 @@ class Transaction(Protocol):
     async def resolve_finish(self, delivery: Delivery) -> None:
         """Find out whether the application committed `finish`, and prevent it from doing so later."""
 
+    def detach(self) -> None:
+        """Stop keeping the ended activation alive."""
+
     def abandon(self) -> None:
         """End the activation without further commits, because its memory cannot be reconciled with the store."""
 
@@ -165,9 +168,9 @@ class Activation:
     transaction: Transaction = field(init=False)
     _leaving: asyncio.Event | None = field(init=False, default=None)
     """Created on demand, to keep idle actors small."""
-    ready: asyncio.Event = field(factory=asyncio.Event)
+    ready: Latch = field(factory=Latch)
     """Set once the actor is activated, or the activation has ended."""
-    closed: asyncio.Event = field(factory=asyncio.Event)
+    closed: Latch = field(factory=Latch)
     attribute: PersistentAttribute | None = None
     deleted: bool = False
     """The actor has deleted its state: this activation must store nothing more."""
@@ -182,6 +185,20 @@ class Activation:
     def name(self) -> str:
         """As in the paths of chains: "type/id"."""
         return f"{self.key.actor_type}/{self.key.actor_id}"
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no turn, stream or background task runs."""
+        return self.running is None and not self.beside and not self.tasks
+
+    def needs_last_turn(self) -> bool:
+        """Whether an idle activation has an `on_deactivate` to run, or anything to commit."""
+        if getattr(self.actor.on_deactivate, "__func__", None) is not Actor.on_deactivate:
+            return True
+        try:
+            return not self.activated or not self.transaction.is_settled or self.transaction.has_changes()
+        except Exception:  # noqa: BLE001  # the state cannot be encoded, which the last turn logs
+            return True
 
     @property
     def busy_with(self) -> Turn | None:
@@ -317,6 +334,15 @@ class Activation:
         if self.closing is None:
             self._leaving = self._leaving or asyncio.Event()
             await self._leaving.wait()
+
+    def break_cycles(self) -> None:
+        """Let reference counting free this ended activation, unless code still runs in it. The garbage collector would
+        free all actors of a handoff in one long pause."""
+        if not self.turns and not self.beside and not self.tasks and self.transaction.is_settled:
+            self.transaction.detach()
+            del self.actor
+            if self.attribute is not None:
+                del self.attribute.actor
 
     def cancel_tasks(self) -> None:
         """Cancel all background tasks."""

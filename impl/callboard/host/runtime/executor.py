@@ -38,6 +38,7 @@ from callboard.host.runtime.batch import TurnBatch
 from callboard.host.runtime.failures import TurnFailures
 from callboard.host.runtime.shedding import LoadShedder
 from callboard.host.runtime.stalls import list_recent_stalls, monitor_stalls
+from callboard.host.runtime.sweeper import SLICE_STEPS
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
 from callboard.util.futures import TimeLimit, fail
@@ -205,7 +206,7 @@ class TurnExecutor:
                 turn.reply.set_result(turn.result)
         turn.end()
         if not turn.is_timer:  # timers do not keep an activation alive
-            activation.last_used_ms = max(began_ms, turn.stepped_ms)
+            self._table.record_use(activation, max(began_ms, turn.stepped_ms))
         elif activation.has_only_timers(self._clock.now_ms()):  # `_close_idle` skips actors whose turn runs
             self.begin_closing(activation, DeactivationReason.IDLE)
         self._shedder.finish(activation, turn, turn.stepped_ms)
@@ -415,6 +416,9 @@ class TurnExecutor:
     def _release(self, activation: Activation) -> None:
         """The turn is over: begin the next one, or end the activation."""
         activation.running = None
+        activation.turns.clear()  # an emptied dict keeps its memory otherwise
+        if not activation.waiting:
+            activation.waiting.clear()
         if activation.closing is not None:
             self._finish(activation)
         elif activation.waiting and self._admission.may_begin(activation):
@@ -439,6 +443,13 @@ class TurnExecutor:
         activation.cancel_timers()
         if activation.running is None:
             self._finish(activation)
+
+    def deactivate(self, activation: Activation, reason: DeactivationReason) -> None:
+        """Like `begin_closing`, but an activation that has nothing left to do ends immediately, without a task."""
+        if activation.closing is None and activation.is_idle and not activation.needs_last_turn():
+            self._table.abort(activation, reason)
+        else:
+            self.begin_closing(activation, reason)
 
     def _finish(self, activation: Activation) -> None:
         """Run `on_deactivate` as the last turn, once no interleaving method runs. Those that stream are cancelled."""
@@ -498,12 +509,17 @@ class TurnExecutor:
     async def close(self) -> None:
         """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
         tasks: list[asyncio.Task[Any]] = []
-        for activation in list(self._table):
-            activation.mark_closing(activation.closing or DeactivationReason.LEAVING)
+        for activation in self._table:
+            activation.cancel_timers()
+            if activation.is_idle:
+                continue
             tasks += activation.tasks
             tasks += [turn.task for turn in (*activation.turns, *activation.beside) if turn.task is not None]
-            self._table.remove(activation)
-            activation.cancel()
+            self._table.abort(activation, activation.closing or DeactivationReason.LEAVING)
+        for count, activation in enumerate(self._table, 1):
+            self._table.abort(activation, DeactivationReason.LEAVING)
+            if count % SLICE_STEPS == 0:
+                await asyncio.sleep(0)
         if tasks:
             _, running = await asyncio.wait(tasks, timeout=CLOSE_GRACE_MS / 1000)
             for task in running:

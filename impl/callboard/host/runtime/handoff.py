@@ -3,16 +3,19 @@
 When a slot moves, `stop_admitting` lets running turns finish; callers of waiting ones retry at the new owner. If
 turns take too long, `retain` moves all actors but the busy ones, or `cancel` cancels the turns. When a lease is
 about to end, `cancel` comes first. Last comes `drop_slots`: the gate is shut, and turns that still run are cut off.
+
+Busy activations are handled immediately, and idle ones slot by slot in bounded slices.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from callboard.core.hosts.host_events import (
     CancelTurns,
     Drained,
+    DrainsPaused,
     Ended,
     EndReason,
     Granted,
@@ -32,6 +35,7 @@ from callboard.host.runtime.admission import Placement, iter_slots
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.scanner import ReminderScanner
+from callboard.host.runtime.sweeper import Sweeper
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
 
@@ -56,6 +60,7 @@ class Handoff:
         table: ActivationTable,
         executor: TurnExecutor,
         early: EarlyCalls,
+        sweeper: Sweeper,
         scanner: ReminderScanner,
     ) -> None:
         self._clock = clock
@@ -66,14 +71,18 @@ class Handoff:
         self._executor = executor
         self._early = early
         self._scanner = scanner
-        self._draining: set[tuple[str, int]] = set()
+        self._sweeper = sweeper
+        self._draining: set[HeldGrant] = set()
+        self._unswept: set[HeldGrant] = set()
+        """Draining grants with idle actors whose deactivation has not begun."""
+        self._is_paused = False
+        self._unreported: set[HeldGrant] = set()
         self._retained: dict[HeldGrant, asyncio.TimerHandle] = {}
         """Former rights to slots, each kept alive only by actors whose last turn still runs here, with the timer that
         cancels these turns."""
 
     def handle_grant(self, effect: Granted) -> None:
         """Begin to serve these slots."""
-        self._draining.difference_update(iter_slots(effect.spans))
         self._scanner.add_spans(effect.spans)
         self._early.wake()
 
@@ -81,22 +90,40 @@ class Handoff:
         """Let the turns in these slots end, deactivate the actors, and report each slot that is empty."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEAVING if self._executor.is_leaving else DeactivationReason.MOVED
-        here = self._select_activations(effect.spans, TurnsOf.DRAINING)
-        occupied = {(activation.key.actor_type, activation.slot) for activation in here}
-        self._draining |= occupied
-        for activation in here:
+        grants = self._select_grants(effect.spans, TurnsOf.DRAINING)
+        occupied = {(grant.actor_type, grant.slot) for grant in grants}
+        self._draining.update(grants)
+        self._unswept.update(grants)
+        for activation in self._table.list_busy(grants):
             self._executor.begin_closing(activation, reason)
-        # All activations close before the first report: the protocol may answer it by `ReportTurns`.
+        self._sweeper.run(self._sweep(grants, reason))
+        self._update_pause()
         for span in effect.spans:
             empty = tuple(slot for kind, slot in iter_slots((span,)) if (kind, slot) not in occupied)
             if empty:
                 self._placement.handle(Drained(span.actor_type, empty))
         self._early.wake()
 
+    def _sweep(self, grants: list[HeldGrant], reason: DeactivationReason) -> Iterator[Activation]:
+        for grant in grants:
+            for activation in self._table.list_under(grant):
+                if grant in self._draining:
+                    self._executor.deactivate(activation, reason)
+                    yield activation
+            self._unswept.discard(grant)
+        self._update_pause()
+
+    def _update_pause(self) -> None:
+        """Stop the drain timeout while actors wait for their slice, so that none misses its `on_deactivate`."""
+        if self._is_paused != bool(self._unswept):
+            self._is_paused = not self._is_paused
+            self._placement.handle(DrainsPaused(self._is_paused))
+
     def report_turns(self, effect: ReportTurns) -> None:
         """Report to the host's protocol which actors in these slots are still busy."""
-        for grant in dict.fromkeys(each.grant for each in self._select_activations(effect.spans, TurnsOf.DRAINING)):
-            self._report(grant)
+        for grant in self._select_grants(effect.spans, TurnsOf.DRAINING):
+            if grant not in self._unswept:  # else renewals would name every idle actor
+                self._report(grant)
 
     def _report(self, grant: HeldGrant) -> None:
         self._placement.handle(TurnsLeft(grant, tuple(each.key.actor_id for each in self._table.list_under(grant))))
@@ -104,7 +131,7 @@ class Handoff:
     def retain(self, effect: Retained) -> None:
         """This host has released a slot except for its busy actors: cancel their turns after `retain_ms`."""
         grant = effect.grant
-        self._draining.discard((grant.actor_type, grant.slot))
+        self._draining.discard(grant)
         self._schedule_cancellation(grant, self._limits.retain_ms)
         turns = ", ".join(each.turn_name for each in self._table.list_under(grant)[:NAMED_MAX])
         log.info("actors move when their turns are over, and the others of their slot now", turns=turns)
@@ -148,7 +175,8 @@ class Handoff:
     def cancel(self, effect: CancelTurns) -> None:
         """Cancel the turns that still run in these slots. In activations that are ending, `on_deactivate` then has half
         of the time until the gate shuts."""
-        now, activations = self._clock.now_ms(), self._select_activations(effect.spans, effect.turns_of)
+        now = self._clock.now_ms()
+        activations = self._table.list_busy(self._select_grants(effect.spans, effect.turns_of))
         turns = describe_turns(activations)
         for activation in activations:
             if activation.closing is not None:  # the others live on if the lease is renewed after all
@@ -164,24 +192,30 @@ class Handoff:
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEASE if effect.reason is EndReason.LEASE else DeactivationReason.MOVED
         turns_of = TurnsOf.DRAINING if effect.reason is EndReason.RELEASED else TurnsOf.ALL
-        for activation in self._select_activations(effect.spans, turns_of):
-            activation.mark_closing(reason)
-            activation.cancel()
-            self._table.remove(activation)
-        self._draining.difference_update(iter_slots(effect.spans))
+        grants = self._select_grants(effect.spans, turns_of)
+        self._draining.difference_update(grants)
+        self._table.drop(grants, reason)
         self._early.wake()
 
-    def _select_activations(self, spans: Iterable[SlotRun], turns_of: TurnsOf) -> list[Activation]:
-        here = self._table.list_in(spans)
-        return [each for each in here if turns_of is TurnsOf.ALL or each.grant not in self._retained]
+    def _select_grants(self, spans: Iterable[SlotRun], turns_of: TurnsOf) -> list[HeldGrant]:
+        grants = self._table.list_grants(spans)
+        return [each for each in grants if turns_of is TurnsOf.ALL or each not in self._retained]
 
     def handle_removal(self, activation: Activation) -> None:
         """Report an ended activation, if the handoff of its slot or actor was waiting for it."""
-        key, place = activation.key, (activation.key.actor_type, activation.slot)
-        if activation.grant in self._retained:
-            if not self._table.list_under(activation.grant):
-                self._retained.pop(activation.grant).cancel()
-            self._report(activation.grant)
-        elif place in self._draining and not self._table.list_under(activation.grant):
-            self._draining.discard(place)
-            self._placement.handle(Drained(key.actor_type, (activation.slot,)))
+        grant = activation.grant
+        if grant in self._retained:
+            if not self._table.has_any(grant):
+                self._retained.pop(grant).cancel()
+                self._report(grant)
+            elif grant not in self._unreported:  # a report lists the whole slot, so removals share one
+                self._unreported.add(grant)
+                activation.loop.call_soon(self._report_removals, grant)
+        elif grant in self._draining and not self._table.has_any(grant):
+            self._draining.discard(grant)
+            self._placement.handle(Drained(grant.actor_type, (grant.slot,)))
+
+    def _report_removals(self, grant: HeldGrant) -> None:
+        self._unreported.discard(grant)
+        if grant in self._retained:
+            self._report(grant)

@@ -37,6 +37,7 @@ from callboard.host.runtime.owned.supervisor import KeySupervisor
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.shedding import LoadShedder
 from callboard.host.runtime.store_access import StoreAccess
+from callboard.host.runtime.sweeper import Sweeper
 from callboard.host.runtime.table import ActivationTable
 from callboard.host.runtime.timers import Timers
 from callboard.host.runtime.transaction import ActivationTransaction
@@ -65,12 +66,14 @@ class Runtime:
         self.admission = Admission(placement, clock, self.stats)
         self.early = EarlyCalls(limits.early_calls_max)
         self._shedder = LoadShedder(clock, self.stats)
+        sweeper = Sweeper(clock)
         self.table = ActivationTable(
             namespace=namespace,
             clock=clock,
             limits=limits,
             stats=self.stats,
             failures=failures,
+            sweeper=sweeper,
             create_context=self._create_context,
             on_idle=self._on_idle,
             on_removed=self._on_removed,
@@ -126,6 +129,7 @@ class Runtime:
             table=self.table,
             executor=self.executor,
             early=self.early,
+            sweeper=sweeper,
             scanner=self.reminders.scanner,
         )
         self._functions = FunctionRunner(
@@ -160,7 +164,7 @@ class Runtime:
         return ActivationContext(self._services, activation, transaction)
 
     def _on_idle(self, activation: Activation) -> None:
-        self.executor.begin_closing(activation, DeactivationReason.IDLE)
+        self.executor.deactivate(activation, DeactivationReason.IDLE)
 
     def _on_removed(self, activation: Activation) -> None:
         if activation.closing is not DeactivationReason.LEASE:  # the host is about to release the key

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import copy_context
+from math import inf
 
 from callboard.core.hosts.host_events import HeldGrant
 from callboard.core.hosts.messages import SlotRun
-from callboard.host.actor.base import ActorContext
+from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.definition import ActorType
 from callboard.host.actor.state import check_declared_in_class
 from callboard.host.actor.turn import Turn
@@ -17,8 +19,12 @@ from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.runtime.activation import STAYING, Activation, ActivationEndedError
 from callboard.host.runtime.admission import iter_slots
 from callboard.host.runtime.failures import TurnFailures
+from callboard.host.runtime.sweeper import TURNS_MAX, Sweeper
 from callboard.host.stores.base import ActorKey
 from callboard.system import Clock
+
+SEARCH_PER_MS = 1_000
+"""After finding no idle actor to evict, a host does not search again for 1 ms per this many activations."""
 
 
 class ActivationTable:
@@ -26,7 +32,7 @@ class ActivationTable:
 
     Args:
         create_context: Returns the `context` of a new activation's actor.
-        on_idle: Called with an activation that has exceeded its idle timeout.
+        on_idle: Called with an activation that has exceeded its idle timeout, or is evicted.
         on_removed: Called after an activation has left the table.
     """
 
@@ -38,6 +44,7 @@ class ActivationTable:
         limits: RuntimeLimits,
         stats: Stats,
         failures: TurnFailures,
+        sweeper: Sweeper,
         create_context: Callable[[Activation], ActorContext],
         on_idle: Callable[[Activation], None],
         on_removed: Callable[[Activation], None],
@@ -47,18 +54,27 @@ class ActivationTable:
         self._limits = limits
         self._stats = stats
         self._failures = failures
+        self._sweeper = sweeper
         self._create_context = create_context
         self._on_idle = on_idle
         self._on_removed = on_removed
         self._variables = copy_context()
         """The context variables (`contextvars`) of the program that started the host. Turns begin with these, and not
         with those of the caller, which may be in another process."""
-        self._activations: dict[tuple[str, str], Activation] = {}
+        self._activations: OrderedDict[tuple[str, str], Activation] = OrderedDict()
+        """Least recently used first."""
+        self._evicted: set[Activation] = set()
+        """Evicted activations that still run their last turn. They do not count towards the limit."""
+        self._search_after_ms = clock.now_ms()
+        self._dropped: dict[HeldGrant, DeactivationReason] = {}
+        """Ended grants whose idle activations await removal. Lookups never return these."""
         self._late_writers: dict[ActorKey, None] = {}
         """Actors whose last activation ended with a save that may still arrive: the newest `activations_max`."""
-        self._by_slot: dict[tuple[str, int], dict[Activation, None]] = {}
+        self._by_slot: dict[tuple[str, int], dict[HeldGrant, dict[Activation, None]]] = {}
         self.is_closed = False
         self._idle_check: asyncio.TimerHandle | None = None
+        self._new_timeout_ms = inf
+        """The shortest idle timeout of the activations created since the last idle sweep began, which may miss them."""
 
     def capture_variables(self) -> None:
         """Give new activations the context variables of the calling task."""
@@ -68,19 +84,35 @@ class ActivationTable:
         return len(self._activations)
 
     def __iter__(self) -> Iterator[Activation]:
-        return iter(self._activations.values())
+        """Iterate over a copy of one slot at a time, so the table may change meanwhile."""
+        return (each for grant in self._list_all_grants() for each in self.list_under(grant))
+
+    def _list_all_grants(self) -> list[HeldGrant]:
+        return [grant for here in self._by_slot.values() for grant in here]
 
     def get(self, actor_type: str, actor_id: str) -> Activation | None:
         """Return the actor's activation, if it has one."""
-        return self._activations.get((actor_type, actor_id))
+        activation = self._activations.get((actor_type, actor_id))
+        if self._dropped and activation is not None and activation.grant in self._dropped:
+            self.abort(activation, self._dropped[activation.grant])
+            return None
+        return activation
 
-    def list_in(self, runs: Iterable[SlotRun]) -> list[Activation]:
-        """Return the activations in these slots."""
-        return [activation for key in iter_slots(runs) for activation in self._by_slot.get(key, ())]
+    def list_grants(self, runs: Iterable[SlotRun]) -> list[HeldGrant]:
+        """Return the grants to these slots that have activations, and have not ended."""
+        return [grant for key in iter_slots(runs) for grant in self._by_slot.get(key, ()) if grant not in self._dropped]
+
+    def has_any(self, grant: HeldGrant) -> bool:
+        """Whether any activation remains under this grant."""
+        return grant in self._by_slot.get((grant.actor_type, grant.slot), ())
 
     def list_under(self, grant: HeldGrant) -> list[Activation]:
         """Return the activations that were created under this grant."""
-        return [each for each in self._by_slot.get((grant.actor_type, grant.slot), ()) if each.grant is grant]
+        return list(self._by_slot.get((grant.actor_type, grant.slot), {}).get(grant, ()))
+
+    def list_busy(self, grants: Iterable[HeldGrant]) -> list[Activation]:
+        """Return the activations under these grants that are not idle."""
+        return [each for grant in grants for each in self.list_under(grant) if not each.is_idle]
 
     def pop_late_write(self, key: ActorKey) -> bool:
         """Return whether a commit of the actor's previous activation may still arrive. The caller must resolve it."""
@@ -90,7 +122,7 @@ class ActivationTable:
 
     def get_or_create(self, kind: ActorType, actor_id: str, slot: int, grant: HeldGrant) -> Activation:
         """The actor's activation under this right, made if there is none. It may be about to end."""
-        activation = self._activations.get((kind.name, actor_id))
+        activation = self.get(kind.name, actor_id)
         if activation is None:
             return self._create(kind, actor_id, slot, grant)
         if activation.grant is not grant:
@@ -98,8 +130,8 @@ class ActivationTable:
         return activation
 
     def _create(self, kind: ActorType, actor_id: str, slot: int, grant: HeldGrant) -> Activation:
-        if len(self._activations) >= self._limits.activations_max:
-            raise BusyError(f"this host has {len(self._activations)} activations, the most allowed")
+        if len(self) - len(self._evicted) >= self._limits.activations_max and not self._evict():
+            raise BusyError(f"this host has {len(self)} activations, the most allowed, and cannot evict any now")
         key = ActorKey(self._namespace, kind.name, actor_id)
         failed, variables = None, self._variables.copy()
         try:
@@ -113,15 +145,59 @@ class ActivationTable:
         activation = Activation(key, slot, grant, kind, actor, stats, self._clock.now_ms(), variables)
         activation.actor.context = self._create_context(activation)
         self._activations[kind.name, actor_id] = activation
-        self._by_slot.setdefault((kind.name, slot), {})[activation] = None
+        self._by_slot.setdefault((kind.name, slot), {}).setdefault(grant, {})[activation] = None
         stats.active += 1
+        self._new_timeout_ms = min(self._new_timeout_ms, kind.actor_class.idle_timeout_ms)
         self._schedule_idle_check(kind.actor_class.idle_timeout_ms)
         return activation
 
+    def record_use(self, activation: Activation, now_ms: int) -> None:
+        """Restart the activation's idle timeout, and make it the last to be evicted."""
+        activation.last_used_ms = now_ms
+        if activation.closing is None:
+            self._activations.move_to_end((activation.key.actor_type, activation.key.actor_id))
+
+    def _evict(self) -> bool:
+        """Deactivate the least recently used idle actor. Returns whether that made room."""
+        is_backlogged = len(self._evicted) >= min(TURNS_MAX, self._limits.activations_max)
+        if is_backlogged or self._clock.now_ms() < self._search_after_ms:
+            return False
+        for _ in range(len(self)):
+            name, activation = next(iter(self._activations.items()))
+            if activation.is_idle:
+                self._evicted.add(activation)
+                self._on_idle(activation)
+                return True
+            self._activations.move_to_end(name)  # in use right now
+        self._search_after_ms = self._clock.now_ms() + len(self) // SEARCH_PER_MS
+        return False
+
+    def drop(self, grants: list[HeldGrant], reason: DeactivationReason) -> None:
+        """End these grants' activations without `on_deactivate`: busy ones immediately, and idle ones in slices."""
+
+        def sweep() -> Iterator[Activation]:
+            for grant in grants:
+                for activation in self.list_under(grant):
+                    self.abort(activation, reason)
+                    yield activation
+                del self._dropped[grant]
+
+        self._dropped.update(dict.fromkeys(grants, reason))
+        for activation in self.list_busy(grants):
+            self.abort(activation, reason)
+        self._sweeper.run(sweep())
+
+    def abort(self, activation: Activation, reason: DeactivationReason) -> None:
+        """Cancel an activation's turns, and remove it without waiting for them. Idempotent."""
+        if not activation.closed.is_set():
+            activation.mark_closing(reason)
+            activation.cancel()
+            self.remove(activation)
+
     def reject_waiting(self, activation: Activation) -> None:
         """Fail the calls in the mailbox, so that their callers retry at the actor's new owner."""
-        text = f"{activation.key} is being deactivated: {activation.closing}"
-        activation.reject_waiting(NotOwnerError(text))
+        if activation.waiting:
+            activation.reject_waiting(NotOwnerError(f"{activation.key} is being deactivated: {activation.closing}"))
 
     def remove(self, activation: Activation) -> None:
         """Mark an activation as ended, fail its queued calls, and drop it. Idempotent."""
@@ -131,7 +207,7 @@ class ActivationTable:
         activation.ready.set()
         activation.cancel_timers()
         activation.cancel_tasks()
-        if activation.closing in STAYING:
+        if activation.waiting and activation.closing in STAYING:
             text = f"{activation.key} was deactivated: {activation.closing}"
             activation.reject_waiting(ActivationEndedError(text))
         self.reject_waiting(activation)
@@ -144,13 +220,18 @@ class ActivationTable:
         activation.stats.active -= 1
         reason = activation.closing.value if activation.closing is not None else ""
         self._stats.deactivations[reason] = self._stats.deactivations.get(reason, 0) + 1
-        here = self._by_slot.get(place, {})
-        here.pop(activation, None)
+        here = self._by_slot[place]
+        del here[activation.grant][activation]
+        if not here[activation.grant]:
+            del here[activation.grant]
         if not here:
-            self._by_slot.pop(place, None)
+            del self._by_slot[place]
+        self._evicted.discard(activation)
+        self._sweeper.handle_removal(activation)
         self._on_removed(activation)
+        activation.break_cycles()
 
-    def _schedule_idle_check(self, in_ms: int) -> None:
+    def _schedule_idle_check(self, in_ms: float) -> None:
         """Plan to look for idle activations in `in_ms`, unless an earlier look is planned."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + max(in_ms, self._limits.idle_check_ms) / 1000
@@ -161,21 +242,28 @@ class ActivationTable:
         self._idle_check = loop.call_at(due_s, self._close_idle)
 
     def _close_idle(self) -> None:
-        self._idle_check = None
-        now, left_ms = self._clock.now_ms(), []
-        for activation in list(self._activations.values()):
+        self._sweeper.run(self._sweep_idle())
+
+    def _sweep_idle(self) -> Iterator[Activation]:
+        # `_idle_check` stays set until the end, so that no second sweep starts.
+        began_ms, due_ms = self._clock.now_ms(), inf
+        self._new_timeout_ms = inf
+        for activation in self:
             timeout_ms = activation.kind.actor_class.idle_timeout_ms
-            if now < activation.last_used_ms + timeout_ms:
-                left_ms.append(activation.last_used_ms + timeout_ms - now)
+            if began_ms < activation.last_used_ms + timeout_ms:
+                due_ms = min(due_ms, activation.last_used_ms + timeout_ms)
             elif activation.running is None and not activation.beside:
                 self._on_idle(activation)
             else:  # a long turn or stream, which must not cause a look through all activations every few seconds
-                left_ms.append(timeout_ms)
-        if left_ms:
-            self._schedule_idle_check(min(left_ms))
+                due_ms = min(due_ms, began_ms + timeout_ms)
+            yield activation
+        self._idle_check = None
+        if (due_ms := min(due_ms, began_ms + self._new_timeout_ms)) < inf:
+            self._schedule_idle_check(due_ms - self._clock.now_ms())
 
     def close(self) -> None:
-        """Stop idle eviction, and mark the table as closed to new calls. Idempotent."""
+        """Stop all sweeps, and mark the table as closed to new calls. Idempotent."""
         self.is_closed = True
+        self._sweeper.cancel()
         if self._idle_check is not None:
             self._idle_check.cancel()

@@ -11,6 +11,7 @@ The SQL statement of `finish` is resolved in the same way.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -123,6 +124,8 @@ class ActivationTransaction:
             turn.is_saving = False
             if ended := self._running.pop(scope, None):
                 ended.set()
+            if not self._running:
+                self._running.clear()  # an emptied dict keeps its memory otherwise
             if self._retained:
                 self._retained.prune(None if attribute is None else attribute.unknown)
         set_field_sources(None)
@@ -159,6 +162,9 @@ class ActivationTransaction:
             except BaseException:
                 self.abandon()
                 raise
+
+    def detach(self) -> None:
+        self._activation = weakref.proxy(self._activation)  # every caller holds the activation itself
 
     def abandon(self) -> None:
         self._activation.outdated = True
