@@ -7,7 +7,7 @@ import errno
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -18,8 +18,11 @@ from callboard.consensus.disk import DirectoryLock
 from callboard.consensus.interface import EngineStartError, ProposalError
 from callboard.consensus.pysyncobj_engine import engine
 from callboard.core.state.commands import CreateNamespace, Request, encode_request
+from callboard.core.state.slot_records import HandoffSettings
+from callboard.host import Actor, Host, MemoryStore, method
 from callboard.server.replica import Replica
-from harness.cluster.processes import DEADLINE_S
+from harness.cluster.processes import DEADLINE_S, Cluster
+from harness.faults import witness
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.server.support import on_disk, serving, until
 
@@ -65,6 +68,7 @@ async def test_a_stall_is_named_until_the_disk_responds(disk: FaultyDisk, tmp_pa
     async with serving(on_disk(tmp_path)) as replica:
         await stall(replica, disk)
         assert not replica.leads()
+        assert not replica.group.reaches_quorum()
         assert f"the disk of {tmp_path} has been stalled" in str(replica.explain_not_ready())
         assert replica.metrics.registry.get_sample_value("callboard_disk_stalled_seconds")
         disk.responds.set()
@@ -116,3 +120,37 @@ async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, 
     disk.hang_s = 0.6
     with inject_bug(BUGS["stalled_disk_blocks_the_loop"]), pytest.raises(pytest.fail.Exception):
         await test_a_stall_is_named_until_the_disk_responds(disk, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_long_turns_survive_a_leader_whose_disk_hangs(tmp_path: Path) -> None:
+    """Three replica processes and six hosts, with default timeouts."""
+    running, finish, store = set[Actor](), asyncio.Event(), MemoryStore()
+
+    class Export(Actor):
+        @method
+        async def run(self) -> None:
+            running.add(self)
+            await finish.wait()
+
+    program = ("harness.faults.launcher", "--witness", "replica")
+    async with Cluster(3, directory=tmp_path, program=program) as cluster, AsyncExitStack() as stack:
+        addresses = ",".join(cluster.addresses)
+        for number in range(6):
+            host = Host(actors=[Export], name=f"h{number}", listen="127.0.0.1:0", cluster=addresses, store=store)
+            await stack.enter_async_context(host)
+        stack.callback(finish.set)
+        calls = [host.client.actor(Export, str(number), timeout_ms=120_000).run() for number in range(30)]
+        results = asyncio.gather(*calls, return_exceptions=True)
+        await until(lambda: len(running) == 30, "all turns run")
+        leader = await cluster.leader()
+        witness.slow_down(leader.data_dir.with_name("synced"), 3_600_000)
+
+        async def has_outlasted_leases() -> bool:
+            stalled_s = (await leader.metrics()).get(("callboard_disk_stalled_seconds", ""), 0)
+            return 1000 * stalled_s > 2 * HandoffSettings().lease_ms
+
+        await until(has_outlasted_leases, "the stall has lasted two leases")
+        finish.set()
+        assert await results == [None] * 30

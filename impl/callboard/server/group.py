@@ -48,6 +48,8 @@ class GroupView:
         status = self._engine.status()
         if status.leadership.leader is not None:
             return True
+        if status.disk_stalled_s:  # its links are open, but it ignores them
+            return False
         if status.needs:  # the quorum is that of an external service
             return not status.unreachable
         return 2 * (len(status.peers_connected) + 1) > len(self.replica_ids() | {self.replica_id})
