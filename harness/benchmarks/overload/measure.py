@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import sys
 import time
@@ -83,6 +84,8 @@ async def _start_host(directory: Path, workload: Workload) -> AsyncIterator[tupl
             process.start()
             stack.callback(process.kill)
             client = (await stack.enter_async_context(Router(cluster=cluster.addresses[0]))).client
+            gc.freeze()  # shortens the generator's pauses; the host keeps Python's defaults
+            stack.callback(gc.unfreeze)
         await client.actor(Worker, "0", timeout_ms=PATIENT_MS).store()
         if postgres:
             postgres.run_sql(*SLOW_WRITES)

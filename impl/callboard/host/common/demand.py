@@ -24,6 +24,8 @@ QUIET_MS = 2_000
 """An excess is over when no call has had to wait for this long."""
 BURST_MS_MIN = 2_000
 BURST_MS_MAX = 10_000
+DELAY_MS_MAX = 100
+"""The target delay of an overloaded queue, unless a tenth of the call's timeout is less."""
 
 
 @define(eq=False)
@@ -94,24 +96,24 @@ class OverloadMeter:
     """
 
     started: int = 0
-    has_rejected: bool = False
-    """Set by the queue. Overload lasts until a window passes without rejections, so that the backlog is cleared."""
+    _has_rejected: bool = False
+    """Overload lasts until a window passes without rejections, so that the backlog is cleared."""
+    _start_interval_ms: float = 0.0
     _arrived: int = 0
     _window_began_ms: int = 0
     _congested_ms: int | None = None
     _excess_ms: int | None = None
     _backlog_ms: float = 0.0
 
-    def record_arrival(self, now_ms: int, *, must_wait: bool) -> None:
-        """Count a call, whether or not it will be rejected."""
-        if must_wait:
-            if self._congested_ms is None or now_ms - self._congested_ms > QUIET_MS:
-                self._excess_ms = None
-                self._begin_window(now_ms)
-            elif now_ms - self._window_began_ms >= WINDOW_MS and self.started >= WINDOW_CALLS:
-                self._end_window(now_ms - self._window_began_ms)
-                self._begin_window(now_ms)
-            self._congested_ms = now_ms
+    def record_arrival(self, now_ms: int) -> None:
+        """Count a call that finds others waiting, whether or not it will be rejected."""
+        if self._congested_ms is None or now_ms - self._congested_ms > QUIET_MS:
+            self._excess_ms = None
+            self._begin_window(now_ms)
+        elif now_ms - self._window_began_ms >= WINDOW_MS and self.started >= WINDOW_CALLS:
+            self._end_window(now_ms - self._window_began_ms)
+            self._begin_window(now_ms)
+        self._congested_ms = now_ms
         self._arrived += 1
 
     def is_overloaded(self, timeout_ms: int) -> bool:
@@ -122,11 +124,22 @@ class OverloadMeter:
             return True
         return self._excess_ms >= BURST_MS_MIN and self._backlog_ms >= timeout_ms
 
+    def is_full(self, length: int, waited_ms: float, timeout_ms: int) -> bool:
+        """Whether an overloaded queue of `length` calls, whose oldest has waited `waited_ms`, must reject another.
+
+        The length matters because calls arrive in groups, which the delay alone would admit as a whole.
+        """
+        limit_ms = min(DELAY_MS_MAX, timeout_ms / 10)
+        is_full = waited_ms > limit_ms or length * self._start_interval_ms > 2 * limit_ms
+        self._has_rejected |= is_full
+        return is_full
+
     def _begin_window(self, now_ms: int) -> None:
-        self._window_began_ms, self._arrived, self.started, self.has_rejected = now_ms, 0, 0, False
+        self._window_began_ms, self._arrived, self.started, self._has_rejected = now_ms, 0, 0, False
 
     def _end_window(self, length_ms: int) -> None:
-        if self._arrived <= EXCESS * self.started and not self.has_rejected:
+        self._start_interval_ms = length_ms / self.started
+        if self._arrived <= EXCESS * self.started and not self._has_rejected:
             self._excess_ms = None
         elif self._excess_ms is None:
             self._excess_ms, self._backlog_ms = 0, 0.0

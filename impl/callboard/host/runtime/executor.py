@@ -247,7 +247,7 @@ class TurnExecutor:
     async def _run_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
         """Activate the actor if need be, and run `body`."""
         ticket = None if activation.running and activation.running.is_batch else turn.ticket  # a batch waits as a whole
-        if ticket and not turn.over and (activation.attribute is not None or ticket.cost.commits):
+        if ticket and not turn.over and not self._shedder.try_acquire_store(activation, ticket, began_ms):
             await self._wait_for_store(activation, ticket)
             began_ms = self._clock.now_ms()
         if not activation.activated:

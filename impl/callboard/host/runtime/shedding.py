@@ -25,8 +25,6 @@ from callboard.host.runtime.throttles import CpuThrottle, StoreThrottle, Throttl
 from callboard.system import Clock
 from callboard.util.futures import fail
 
-DELAY_MS_MAX = 100
-"""An overloaded queue accepts no call while its oldest has waited this long, or a tenth of the new call's timeout."""
 STALE_MS = 1_000
 EVICTIONS_MAX = 2
 """Each arrival at an overloaded queue evicts up to this many calls that have waited for `STALE_MS`."""
@@ -59,7 +57,9 @@ class LoadShedder:
 
         `path`: the actors whose turns wait for this call.
         """
-        now_ms, limit_ms = self._clock.now_ms(), min(DELAY_MS_MAX, timeout_ms / 10)
+        if not (self.cpu.waiting or self.commits.waiting or self.loads.waiting or (activation and activation.waiting)):
+            return None
+        now_ms = self._clock.now_ms()
         throttles: list[Throttle] = [self.cpu]
         if _may_commit(kind, self._costs[kind.name, called.name]):
             throttles.append(self.commits)
@@ -67,17 +67,21 @@ class LoadShedder:
             throttles.append(self.loads)
         overloaded = reason = None
         for throttle in throttles:
-            throttle.meter.record_arrival(now_ms, must_wait=bool(throttle.waiting))
-            if throttle.waiting and throttle.meter.is_overloaded(timeout_ms):
-                overloaded = throttle
-                if self._trim_throttle(throttle, now_ms) > limit_ms and not path:
-                    throttle.meter.has_rejected, reason = True, throttle.resource
+            if not throttle.waiting:
+                continue
+            throttle.meter.record_arrival(now_ms)
+            if throttle.meter.is_overloaded(timeout_ms):
+                overloaded, waited_ms = throttle, self._trim_throttle(throttle, now_ms)
+                if not path and throttle.meter.is_full(len(throttle.waiting), waited_ms, timeout_ms):
+                    reason = throttle.resource
         if activation and activation.waiting and not (called.interleaves or (path and activation.name in path)):
             activation.meter = activation.meter or OverloadMeter()
-            activation.meter.record_arrival(now_ms, must_wait=True)
+            activation.meter.record_arrival(now_ms)
             meter, cause = (overloaded.meter, overloaded.resource) if overloaded else (activation.meter, "actor")
-            if meter.is_overloaded(timeout_ms) and self._trim_mailbox(activation, meter, cause) > limit_ms:
-                meter.has_rejected, reason = True, cause
+            if meter.is_overloaded(timeout_ms):
+                waited_ms = self._trim_mailbox(activation, meter, cause)
+                length = 0 if kind.batched else len(activation.waiting)  # a shorter queue would mean smaller batches
+                reason = cause if meter.is_full(length, waited_ms, timeout_ms) else reason
         if reason is None:
             return None
         self._stats.shed_calls[reason] += 1
@@ -91,7 +95,7 @@ class LoadShedder:
         rank = NESTED if call.chain.depth else now_ms if called.interleaves else call.deadline_ms
         return Ticket(self._costs[call.actor_type, call.method], now_ms - call.transit_ms, call.deadline_ms, rank)
 
-    def _trim_throttle(self, throttle: Throttle, now_ms: int) -> int:
+    def _trim_throttle(self, throttle: Throttle, now_ms: int) -> float:
         """Evict stale calls. Returns how long the oldest remaining call has waited, in milliseconds."""
         if (delay_ms := now_ms - next(iter(throttle.waiting.values()))) <= STALE_MS:
             return delay_ms
@@ -108,6 +112,12 @@ class LoadShedder:
                 activation.dequeue(turn)
                 fail(turn.reply, self.reject(reason))
         return next((1000 * (now_s - since_s) for _, since_s in activation.waiting.values()), 0)
+
+    def try_acquire_store(self, activation: Activation, ticket: Ticket, now_ms: int) -> bool:
+        """Let the turn pass if it can skip `wait_for_store`."""
+        if activation.attribute is not None and not activation.activated:
+            return False
+        return not _may_commit(activation.kind, ticket.cost) or self.commits.try_acquire(ticket, now_ms)
 
     async def wait_for_store(self, activation: Activation, ticket: Ticket) -> None:
         """Wait until the store has room for the turn's commit and load. Raises CallError.
@@ -156,7 +166,8 @@ class LoadShedder:
 
     def begin(self, activation: Activation, ticket: Ticket, now_ms: int) -> None:
         """Record that a method is about to run. Raises BusyError if it would miss its deadline."""
-        if now_ms < ticket.deadline_ms and ticket.is_late(now_ms):  # only a breakpoint lets a turn begin after it
+        # Only a breakpoint lets a turn get here after its deadline.
+        if ticket.issued_ms < now_ms < ticket.deadline_ms and ticket.is_late(now_ms):
             raise self.reject("deadline")
         ticket.began_ms = now_ms
         if activation.meter is not None:
@@ -175,10 +186,10 @@ class LoadShedder:
             return
         if activation.attribute is not None or ticket.cost.commits:
             self.commits.release(ticket)
-            self.loads.release(ticket)
         if ticket.reserved_cpu_ms:
             self.cpu.release(ticket)
         if ticket.began_ms is None:
+            self.loads.release(ticket)
             return
         if activation.kind.methods[turn.method].streams:  # it lasts as long as its reader wants
             ticket.cost.record_cpu(ticket.cpu_ms - ticket.deferred_cpu_ms, 0)
