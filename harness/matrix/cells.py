@@ -21,6 +21,12 @@ RESOURCES = {
 KNOWN_MISSES: dict[str, str] = {}
 """The cause for each cell that misses an availability target. A safety violation is never excused."""
 CAUGHT_BY = {
+    "blocked_leader_stays": "leader/port/black-hole",
+    "slow_leader_stays": "leader/peers/slow-1000",
+    "stalling_leader_stays": "leader/cpu/slow-1000",
+    "successor_waits_for_its_timeout": "leader/port/black-hole",
+    "one_follower_deposes_the_leader": "follower/replicas/black-hole",
+    "step_downs_do_not_back_off": "combined/slow-quorum",
     "grant_ignores_pending": "control/join-drain-leave",
     "unreachable_hosts_keep_slots": "host/port/black-hole",
     "hosts_without_store_keep_slots": "host/store/refused",
@@ -82,7 +88,7 @@ class Cell:
 
 
 _NO_FAILED_CALLS = {"leader/port/black-hole", "host/replicas/black-hole", "host/cpu/refused"}
-_NO_CANCELLED_TURNS = {"leader/peers/black-hole", "leader/cpu/black-hole"}
+_NO_CANCELLED_TURNS = {"leader/port/black-hole", "leader/peers/black-hole", "leader/cpu/black-hole"}
 
 
 def _generate_permanent() -> Iterator[Cell]:
@@ -91,6 +97,8 @@ def _generate_permanent() -> Iterator[Cell]:
             if fault.resource in {"disk", "cpu"} and fault.mode.startswith("drop"):
                 continue
             name, forbidden = str(fault), ["evictions"]
+            if target != "leader":
+                forbidden.append("step_downs")
             if name in _NO_FAILED_CALLS:
                 forbidden.append("failed_calls")
             if name in _NO_CANCELLED_TURNS:
@@ -119,6 +127,7 @@ def _generate_combined() -> Iterator[Cell]:
         return Cell(f"combined/{name}", Group.COMBINED, faults, forbidden=("evictions", *forbidden))
 
     yield combine("slow-leader", *(Fault("leader", resource, "slow-1500") for resource in ("peers", "port")))
+    yield combine("slow-quorum", Fault("all-replicas", "peers", "slow-600", for_s=OUTAGE_S))
     yield combine("isolated-leader", *(Fault("leader", resource, "black-hole") for resource in ("peers", "port")))
     stall, outage = Fault("leader", "cpu", "slow-1000"), Fault("followers", "cpu", "refused", for_s=5)
     yield combine("crash-in-stall", stall, Fault("host", "cpu", "refused"), forbidden=["failed_calls"])

@@ -12,6 +12,8 @@ from harness.matrix.cells import KNOWN_MISSES, Cell, Group
 HOSTS = 6
 SERVED_WITHIN_S = 15
 EVICTIONS_MAX = HOSTS // 3
+STEP_DOWNS_MAX = 3
+"""When all replicas share a fault, each may try to lead once."""
 SHARE_MAX = 2 / HOSTS
 UNDISTURBED_PERCENT = 95
 """Of the runs with one faulty replica, this share must cancel no turn."""
@@ -56,6 +58,8 @@ class Measurement:
         ]
         if self.served_s > SERVED_WITHIN_S:
             misses.append(f"served: {format_seconds(self.served_s)}")
+        if self.step_downs > STEP_DOWNS_MAX:
+            misses.append(f"step downs: {self.step_downs}")
         if self.cell.group is Group.TEMPORARY:
             if self.evictions > EVICTIONS_MAX:
                 misses.append(f"evictions: {self.evictions}")

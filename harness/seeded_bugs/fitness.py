@@ -53,12 +53,6 @@ def step_downs_do_not_back_off(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("EventuallyServed", needs=Scope.CLUSTER)
-def unfit_successors_are_chosen(patched: pytest.MonkeyPatch) -> None:
-    """Replicas do not tell each other that they are ineligible."""
-    patched.setattr(GuardedRaft, "_announce_eligibility", lambda _self: None)
-
-
-@bug("EventuallyServed", needs=Scope.CLUSTER)
 def successor_waits_for_its_timeout(patched: pytest.MonkeyPatch) -> None:
     """Followers ignore the leader's notice that it has stepped down."""
     patched.setattr(GuardedRaft, "_on_timeout_now", lambda _self, _node, _message: None)

@@ -169,7 +169,9 @@ async def test_alerts_of_ill_hosts() -> None:
                     await cluster.client.actor(Lamp, "a").switch(
                         works=kind != "raises", blocks_ms=2000 * (kind == "blocks")
                     )
-                found.append(metrics(cluster))
+                # `compute` blocks the whole simulation, so the replicas stall too.
+                found.append({name: it for name, it in metrics(cluster).items() if "replica_unfit" not in name})
+        await cluster.until(lambda: not any(each.fitness.problems for each in cluster.replicas.values()))
         for name in cluster.hosts:
             await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True))
         cordoned = metrics(cluster)

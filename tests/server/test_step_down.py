@@ -51,7 +51,7 @@ async def test_an_unfit_replica_does_not_lead_and_every_report_says_why(name: st
     async with make_cluster() as cluster:
         await cluster.advance(3000)
         if condition is Condition.SLOW_QUORUM:
-            cluster.log.slow_down(name, 1000)
+            cluster.log.slow_down(name, 1200)
         else:
             await close_port(cluster, name)
         await cluster.advance(40_000)
@@ -67,7 +67,7 @@ async def test_an_unfit_replica_does_not_lead_and_every_report_says_why(name: st
 
 async def test_a_recovered_replica_is_ready_and_deposes_nobody() -> None:
     async with make_cluster() as cluster:
-        cluster.log.slow_down(FIRST, 1000)
+        cluster.log.slow_down(FIRST, 1200)
         await cluster.advance(6000)
         successor = cluster.log.leader
         cluster.log.slow_down(FIRST, 0)
@@ -78,7 +78,7 @@ async def test_a_recovered_replica_is_ready_and_deposes_nobody() -> None:
 async def test_a_uniformly_slow_cluster_keeps_a_leader_and_backs_off() -> None:
     async with make_cluster() as cluster:
         for name in cluster.replicas:
-            cluster.log.slow_down(name, 800)
+            cluster.log.slow_down(name, 1100)
         await cluster.advance(25_000)
         assert count_step_downs(cluster) == 2
         await cluster.advance(175_000)

@@ -28,7 +28,7 @@ log = get_logger(__name__)
 
 TICK_S = 0.25
 """A tick that is late counts double at most, so that only repeated pauses of this process cause a step-down."""
-COMMIT_LIMIT_MIN_S = 0.5
+COMMIT_LIMIT_MIN_S = 0.75
 PATIENCE_MIN_S = 1.4
 """How long a leader tolerates late commits. With default timeouts, a successor then answers before any lease ends."""
 REJECTION_PATIENCE_S = 0.4
@@ -155,7 +155,7 @@ class FitnessMonitor:
             timer.cancel()
         self._wake.clear()
         late_s = loop.time() - before_s - duration_s
-        if late_s > COMMIT_LIMIT_MIN_S and late_s > self._compute_commit_limit_s():
+        if late_s > TICK_S and late_s > 2 / 3 * self._compute_commit_limit_s():
             self._stalls_s.append(self._now_s)
         return duration_s + min(late_s, TICK_S)
 
@@ -200,14 +200,15 @@ class FitnessMonitor:
         return {}
 
     def _compute_commit_limit_s(self) -> float:
-        """Return half of the shortest renewal interval.
+        """Return three quarters of the shortest renewal interval.
 
-        A host admits calls for three intervals after sending a renewal. The next reply takes one interval, a tick, the
-        commit in progress, its own commit, and a round trip that may be as slow as a commit.
+        A host admits calls for three intervals after sending a renewal. The next reply takes one interval, up to a
+        tick, the commit in progress and its own commit. A lower limit would replace leaders that still serve.
         """
         defaults = self._settings.host_service
         intervals = (renew_every_ms(each.policy, each.settings) for each in self._group.state.native.values())
-        return max(COMMIT_LIMIT_MIN_S, min(intervals, default=renew_every_ms(defaults.policy, defaults.handoff)) / 2000)
+        shortest_ms = min(intervals, default=renew_every_ms(defaults.policy, defaults.handoff))
+        return max(COMMIT_LIMIT_MIN_S, 0.75 * shortest_ms / 1000)
 
     def _check_commits(self, elapsed_s: float) -> None:
         commits, epoch = self._epochs.commits, self._epochs.current
@@ -222,8 +223,8 @@ class FitnessMonitor:
             self._commit_problems, self._retesting = {}, False
         elif commits.rejection and commits.waited_s > REJECTION_PATIENCE_S:
             self._commit_problems = {Condition.WRITES_FAILING: f"writes to the log fail: {commits.rejection}"}
-        elif commits.waited_s > max(PATIENCE_MIN_S, 2 * commits.limit_s):
-            text = f"commits take more than {commits.limit_s:.2f} s, too long to renew leases"
+        elif commits.waited_s > max(PATIENCE_MIN_S, commits.limit_s + TICK_S):
+            text = f"commits take more than {commits.limit_s:.1f} s, too long to renew leases"
             self._commit_problems = {Condition.SLOW_QUORUM: text}
 
     def _end_retest(self, _confirmed: bool) -> None:
