@@ -138,9 +138,9 @@ class Prober:
         former = self._store_probe
         if former is not None and not former.done():
             return None
-        probe = self._store_probe = asyncio.ensure_future(self._ping_store())
-        await asyncio.wait((probe,), timeout=self._period_s)
-        return probe.result() if probe.done() else None
+        self._store_probe = asyncio.ensure_future(self._ping_store())
+        await asyncio.wait((self._store_probe,), timeout=self._period_s)
+        return self._store_probe.result() if self._store_probe.done() else None
 
     async def _ping_store(self) -> bool:
         try:

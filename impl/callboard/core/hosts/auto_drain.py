@@ -18,11 +18,9 @@ from callboard.core.hosts.messages import WITNESSES, HealthReport
 from callboard.core.state.drains import select_drainable
 from callboard.core.state.slot_records import AutoDrain, Cause, HostFault, HostNamespace
 
-FAULTY_PERIODS = 5
-"""The faulty time after which a host is drained."""
 CONFIRM_PERIODS = 3
-"""The least time between the first and the last observation of a fault. A host that has paused once recovers sooner,
-and a shared fault shows at the other hosts meanwhile."""
+"""A drain needs this much faulty time, and as much between the first and the last observation of a fault. A host that
+has paused once recovers sooner, and a shared fault shows at the other hosts meanwhile."""
 RECOVERY_PERIODS = 15
 """The uninterrupted healthy time that clears the evidence and ends a first drain. It doubles with each further one."""
 DOUBLINGS_MAX = 6
@@ -171,10 +169,8 @@ class DrainPolicy:
     def get_fault(self, name: str) -> HostFault | None:
         """Return a member's present fault, if it has lasted long enough for a drain."""
         evidence = self._evidence[name]
-        if not evidence.faults or evidence.faulty_ms < FAULTY_PERIODS * self.period_ms:
-            return None
-        is_confirmed = evidence.observed_ms - evidence.since_ms >= CONFIRM_PERIODS * self.period_ms
-        return evidence.faults[0] if is_confirmed else None
+        lasted_ms = min(evidence.faulty_ms, evidence.observed_ms - evidence.since_ms)
+        return evidence.faults[0] if evidence.faults and lasted_ms >= CONFIRM_PERIODS * self.period_ms else None
 
     def is_unresponsive(self, name: str) -> bool:
         """Whether a member is drained, and too slow to be relied on for releasing its slots."""

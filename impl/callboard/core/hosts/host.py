@@ -56,7 +56,14 @@ from callboard.core.hosts.host_events import (
     TurnsOf,
     WelcomeReceived,
 )
-from callboard.core.hosts.leases import NEVER_MS, NO_LEASE, Deadlines, compute_deadlines, renew_every_ms
+from callboard.core.hosts.leases import (
+    NEVER_MS,
+    NO_LEASE,
+    Deadlines,
+    compute_deadlines,
+    probe_period_ms,
+    renew_every_ms,
+)
 from callboard.core.hosts.messages import (
     NO_INCARNATION,
     Deregistration,
@@ -168,10 +175,8 @@ class HostProtocol:
     _grace_ends_ms: int = field(init=False, default=NEVER_MS)
     """When a drained host cancels its retained turns or, if `_grace_cancelled`, shuts their gate."""
     _grace_cancelled: bool = field(init=False, default=False)
-    _lapses_at_ms: int = field(init=False, default=NEVER_MS)
-    """The lease counts as lapsed from then on. The first one is due as if the welcome had granted one."""
-    _has_lapsed: bool = field(init=False, default=False)
-    """Whether the lease has lapsed since the last renewal."""
+    _was_late: bool = field(init=False, default=False)
+    """Whether the lease has been at risk since the last renewal."""
     _connection: int = field(init=False, default=0)
     _last_connection: int = field(init=False, default=0)
     _welcomed: bool = field(init=False, default=False)
@@ -410,7 +415,6 @@ class HostProtocol:
             self.incarnation, self.settings = welcome.incarnation, welcome.settings
             self._trace_step("Welcomed", name=self.record.name, namespace=self.namespace, epoch=welcome.epoch)
             self._deadlines = compute_deadlines(self.policy, self.settings, None)
-            self._lapses_at_ms = compute_deadlines(self.policy, self.settings, now_ms).admit_until_ms
             self.phase = HostPhase.RUNNING
         if welcome.incarnation == self.incarnation:
             self._welcomed, self._hello_due_ms = True, NEVER_MS
@@ -555,8 +559,8 @@ class HostProtocol:
             (taken, retained), dropped = self._held_grants.list_held(), ()
         if self.policy is Policy.EVENTUAL:
             taken, dropped, retained = (), (), ()
-        health = evolve(self.health, faults=(*self.health.faults, HostFault.LEASE)) if self._has_lapsed else self.health
-        self._has_lapsed = False
+        health = evolve(self.health, faults=(*self.health.faults, HostFault.LEASE)) if self._was_late else self.health
+        self._was_late = False
         renewal = Renewal(
             number=self._renewals.number,
             incarnation=self.incarnation,
@@ -583,7 +587,6 @@ class HostProtocol:
         if sent_ms is not None and (self._base_ms is None or sent_ms > self._base_ms):
             self._base_ms, self._cancelled = sent_ms, False
             self._deadlines = compute_deadlines(self.policy, self.settings, sent_ms)
-            self._lapses_at_ms = self._deadlines.admit_until_ms
             serve_until_ms = self._deadlines.serve_until_ms
             self._trace_step("RecvReply", number=reply.number, base_ms=sent_ms, serve_until_ms=serve_until_ms)
         if not reply.holding_known and self._renewals.start_over(reply.number):
@@ -603,7 +606,7 @@ class HostProtocol:
             self._ask_for_table(now_ms)
 
     def _expire(self, now_ms: int) -> None:
-        self._has_lapsed |= now_ms >= self._lapses_at_ms
+        self._was_late |= self._is_lease_at_risk(now_ms)
         if now_ms >= self._hello_due_ms:
             self._send_hello(now_ms)
         if now_ms >= self._deadlines.serve_until_ms:
@@ -616,6 +619,15 @@ class HostProtocol:
         if now_ms >= self._grace_ends_ms:
             self._end_grace(now_ms)
         self._finish()
+
+    def _is_lease_at_risk(self, now_ms: int) -> bool:
+        """Whether the lease has lapsed, or a reply is so late that any further delay would let it lapse."""
+        admit_until_ms, sent_ms = self._deadlines.admit_until_ms, self.oldest_unanswered_ms
+        if self._base_ms is not None and now_ms >= admit_until_ms:
+            return True
+        if sent_ms is None or admit_until_ms == NEVER_MS:
+            return False
+        return now_ms - sent_ms >= 2 * max(probe_period_ms(self.settings), self.settings.tick_ms)
 
     def _is_drained_but_busy(self) -> bool:
         held = self._held_grants
