@@ -34,7 +34,7 @@ SLOW_WRITES = (
 )
 """Lowers the store's capacity, so that one generator can offer a multiple of it."""
 CALLERS = 64
-CAPACITY_S = 3
+CAPACITY_S = 2
 RECOVERY_S = 5
 PATIENT_MS = 60_000
 
@@ -129,7 +129,8 @@ async def measure(
             for timeout_ms in (PATIENT_MS, workload.timeout_ms)
         )
         await asyncio.gather(*(actor.count_runs(0.0, 0.0) for actor in patient))  # activates them
-        capacity = await _measure_capacity([getattr(actor, workload.bottleneck) for actor in patient])
+        calls = [getattr(actor, workload.bottleneck) for actor in patient]
+        capacity = max([await _measure_capacity(calls) for _ in range(3)])  # a disturbed round would flatter goodput
         calls = [getattr(actor, workload.bottleneck) for actor in actors]
         for factor in factors:
             report(f"{workload.bottleneck}: {factor:g} x {capacity:.0f} calls/s for {seconds:g} s ...")

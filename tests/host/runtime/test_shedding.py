@@ -12,6 +12,7 @@ import pytest
 from callboard.host import Actor, ActorKey, BusyError, CallError, Commit, MemoryStore, Stored, method, persistent
 from callboard.host.client import retries
 from callboard.host.client.stream import MESSAGES_AHEAD
+from callboard.host.common.demand import OverloadMeter
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 from harness.benchmarks.overload.generator import Phase, compute_p99, offer_load
@@ -140,6 +141,17 @@ async def test_bursts_are_served_as_far_as_their_deadlines_allow(name: str, acto
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert results.count(None) >= 90
             assert all(each is None or isinstance(each, BusyError) for each in results)
+
+
+@pytest.mark.parametrize(("arrivals", "overloaded"), [((150, 150, 20, 280), True), ((150, 150, 20, 80), False)])
+async def test_uneven_arrivals_count_by_their_average(arrivals: tuple[int, ...], overloaded: bool) -> None:
+    meter, verdicts = OverloadMeter(), []
+    for window, count in enumerate(arrivals * 10):
+        for _ in range(count):
+            meter.record_arrival(500 * window)
+        meter.started += 100
+        verdicts.append(meter.is_overloaded(10_000))
+    assert any(verdicts) == all(verdicts[-8:]) == overloaded
 
 
 async def test_a_fixed_number_of_callers_is_not_shed() -> None:

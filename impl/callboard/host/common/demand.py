@@ -21,7 +21,7 @@ WINDOW_CALLS = 20
 EXCESS = 1.1
 """A queue falls behind in a window if arrivals exceed starts by this factor."""
 QUIET_MS = 2_000
-"""An excess is over when no call has had to wait for this long."""
+"""An excess is over when the queue has kept up for this long."""
 BURST_MS_MIN = 2_000
 BURST_MS_MAX = 10_000
 DELAY_MS_MAX = 100
@@ -96,13 +96,14 @@ class OverloadMeter:
     """
 
     started: int = 0
-    _has_rejected: bool = False
-    """Overload lasts until a window passes without rejections, so that the backlog is cleared."""
+    _rejected: int = 0
+    """Overload lasts while many calls are rejected, so that the backlog is cleared."""
     _start_interval_ms: float = 0.0
     _arrived: int = 0
     _window_began_ms: int = 0
     _congested_ms: int | None = None
     _excess_ms: int | None = None
+    _calm_ms: int = 0
     _backlog_ms: float = 0.0
 
     def record_arrival(self, now_ms: int) -> None:
@@ -131,18 +132,24 @@ class OverloadMeter:
         """
         limit_ms = min(DELAY_MS_MAX, timeout_ms / 10)
         is_full = waited_ms > limit_ms or length * self._start_interval_ms > 2 * limit_ms
-        self._has_rejected |= is_full
+        self._rejected += is_full
         return is_full
 
     def _begin_window(self, now_ms: int) -> None:
-        self._window_began_ms, self._arrived, self.started, self._has_rejected = now_ms, 0, 0, False
+        self._window_began_ms, self._arrived, self.started, self._rejected = now_ms, 0, 0, 0
 
     def _end_window(self, length_ms: int) -> None:
         self._start_interval_ms = length_ms / self.started
-        if self._arrived <= EXCESS * self.started and not self._has_rejected:
-            self._excess_ms = None
-        elif self._excess_ms is None:
-            self._excess_ms, self._backlog_ms = 0, 0.0
-        else:
+        growth_ms = length_ms * (self._arrived / self.started - EXCESS)
+        if self._excess_ms is None:
+            if growth_ms > 0:
+                self._excess_ms, self._calm_ms, self._backlog_ms = 0, 0, 0.0
+        elif growth_ms > 0 or self.started + self._rejected > EXCESS * self.started:
             self._excess_ms += length_ms
-            self._backlog_ms += length_ms * max(0, self._arrived / self.started - 1)
+            self._backlog_ms += max(0, growth_ms)
+            self._calm_ms = 0
+        else:  # one calm window proves little: a pause of the caller moves its arrivals into the next
+            self._calm_ms += length_ms
+            self._backlog_ms += growth_ms
+            if self._calm_ms >= QUIET_MS or self._backlog_ms <= -2 * WINDOW_MS:
+                self._excess_ms = None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict
@@ -21,9 +22,11 @@ from callboard.util.futures import fail
 SLICE_MS = 5
 """After turns have computed for this long, the event loop serves its sockets and timers before another begins."""
 TURN_CPU_MS_MIN = 0.05
+SWITCH_INTERVAL_S = 0.001
+"""A busy event loop releases the GIL at every poll and takes it right back, which restarts Python's switch interval.
+With iterations shorter than that interval, gRPC's thread can wait for seconds, and with it calls and lease renewals."""
 GIL_HANDOFF_S = 20e-6
-"""A real sleep after each slice. A busy event loop releases the GIL at every poll and takes it right back, which also
-restarts the switch interval. gRPC's thread could then wait for seconds, and with it every call and lease renewal."""
+"""A real sleep after each slice, for iterations that are even shorter than `SWITCH_INTERVAL_S`."""
 STORE_QUEUE_MS = 500
 """The most work that calls queue in the store, unless a quarter of their timeout is less."""
 ACCESSES_MIN = 2
@@ -116,6 +119,7 @@ class CpuThrottle(Throttle):
 
     def __init__(self, resource: str, clock: Clock, reject: Callable[[str], BusyError]) -> None:
         super().__init__(resource, clock, reject)
+        sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
         self._used_ms = 0.0
         self._gil_held_ms = 0
         self._reserved_until_ms = 0.0
