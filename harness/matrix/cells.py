@@ -24,7 +24,7 @@ CAUGHT_BY = {
     "blocked_leader_stays": "leader/port/black-hole",
     "slow_leader_stays": "leader/peers/slow-1000",
     "stalling_leader_stays": "leader/cpu/slow-1000",
-    "successor_waits_for_its_timeout": "leader/port/black-hole",
+    "successor_waits_for_its_timeout": "leader/peers/slow-1000",
     "one_follower_deposes_the_leader": "follower/replicas/black-hole",
     "step_downs_do_not_back_off": "combined/slow-quorum",
     "grant_ignores_pending": "control/join-drain-leave",
@@ -88,7 +88,12 @@ class Cell:
 
 
 _NO_FAILED_CALLS = {"leader/port/black-hole", "host/replicas/black-hole", "host/cpu/refused"}
-_NO_CANCELLED_TURNS = {"leader/port/black-hole", "leader/peers/black-hole", "leader/cpu/black-hole"}
+_NO_CANCELLED_TURNS = {
+    "leader/peers/slow-1000",
+    "leader/port/black-hole",
+    "leader/peers/black-hole",
+    "leader/cpu/black-hole",
+}
 
 
 def _generate_permanent() -> Iterator[Cell]:

@@ -190,9 +190,9 @@ async def test_a_redirect_leads_to_another_cluster(has_met_cluster: bool) -> Non
 async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None:
     async with open_datacenter() as center:
         stranger = await center.start_cluster("s")
-        await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{PORT}"),))
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(center.start_host("h1", "p2", MemoryStore()), 10)
+        leader = await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{PORT}"),))
+        await center.start_host("h1", "p2", MemoryStore())
+        assert leader.fitness.step_downs == 1, "the host joins only under a leader that followers reach"
         assert not stranger.state.native
         channel = center.network.transport("p3").dial(f"s:{PORT}", message_bytes=1 << 20)
         for method, request in (
