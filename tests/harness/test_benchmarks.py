@@ -9,7 +9,10 @@ import pytest
 from rich.progress import Progress
 
 from harness.benchmarks import calls, engines, hosts, large_host, slots
+from harness.benchmarks.durable import __main__ as durable
+from harness.benchmarks.durable.report import plot_throughput
 from harness.benchmarks.overload import measure as overload
+from harness.cluster.postgres import find_postgres
 from harness.cluster.processes import Cluster
 
 
@@ -40,6 +43,16 @@ async def test_overload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.slow
 async def test_large_host(tmp_path: Path) -> None:
     assert "Lease kept" in str((await large_host.measure(tmp_path, 500, hook=True)).caption)
+
+
+@pytest.mark.slow
+async def test_durable_calls_share_commits(tmp_path: Path) -> None:
+    find_postgres()  # the benchmark itself would go on without it
+    measured = await durable.measure(tmp_path, ["local", "sqlite"], ["cold"], runs=1, seconds=0.2)
+    postgres, _sqlite = measured.values()
+    (ours,), (row_lock,), _ = postgres["cold actors"]
+    assert 0 < (ours.commits or 0) < 1 <= (row_lock.commits or 0)
+    assert len(plot_throughput(measured).axes) == 2
 
 
 def test_deltas_beside_full_tables() -> None:
