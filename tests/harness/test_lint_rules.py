@@ -14,8 +14,8 @@ import pytest
 from attrs import frozen
 
 PACKAGE = Path(__file__).resolve().parents[2] / "impl" / "callboard"
-IMMEDIATE_RETRIES = {"_deliver_in_turn"}
-"""These need no pause: the cause of their error is over, an activation that has ended."""
+IMMEDIATE_RETRIES = {"_deliver_in_turn", "_drain"}
+"""These need no pause: the cause of their error is over, an activation that has ended or a batch that has failed."""
 BEGINS = re.compile(r"\b(ensure_future|create_task|call_later|call_at)$")
 
 

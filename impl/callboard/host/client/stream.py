@@ -508,7 +508,7 @@ class ServerCallStream:
         reason = f"{len(self._running)} calls of this caller run already" if is_full else self._screen(request)
         if reason is None:
             self._argument_bytes.take(size)
-            task = self._running[request.number] = asyncio.ensure_future(self._handle_call(request))
+            task = self._running[request.number] = asyncio.get_running_loop().create_task(self._handle_call(request))
             # Not in a `finally` of the task: asyncio runs nothing of a task that is cancelled before its first step.
             task.add_done_callback(lambda _: self._on_ended(request.number, size))
         else:

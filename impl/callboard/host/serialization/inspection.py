@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, time
-from functools import cache
+from functools import cache, lru_cache, partial
 from itertools import chain, repeat
 from operator import contains
 from typing import Any
@@ -14,6 +14,8 @@ from typing import Any
 from callboard.host.serialization.type_hints import Shape, get_attributes, is_model, is_subclass
 
 Path = tuple[Any, ...]
+_Step = tuple[str, Shape, Callable[[list[Any]], Iterable[Any]]]
+"""The path suffix and shape of a part, and a function that extracts this part from a list of values."""
 
 
 def find_stray_attribute(value: Any, shape: Shape) -> str | None:
@@ -97,18 +99,32 @@ def _collect(
     kinds = set(map(type, values))
     for kind in kinds:
         group = values if len(kinds) == 1 else [each for each in values if type(each) is kind]
-        if wanted(kind):
+        is_wanted, steps = _plan_steps(shape.find_member(group[0]), kind, wanted)
+        if is_wanted:
             yield path, kind, group
-        member = shape.find_member(group[0])
-        for key, part in member.parts.items():
-            if not _has_kind(part.kinds, wanted):
-                continue
-            if member.has_fields:
-                read: Any = kind.get if issubclass(kind, Mapping) else getattr
-                yield from _collect(list(map(read, group, repeat(key), repeat(None))), part, wanted, f"{path}.{key}")
-            elif issubclass(kind, Collection):
-                items: Any = map(kind.values, group) if issubclass(kind, Mapping) and key == 1 else group
-                yield from _collect(list(chain.from_iterable(items)), part, wanted, f"{path}[...]")
+        for step, part, extract in steps:
+            yield from _collect(list(extract(group)), part, wanted, path + step)
+
+
+@lru_cache(maxsize=4096)
+def _plan_steps(shape: Shape, kind: Any, wanted: Callable[[Any], bool]) -> tuple[bool, list[_Step]]:
+    """Return whether a class is wanted, and the steps to those of its parts that may contain wanted classes."""
+    steps: list[_Step] = []
+    is_mapping = issubclass(kind, Mapping)
+    for key, part in shape.parts.items():
+        if not _has_kind(part.kinds, wanted):
+            continue
+        if shape.has_fields:
+            steps.append((f".{key}", part, partial(_read_fields, kind.get if is_mapping else getattr, key)))
+        elif is_mapping and key == 1:
+            steps.append(("[...]", part, lambda group: chain.from_iterable(map(kind.values, group))))
+        elif issubclass(kind, Collection):
+            steps.append(("[...]", part, chain.from_iterable))
+    return wanted(kind), steps
+
+
+def _read_fields(read: Callable[[Any, Any, None], Any], name: object, group: list[Any]) -> Iterable[Any]:
+    return map(read, group, repeat(name), repeat(None))
 
 
 def walk_models(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:

@@ -162,9 +162,14 @@ END $$;
 They are decided before the first write, so a batch needs no subtransactions, which slow down the whole server when a
 transaction has more than 64. `unchanged` is a success in which no reminder change took effect."""
 SCHEMA = f"""
+CREATE OR REPLACE FUNCTION callboard_system_id() RETURNS TEXT LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    -- IMMUTABLE, so that a session reads the control file once instead of at each commit.
+    RETURN (pg_control_system()).system_identifier;
+END $$;
 CREATE OR REPLACE FUNCTION callboard_history() RETURNS TEXT LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN (pg_control_system()).system_identifier || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8);
+    RETURN callboard_system_id() || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8);
 END $$;
 CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS callboard_actor (

@@ -285,7 +285,7 @@ class SqliteStore(StateStore):
         def load(connection: sqlite3.Connection) -> Stored:
             value, version, _ = self._check_fence(connection, key, fence)
             if fence and value is None:
-                touch = f"UPDATE callboard_actor SET used_ms = {_NOW_MS} {_WHERE}"  # noqa: S608
+                touch = f"UPDATE callboard_actor SET used_ms = {_NOW_MS} {_WHERE} AND used_ms < {_NOW_MS} - 1000"  # noqa: S608
                 connection.execute(touch, (key.namespace, key.actor_type, key.actor_id))
             return Stored(value, version)
 
