@@ -46,6 +46,7 @@ from callboard.core.hosts.leader_events import (
     HelloReceived,
     LeaderEffect,
     LeaderEvent,
+    ProbePort,
     ProposalDone,
     ProposalFailed,
     Propose,
@@ -397,6 +398,8 @@ class ProtocolNetwork:
                 check_fits(command)
                 self.entries.append(Entry(leader_epoch, proposal_id, command))
                 return
+            case ProbePort():
+                raise AssertionError("no host in this network reports an unreachable peer")
             case _:
                 pass
         path = next((each for each in self.paths if each.stream_id == effect.stream_id), None)
