@@ -23,7 +23,7 @@ KNOWN_MISSES: dict[str, str] = {}
 CAUGHT_BY = {
     "blocked_leader_stays": "leader/port/black-hole",
     "slow_leader_stays": "leader/peers/slow-1000",
-    "stalling_leader_stays": "leader/cpu/slow-1000",
+    "stalling_leader_stays": "leader/disk/slow-1000",
     "successor_waits_for_its_timeout": "leader/peers/slow-1000",
     "one_follower_deposes_the_leader": "follower/replicas/black-hole",
     "step_downs_do_not_back_off": "combined/slow-quorum",
