@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import StrEnum
 from functools import lru_cache
+from statistics import median_high
 
 from callboard.consensus.interface import Engine, Leadership, ReadFailed
 from callboard.core.hosts.leases import renew_every_ms
@@ -35,6 +36,9 @@ REJECTION_PATIENCE_S = 0.4
 """Shorter, because a leader that cannot write to etcd has to wait for its etcd lease to expire as well."""
 STALLS_MAX = 3
 STALL_WINDOW_S = 5.0
+LAG_SAMPLES = 8
+LOOP_PASSES_PER_COMMIT = 20
+"""A generous estimate of how often a commit waits for an event loop."""
 RECOVERY_S = 5.0
 """How long a follower must pass its checks to be fit again. Subject to backoff."""
 RETRY_S = 30.0
@@ -98,6 +102,8 @@ class FitnessMonitor:
         self._stepped_down_s = float("-inf")
         self._failed_s: dict[Condition, float] = {}
         self._stalls_s: deque[float] = deque(maxlen=STALLS_MAX)
+        self._lags_s = deque([0.0] * LAG_SAMPLES, maxlen=LAG_SAMPLES)
+        self._eligible = True
         self._commit_problems: Problems = {}
         self._recovery: asyncio.Task[None] | None = None
         self._retesting = False
@@ -155,6 +161,7 @@ class FitnessMonitor:
             timer.cancel()
         self._wake.clear()
         late_s = loop.time() - before_s - duration_s
+        self._lags_s.append(late_s)
         if late_s > TICK_S and late_s > 2 / 3 * self._compute_commit_limit_s():
             self._stalls_s.append(self._now_s)
         return duration_s + min(late_s, TICK_S)
@@ -166,8 +173,18 @@ class FitnessMonitor:
                 log.warning("this replica is unfit to lead", condition=condition.value, reason=text)
         if before and not problems:
             log.info("this replica is fit to lead again")
-        if bool(before) != bool(problems):
-            self._engine.set_eligible(not problems)
+        eligible = not problems and (self._elected or not self._is_saturated())
+        if eligible != self._eligible:
+            self._eligible = eligible
+            self._engine.set_eligible(eligible)
+
+    def _is_saturated(self) -> bool:
+        """Whether the event loop lags too much for timely commits.
+
+        Such a follower would be no better than a slow leader, and the handover would add to the overload.
+        """
+        commit_s = LOOP_PASSES_PER_COMMIT * median_high(self._lags_s)
+        return commit_s > COMMIT_LIMIT_MIN_S and commit_s > self._compute_commit_limit_s()
 
     def _hold(self, condition: Condition, text: str, *, failing: bool) -> Problems:
         """Return the problem while its check fails, and on a follower for the recovery time afterwards."""
