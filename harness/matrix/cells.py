@@ -21,6 +21,10 @@ RESOURCES = {
 KNOWN_MISSES: dict[str, str] = {}
 """The cause for each cell that misses an availability target. A safety violation is never excused."""
 CAUGHT_BY = {
+    "late_hosts_do_not_probe": "follower/replicas/black-hole",
+    "waiting_streams_are_not_woken": "leader/cpu/refused",
+    "stalls_excuse_dead_hosts": "combined/crash-all-stall",
+    "blackouts_evict_all_hosts": "all-hosts/cpu/black-hole",
     "blocked_leader_stays": "leader/port/black-hole",
     "slow_leader_stays": "leader/peers/slow-1000",
     "stalling_leader_stays": "leader/disk/slow-1000",
@@ -116,7 +120,7 @@ def _generate_temporary() -> Iterator[Cell]:
         ("all-replicas", "peers"): ("black-hole", "slow-1000"),
         ("all-replicas", "port"): ("refused", "black-hole"),
         ("all-replicas", "disk"): ("slow-1000",),
-        ("all-replicas", "cpu"): ("refused", "black-hole", "slow-1000"),
+        ("all-replicas", "cpu"): ("refused", "black-hole"),
         ("all-hosts", "port"): ("black-hole",),
         ("all-hosts", "replicas"): ("black-hole", "slow-2500"),
         ("all-hosts", "store"): ("refused", "black-hole"),
@@ -136,6 +140,7 @@ def _generate_combined() -> Iterator[Cell]:
     yield combine("isolated-leader", *(Fault("leader", resource, "black-hole") for resource in ("peers", "port")))
     stall, outage = Fault("leader", "cpu", "slow-1000"), Fault("followers", "cpu", "refused", for_s=5)
     yield combine("crash-in-stall", stall, Fault("host", "cpu", "refused"), forbidden=["failed_calls"])
+    yield combine("crash-all-stall", Fault("all-replicas", "cpu", "slow-800"), Fault("host", "cpu", "refused"))
     yield combine("crash-after-outage", outage, Fault("host", "cpu", "refused", at_s=13), forbidden=["failed_calls"])
     yield combine("quorum-returns", outage, Fault("leader", "cpu", "black-hole"))
 

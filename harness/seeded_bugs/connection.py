@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.core.hosts import connection
 from callboard.core.hosts.connection import Connection, Probe
 from callboard.core.hosts.known_hosts import Liveness
@@ -41,12 +40,6 @@ def deregistration_is_sent_once(patched: pytest.MonkeyPatch) -> None:
 def late_hosts_do_not_probe(patched: pytest.MonkeyPatch) -> None:
     """A host with a late renewal asks no other replica."""
     patched.setattr(connection, "Probe", lambda number, _addresses: Probe(number, ()))
-
-
-@bug("Convergence", needs=Scope.CLUSTER)
-def split_votes_wait_a_timeout(patched: pytest.MonkeyPatch) -> None:
-    """A candidate waits for a whole election timeout after a split vote."""
-    patched.setattr(GuardedRaft, "_schedule_revote", lambda _self: None)
 
 
 @bug("Convergence", needs=Scope.CLUSTER)

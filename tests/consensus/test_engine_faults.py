@@ -21,6 +21,7 @@ from attrs import evolve
 
 from callboard.consensus.interface import ApplyResult, EngineLimits, EngineStartError, Leadership, OutcomeUnknown
 from callboard.consensus.pysyncobj_engine import codec
+from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.testing.virtual_time import compute, run
 from harness.seeded_bugs import BUGS, engine, inject_bug
@@ -74,6 +75,13 @@ async def test_a_split_vote_is_retried_before_an_election_timeout() -> None:
         await asyncio.sleep(1.5)
         assert sorted(cluster.view(name).role for name in rivals) == ["follower", "leader"]
         assert cluster.view(rivals[0]).term > term + 1, "the first vote was not split"
+
+
+@pytest.mark.control
+async def test_a_split_vote_lasts_without_the_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GuardedRaft, "_schedule_revote", lambda _self: None)
+    with pytest.raises(AssertionError, match="candidate"):
+        await test_a_split_vote_is_retried_before_an_election_timeout()
 
 
 async def test_a_deposed_leader_gives_up_its_entries_for_a_snapshot() -> None:
