@@ -375,11 +375,16 @@ def decode_reply(message: host_pb2.RenewalReply) -> RenewalReply:
 
 
 def encode_grants(grants: Grants) -> host_pb2.Grants:
-    return host_pb2.Grants(incarnation=grants.incarnation, epoch=grants.epoch, grants=encode_held(grants.grants))
+    return host_pb2.Grants(
+        incarnation=grants.incarnation,
+        epoch=grants.epoch,
+        grants=encode_held(grants.grants),
+        drained_for=grants.drained_for,
+    )
 
 
 def decode_grants(message: host_pb2.Grants) -> Grants:
-    return Grants(message.incarnation, message.epoch, decode_held(message.grants, "grants"))
+    return Grants(message.incarnation, message.epoch, decode_held(message.grants, "grants"), message.drained_for)
 
 
 def encode_delta(delta: TableDelta) -> host_pb2.TableDelta:

@@ -318,6 +318,8 @@ class HostProtocol:
         self._expire(now_ms)
         if not self._is_over():
             self._take_in(event, now_ms)
+            if self._is_drained_but_busy() and self._grace_ends_ms == NEVER_MS:
+                self._grace_ends_ms, self._grace_cancelled = now_ms + self.settings.drain_ms, False
             self._finish()
         if not self._is_over() and now_ms >= self._renew_due_ms and self._may_renew():
             self._renew(now_ms)
@@ -366,6 +368,7 @@ class HostProtocol:
                 self._on_table(delta, now_ms)
             case GrantsReceived(_, grants):
                 if grants.incarnation == self.incarnation and self._accept_epoch(grants.epoch):
+                    self.drained_for = grants.drained_for
                     self._accept(grants.grants, now_ms)
             case GoneReceived(_, gone):
                 if gone.incarnation == self.incarnation:
@@ -596,8 +599,6 @@ class HostProtocol:
         self._accept(reply.grants, now_ms)
         self._effects += [CancelTurn(*actor) for actor in reply.cancel]
         self.drained_for = reply.drained_for
-        if self._is_drained_but_busy() and self._grace_ends_ms == NEVER_MS:
-            self._grace_ends_ms, self._grace_cancelled = now_ms + self.settings.drain_ms, False
         have_version = 0 if self.view is None else self.view.version
         if reply.leaves and reply.version <= have_version:
             self._give_away(now_ms)

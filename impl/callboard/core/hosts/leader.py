@@ -648,14 +648,16 @@ class LeaderProtocol:
             known = self._hosts.get(incarnation)
             if known is None or known.stream_id is None or known.deregistration or known.removed_as_overdue:
                 continue
-            if self._is_unresponsive(known):
+            fault = self.namespace.get_drain_fault(known.name)
+            if fault and self._is_unresponsive(known):
+                self._effects.append(SendGrants(known.stream_id, Grants(incarnation, self.epoch, (), fault.value)))
                 continue
             known.answered_ms = self._now_ms
             grants = self._collect_grants(known)
             version = self._feed.view.version
             leaves = self.namespace.members[known.name].host.leaving
             reply = RenewalReply(number, incarnation, self.epoch, version, known.holding_known, grants, leaves=leaves)
-            if fault := self.namespace.get_drain_fault(known.name):
+            if fault:
                 reply = evolve(reply, drained_for=fault.value)
             self._effects.append(SendReply(known.stream_id, reply))
         for stream_id in self._streams.take_deferred(check_id):

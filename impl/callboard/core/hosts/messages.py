@@ -192,11 +192,15 @@ class RenewalReply:
 
 @frozen
 class Grants:
-    """Earlier owners have released these slots: `incarnation`, their owner, may serve them."""
+    """Earlier owners have released these slots: `incarnation`, their owner, may serve them.
+
+    `drained_for`: as in `RenewalReply`. Without grants, it informs a drained host whose lease is not renewed.
+    """
 
     incarnation: int
     epoch: int
     grants: tuple[HeldSpan, ...]
+    drained_for: str = ""
 
 
 @frozen

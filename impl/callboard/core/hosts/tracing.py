@@ -27,7 +27,7 @@ def to_leader_step(effect: LeaderEffect) -> Step | None:
         case SendReply(_, reply):
             told = {"incarnation": reply.incarnation, "number": reply.number, "version": reply.version}
             return "SendReply", {**told, "grants": held_fields(reply.grants)}
-        case SendGrants(_, grants):
+        case SendGrants(_, grants) if grants.grants:
             return "SendGrants", {"incarnation": grants.incarnation, "grants": held_fields(grants.grants)}
         case RequestQuorumCheck(check_id, renewals):
             return "ProposeRound", {"round": check_id, "items": [list(each) for each in renewals.items()]}

@@ -684,8 +684,11 @@ class Grants(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
+    DRAINED_FOR_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     epoch: _builtins.int
+    drained_for: _builtins.str
+    """as in RenewalReply, for a drained host whose lease is not renewed"""
     @_builtins.property
     def grants(self) -> Global___Spans: ...
     def __init__(
@@ -694,10 +697,11 @@ class Grants(_message.Message):
         incarnation: _builtins.int = ...,
         epoch: _builtins.int = ...,
         grants: Global___Spans | None = ...,
+        drained_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grants", b"grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "grants", b"grants", "incarnation", b"incarnation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drained_for", b"drained_for", "epoch", b"epoch", "grants", b"grants", "incarnation", b"incarnation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
