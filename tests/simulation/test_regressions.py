@@ -29,13 +29,13 @@ def test_a_replica_that_could_not_read_its_disk_is_started_again() -> None:
     holds(evolve(SMALL, seed=1367, embedded=engine, duration_ms=8000, faults=(*without_disk, *stopped)))
 
 
-def test_a_cluster_has_not_settled_while_a_host_still_looks_for_the_leader() -> None:
-    """The host had the newest table, but waited at a lost replica. The simulator took its removal for a violation."""
+def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
+    """After the last fault, a host used to wait at a lost replica for longer than the failure timeout."""
     lines: list[str] = []
     result = run_plan(draw(1048, embedded=True), say=lines.append)
     assert not result.violated, result.text
     after_faults = "\n".join(lines).partition(" healed ")[2]
-    assert "stopped renewing its lease" in after_faults, "this seed no longer removes a host after the last fault"
+    assert "stopped renewing its lease" not in after_faults
 
 
 def test_a_namespace_begins_anew_with_a_host_that_may_own_nothing() -> None:
