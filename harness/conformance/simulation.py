@@ -73,6 +73,8 @@ class _StoreNotes(Recorder):
 class TracedWorld(World):
     """A simulated cluster that records trace events. `at` counts milliseconds of true time since the start."""
 
+    owned_functions = ()
+
     program: Program | None = None
     records: list[Record] = field(init=False, factory=list)
     beside: list[asyncio.Task[None]] = field(init=False, factory=list)

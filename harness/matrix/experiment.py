@@ -57,6 +57,7 @@ def run_cell(
 class _DefaultWorld(World):
     network_type = PortNetwork
     actor_types = (Ledger, Worker)
+    owned_functions = ()
     host_settings = HostSettings()
 
 

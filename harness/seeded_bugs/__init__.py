@@ -8,6 +8,7 @@
     connection  hosts and the replicas to which they talk
     drains      automatic drains of faulty hosts
     actors      the host's runtime
+    owned       functions that own keys
     client      callers
     stores      state stores, and who owns them
     values      encoding of state, arguments and results
@@ -34,6 +35,7 @@ from harness.seeded_bugs import (
     handoff,
     local,
     membership,
+    owned,
     resources,
     server,
     slots,
@@ -54,6 +56,7 @@ PARTS = (
     connection,
     drains,
     actors,
+    owned,
     client,
     stores,
     values,

@@ -155,6 +155,8 @@ class HostProcess(Process):
     random: Random
     background: set[asyncio.Task[None]]
     """Tasks that actors left behind."""
+    running_keys: dict[str, int]
+    """For each owned key whose function runs, the incarnation that started it."""
     waits_for_signals = False
     """Whether the host has joined, so that SIGTERM makes it leave. Before, the signal kills its process."""
     leaving = False

@@ -25,6 +25,7 @@ from callboard.server.hosts.service import HostService
 from callboard.server.leader.proposer import Proposer
 from callboard.util.permits import Permits
 from harness.checkers.violation import PropertyViolation
+from harness.simulation.owned_keys import TYPE_NAME
 
 if TYPE_CHECKING:
     from callboard.testing.virtual_time import Process
@@ -91,6 +92,8 @@ def _iter_reachable(root: object) -> Iterator[object]:
 
 def _describe_leak(each: object, now_ms: int) -> str:
     match each:
+        case Turn() | Activation() if each.key.actor_type == TYPE_NAME:  # owned keys run without calls
+            return ""
         case Turn():
             return f"the turn {each.name}"
         case Activation() if now_ms - each.last_used_ms > each.kind.actor_class.idle_timeout_ms + IDLE_CHECK_MS:

@@ -30,6 +30,7 @@ from harness.simulation.leaks import check_nothing_left
 from harness.simulation.log_checker import LogChecker
 from harness.simulation.logs import capture_logs
 from harness.simulation.operators import Operator
+from harness.simulation.owned_keys import check_keys_run
 from harness.simulation.perturbations import PerturbedLoop
 from harness.simulation.plan import Plan
 from harness.simulation.retry_checker import Waste
@@ -166,6 +167,8 @@ class Run:
         await self.faults.heal()
         world.recorder.note("healed")
         self.settled_ms = await settle(world)
+        if self.plan.policy is Policy.EXCLUSIVE:
+            await check_keys_run(world)
         there = {} if self.plan.quiet else await self._join_more_hosts()
         await self._read_all()
         await self._deliver_reminders()

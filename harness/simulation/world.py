@@ -40,6 +40,7 @@ from harness.simulation.hosts import HostProcess, SimulatedHost
 from harness.simulation.leaks import IDLE_CHECK_MS
 from harness.simulation.log_checker import LogChecker
 from harness.simulation.operators import Operator
+from harness.simulation.owned_keys import serve_tenant
 from harness.simulation.perturbations import Perturbation, Perturbations, PerturbedLoop
 from harness.simulation.plan import RESTART_MS, Plan
 from harness.simulation.replicas import PORT, make_replica
@@ -164,6 +165,7 @@ class World:
 
     network_type: ClassVar[type[CountingNetwork]] = CountingNetwork
     actor_types: ClassVar[tuple[type[Actor], ...]] = KINDS
+    owned_functions: ClassVar[tuple[type[Actor], ...]] = (serve_tenant,)
     host_settings: ClassVar[HostSettings] = HostSettings(
         calls=CALLS, limits=RuntimeLimits(idle_check_ms=IDLE_CHECK_MS, reminders=REMINDERS)
     )
@@ -224,6 +226,8 @@ class World:
     meter: Meter = field(init=False)
     tables: dict[int, CommittedTable] = field(init=False, factory=dict)
     """Of the hosts' namespace, by version."""
+    key_fences: dict[str, int] = field(init=False, factory=dict)
+    """The fencing token of each owned key's last start."""
     violation: asyncio.Future[PropertyViolation] = field(init=False)
     """The first one."""
     _most_run: bool = field(init=False, default=False)
@@ -290,6 +294,7 @@ class World:
             self.random(f"{node} {life}"),
             process_id=int,
             cpu_s=lambda: self.loop.computed_s,
+            abort_process=lambda: self.report_violation("NoUnexpectedErrors", f"{node} aborts its process"),
         )
 
     def _clock_rate(self, name: str) -> float:
@@ -511,7 +516,7 @@ class World:
         last = next((life.node for life in reversed(self.lives) if life.name == name), name)
         node = f"{name}.{len(self.lives)}" if elsewhere or last in taken else last
         process = HostProcess(name, clock_rate=self._clock_rate(node))
-        process.node, process.world = node, self
+        process.node, process.world, process.running_keys = node, self, {}
         process.random, process.background = self.random(f"actors of {node} {len(self.lives)}"), set()
         self.hosts[name] = process
         self.quiet.exempt(START)
@@ -529,7 +534,7 @@ class World:
             process,
             listen=f"{node}:7301",
             cluster=self.cluster,
-            actors=self.actor_types,
+            actors=self.actor_types + (self.owned_functions if self.plan.policy is Policy.EXCLUSIVE else ()),
             name=process.name,
             namespace=self.plan.namespace,
             policy=self.plan.policy,

@@ -212,6 +212,8 @@ CASES: dict[str, tuple[str, Plan]] = {
         evolve(BUSY, faults=(Fault(500, "store_rejects", 0, 1, 2000),)),
     ),
     "only_the_first_owner_reminds": ("RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))),
+    "keys_move_before_functions_return": ("SingleActivation: .* starts key", evolve(IDLE, faults=JOINS)),
+    "only_the_first_grant_starts_keys": ("EventuallyServed: key", evolve(IDLE, hosts=2, faults=LOST)),
     "cancelled_reminders_stay": ("RemindersFire: .* after it was cancelled", BUSY),
     "periods_count_from_the_delivery": ("RemindersFire: .* has left its times", BUSY),
     "batches_reply_before_commit": (

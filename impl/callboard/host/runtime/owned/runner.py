@@ -92,22 +92,28 @@ class FunctionRunner:
         leaving = asyncio.ensure_future(activation.wait_until_closing())
         clearing = asyncio.ensure_future(clear_marker())
         try:
-            await asyncio.wait([task, leaving], return_when=asyncio.FIRST_COMPLETED)
-            await asyncio.wait([task], timeout=grace_ms / 1000)
-        except asyncio.CancelledError:  # lease loss, the leave timeout or an operator: no grace period
-            self._executor.begin_closing(activation, DeactivationReason.REQUESTED)
+            try:
+                await asyncio.wait([task, leaving], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([task], timeout=grace_ms / 1000)
+            except asyncio.CancelledError:  # lease loss, the leave timeout or an operator: no grace period
+                self._executor.begin_closing(activation, DeactivationReason.REQUESTED)
+            await self._stop(activation, task)
+            await asyncio.wait([clearing], timeout=CLEAR_TIMEOUT_MS / 1000)
+        finally:
+            leaving.cancel()
+            clearing.cancel()
+
+    async def _stop(self, activation: Activation, task: asyncio.Task[BaseException | None]) -> None:
+        """Cancel the task and wait for it, even if the turn is cancelled again."""
         if not activation.closed.is_set():  # removal has cancelled the task, which may be cleaning up by now
             task.cancel()
         timer = activation.loop.call_later(self._limits.owned_cancel_ms / 1000, self.abort_if_running, activation)
-        while not task.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([task])
-        timer.cancel()
-        leaving.cancel()
         try:
-            await asyncio.wait([clearing], timeout=CLEAR_TIMEOUT_MS / 1000)
+            while not task.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([task])
         finally:
-            clearing.cancel()
+            timer.cancel()
 
     def abort_if_running(self, activation: Activation) -> None:
         """Exit the process if the function still runs: nothing else can stop it before the next owner starts."""

@@ -58,7 +58,8 @@ class KeySupervisor:
         self._loops: list[asyncio.Task[None]] = []
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._activations: dict[str, Activation] = {}
-        self._crashed: dict[str, None] = {}
+        self.backed_off: dict[str, None] = {}
+        """The keys that wait because their last owner crashed."""
 
     async def start(self) -> None:
         """Wait for the first key list. A host that joined without one would stop the keys that move to it."""
@@ -108,7 +109,7 @@ class KeySupervisor:
                     await self._run_until_closing(activation)
                     await activation.closed.wait()
         finally:
-            for index in (self._tasks, self._activations, self._crashed):
+            for index in (self._tasks, self._activations, self.backed_off):
                 index.pop(name, None)
 
     async def _run_until_closing(self, activation: Activation) -> None:
@@ -125,13 +126,13 @@ class KeySupervisor:
                 delay_ms = 0
             delay_ms = min(2 * delay_ms or self._backoff.retry_ms, self._backoff.retry_max_ms)
             if crash_ms:
-                self._crashed[name] = None
+                self.backed_off[name] = None
                 text = "delaying owned key: its last owner failed soon after starting it"
                 self._warnings.warn(text, key=activation.name, delay_ms=crash_ms)
             with suppress(TimeoutError):
                 async with TimeLimit((crash_ms or delay_ms) / 1000):
                     await activation.wait_until_closing()
-            self._crashed.pop(name, None)
+            self.backed_off.pop(name, None)
 
     def count_keys(self) -> tuple[int, int]:
         """Return how many of this host's keys are running, and how many are waiting to start. Thread-safe."""
@@ -142,7 +143,7 @@ class KeySupervisor:
         """Return messages for operators about a failing query and keys in crash backoff."""
         problems = [f"the key query of {self.type_name} fails: {self.keys.error}"] if self.keys.error else []
         text = "key {:.60}/{:.60} is backed off: its last owner failed soon after starting it"
-        return problems + [text.format(self.type_name, name) for name in list(self._crashed)[:NAMED_MAX]]
+        return problems + [text.format(self.type_name, name) for name in list(self.backed_off)[:NAMED_MAX]]
 
     async def close(self) -> None:
         """Stop querying and restarting. Idempotent."""
