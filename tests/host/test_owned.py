@@ -10,7 +10,19 @@ from typing import Any
 
 import pytest
 
-from callboard.host import ActorKey, Commit, Host, MemoryStore, OwnedKey, Policy, StaleFenceError, owned
+from callboard.host import (
+    Actor,
+    ActorKey,
+    CallError,
+    Commit,
+    Host,
+    MemoryStore,
+    OwnedKey,
+    Policy,
+    StaleFenceError,
+    method,
+    owned,
+)
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import current_process
 
@@ -197,6 +209,24 @@ async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover
         assert work.holds(KEYS)
         [problem] = [each for host in cluster.hosts.values() for each in host.report_load().problems]
         assert "Work/poison" in problem
+
+
+async def test_a_stopping_host_runs_no_turns_while_functions_clean_up() -> None:
+    work, turns = Work(cleanup_s=2), []
+
+    class Worker(Actor):
+        @method
+        async def run(self) -> None:
+            turns.append(now_s())
+            await asyncio.sleep(0.5)
+
+    async with ActorTestCluster([Worker, owned("Work", keys=["only"])(work.run)]) as cluster:
+        await cluster.until(lambda: work.holds(["only"]))
+        calls = asyncio.gather(*(cluster.client.actor(Worker, "a").run() for _ in range(3)), return_exceptions=True)
+        await cluster.until(lambda: bool(turns))
+        await cluster.processes["host-1"].start(cluster.hosts["host-1"].kill())
+        assert len(turns) == len(work.ends) == 1
+        assert all(isinstance(each, CallError) for each in await calls)
 
 
 async def test_starts_are_paced() -> None:

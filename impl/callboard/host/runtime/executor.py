@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import types
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Container, Coroutine, Generator, Mapping
 from contextlib import aclosing
 from contextvars import copy_context
 from functools import partial
@@ -506,18 +506,19 @@ class TurnExecutor:
         """The host leaves: from here on `on_deactivate` gets the reason LEAVING."""
         self.is_leaving = True
 
-    async def close(self) -> None:
-        """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
+    async def close(self, spared: Container[Activation] = ()) -> None:
+        """End all activations except `spared`, and wait up to `CLOSE_GRACE_MS` for turns that resist. Idempotent."""
         tasks: list[asyncio.Task[Any]] = []
         for activation in self._table:
             activation.cancel_timers()
-            if activation.is_idle:
+            if activation.is_idle or activation in spared:
                 continue
             tasks += activation.tasks
             tasks += [turn.task for turn in (*activation.turns, *activation.beside) if turn.task is not None]
             self._table.abort(activation, activation.closing or DeactivationReason.LEAVING)
         for count, activation in enumerate(self._table, 1):
-            self._table.abort(activation, DeactivationReason.LEAVING)
+            if activation not in spared:
+                self._table.abort(activation, DeactivationReason.LEAVING)
             if count % SLICE_STEPS == 0:
                 await asyncio.sleep(0)
         if tasks:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 
 from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
@@ -205,6 +206,7 @@ class Runtime:
         await self.reminders.close()
         for supervisor in self.owned:
             await supervisor.close()
-        await self._functions.close()
+        if self._functions.running:  # their cleanup may take seconds, during which no queued turn must begin
+            await asyncio.gather(self._functions.close(), self.executor.close(spared=set(self._functions.running)))
         await self.executor.close()
         self._shedder.close()
