@@ -1,4 +1,4 @@
-"""Waits after the heal until every process holds the newest table, and records that table for the checker."""
+"""Waits after the heal until every process holds the newest table and every owned key runs, and records both."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from harness.checkers.placement import find_laggards, group_samples
 from harness.cluster.processes import ADMIN, ADMIN_TIMEOUT_MS, open_channel
 from harness.faults.cluster import FaultCluster
 from harness.faults.samples import ACTOR_TYPE, SAMPLED_IDS, digest_owners
-from harness.faults.workload_host import NAMESPACE
+from harness.faults.workload_host import KEYS, NAMESPACE
 
 CONVERGENCE_S = 60.0
+KEYS_S = 20.0
 POLL_S = 1.0
 
 
@@ -49,6 +50,18 @@ async def record_convergence(cluster: FaultCluster, recorder: Recorder, initial_
                         break
                 await asyncio.sleep(POLL_S)
     recorder.note("newest", initial_version=initial_version, healed_ns=healed_ns, within_ms=1000 * within_s, **newest)
+
+
+async def record_wanted_keys(cluster: FaultCluster, recorder: Recorder) -> None:
+    """Write the `keys_wanted` note once every owned key has been seen running, or after `KEYS_S`."""
+    since_ns, running = recorder.now_ns(), set[str]()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(KEYS_S):
+            while len(running) < len(KEYS):
+                await asyncio.sleep(POLL_S)
+                traced = (each for host in cluster.hosts.values() for each in host.trace(since_ns))
+                running = {each["key"] for each in traced if each["kind"] == "key" and each["leased_ns"] >= since_ns}
+    recorder.note("keys_wanted", keys=KEYS, since_ns=since_ns)
 
 
 async def _read_table(cluster: FaultCluster) -> dict[str, Any] | None:

@@ -26,7 +26,7 @@ from harness.checkers.processes import LEAKS
 from harness.cluster.processes import ServerProcess, open_channel
 from harness.faults.cluster import FaultCluster
 from harness.faults.postgres_log import read_access_log
-from harness.faults.samples import sample_view
+from harness.faults.samples import ACTOR_TYPE, sample_view
 from harness.faults.workload_host import COLUMNS, NAMESPACE
 
 AGAIN_S = 0.3
@@ -129,7 +129,7 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     _collect_store(cluster, recorder)  # first: a rejection in a trace must follow the access that caused it
     lines = [line for host in cluster.hosts.values() for line in host.trace()]
     for line in sorted(lines, key=lambda line: int(line["at_ns"])):
-        if not line.get("actor", "").startswith("Tally/"):  # the store's log lacks the accesses to compare with
+        if line.get("actor", ACTOR_TYPE).startswith(ACTOR_TYPE):  # the store's log lacks the accesses of other types
             recorder.note(str(line.pop("kind")), **line)
     for process in (*cluster.replicas.values(), *cluster.hosts.values()):
         for bad in find_bad_lines(process.log_path, cluster.schedule.policy) if process.started_ns else ():

@@ -35,7 +35,7 @@ from harness.cluster.processes import DEADLINE_S, ProcessError, kill_all
 from harness.cluster.programs import MissingProgramError
 from harness.faults.callers import Callers
 from harness.faults.cluster import FaultCluster
-from harness.faults.convergence import record_convergence
+from harness.faults.convergence import record_convergence, record_wanted_keys
 from harness.faults.membership import MembershipWorkload
 from harness.faults.nemesis import NEMESES, process
 from harness.faults.nemesis.registry import INJECTORS, NoEffectError
@@ -342,6 +342,8 @@ class _Run:
             why = str(error) or f"{waits_for} within {self.schedule.settle_s:g} s (settle_s)"
             raise UnsettledError(f"after the heal not everything works again: {why}") from None
         self.recorder.note("settled", actors=actors)
+        if self.schedule.policy is Policy.EXCLUSIVE:
+            await record_wanted_keys(cluster, self.recorder)
         await self._run_for(Phase.AFTER, QUIET_S, callers)
         self.recorder.note("stopping")
         self.say("reading everything once more")

@@ -336,6 +336,8 @@ CONTROLS = (
         control("group_commit_replies_when_queued", ("saves",), 6, on("network", "store_outage", "all", 1, 4)),
         store="postgres",
     ),
+    control("keys_move_before_functions_return", ("single_key_owner",), 4, on("hosts", "restart", "h1", 0.5, 1)),
+    control("only_the_first_grant_starts_keys", ("keys_run",), 9, on("hosts", "kill", "h1,h2", 0.5, 8)),
     control("saves_are_dropped", ("saves",), 2),
     evolve(
         control("batches_reply_before_commit", ("acknowledged_once",), 6, on("network", "store_outage", "all", 1, 4)),

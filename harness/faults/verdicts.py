@@ -3,7 +3,18 @@
 from __future__ import annotations
 
 from callboard.core.state.versions import Policy
-from harness.checkers import activations, calls, effects, grants, membership, placement, processes, recovery, tables
+from harness.checkers import (
+    activations,
+    calls,
+    effects,
+    grants,
+    membership,
+    owned_keys,
+    placement,
+    processes,
+    recovery,
+    tables,
+)
 from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult
 
@@ -29,6 +40,8 @@ MEANING = {
     "saves": "each change was stored before its reply",
     "grants": "no slot is granted to two hosts",
     "lease_check": "no host accesses the store without a lease",
+    "single_key_owner": "no two hosts with leases run one owned key",
+    "keys_run": "after the heal, owned keys run without a caller",
     "barrier_order": "sidecars receive lock, update and unlock in order",
     "tables": "a version is the same table everywhere, and versions only rise",
     "replicas": "replicas agree, and never forget a vote",
@@ -65,6 +78,8 @@ def run_checkers(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[Ch
             effects.check_fences(history),
             grants.check_grants(history),
             grants.check_leases(history),
+            owned_keys.check_single_owner(history),
+            owned_keys.check_keys_run(history),
         ]
     return [
         *results,

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -34,12 +34,16 @@ from callboard.host import (
     Host,
     HostRefusedError,
     HostSettings,
+    OwnedKey,
+    ReminderSettings,
+    RuntimeLimits,
     SqliteStore,
     StaleFenceError,
     StateStore,
     Stored,
     StoreError,
     method,
+    owned,
     persistent,
 )
 from callboard.host.runtime.context import ActivationContext
@@ -54,6 +58,11 @@ LOCK_S = 10.0
 CLOCK_PERIOD_S = 0.3
 GRANTS_PERIOD_S = 0.5
 GRANTS_MAX = 8
+KEYS = tuple(f"tenant-{number}" for number in range(12))
+KEY_PERIOD_S = 1.0
+KEY_CLEANUP_S = 0.7
+LIMITS = RuntimeLimits(reminders=ReminderSettings(retry_ms=50))
+"""Schedules crash hosts every few seconds. This backs a key off for 13 s after three such crashes, instead of 256 s."""
 LEAK_CHECKS = 20
 LEAK_PAUSE_S = 0.1
 ASKED_NS: ContextVar[int] = ContextVar("asked_ns", default=0)
@@ -230,12 +239,14 @@ class TracedHost(Host):
         asyncio.get_running_loop().call_later(GRANTS_PERIOD_S, self.trace_grants)
 
     def trace_placement(self) -> None:
-        """Periodically trace the table that this host routes by, and the sampled actors that it would serve."""
+        """Periodically trace this host's table, the sampled actors that it would serve, and delayed keys."""
         if (view := self.view) is not None:
             admit, now_ms = self.runner.protocol.admit, SystemClock().now_ms()
             replies = (admit(ACTOR_TYPE, slot_of(ACTOR_TYPE, each, view.slot_bits), now_ms) for each in SAMPLED_IDS)
             serves = [number for number, reply in enumerate(replies) if isinstance(reply, HeldGrant)]
             self.trace.write("placement", process=self.name, serves=serves, **sample_client(self.client))
+        if keys := [name for each in self.runtime.owned for name in each.backed_off]:
+            self._write("backed_off", keys=keys)
         asyncio.get_running_loop().call_later(SAMPLE_PERIOD_S, self.trace_placement)
 
     def _write(self, kind: str, **fields: Any) -> None:
@@ -358,6 +369,29 @@ class RolledBackError(Exception):
     """Raised on a caller's request, after a change that must not be stored."""
 
 
+@owned("Tenant", keys=KEYS)
+async def serve_tenant(key: OwnedKey) -> None:
+    """Hold a key, take a while to give it up, and trace how long this lasted under a valid lease."""
+    host, begun_ns = Journal.host, real_ns()
+    incarnation = host.incarnation
+
+    def trace() -> None:
+        # Read the time first. Check the lease and not `key.held`, which would hide a premature release.
+        times = {"begun_ns": begun_ns, "leased_ns": real_ns()}
+        if host.runtime.admission.lease_remaining_ms() != 0 and host.incarnation == incarnation:
+            host.trace.write("key", key=key.name, host=host.name, incarnation=incarnation, fence=key.fence, **times)
+
+    try:
+        while not key.leaving:
+            trace()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(KEY_PERIOD_S):
+                    await key.wait_until_leaving()
+        await asyncio.sleep(KEY_CLEANUP_S)
+    finally:
+        trace()
+
+
 def parse_dial(text: str) -> dict[str, str]:
     """ "A=B,C=D": dial B for A."""
     return dict(pair.split("=", 1) for pair in text.split(",") if pair)
@@ -391,12 +425,12 @@ def make_host(options: argparse.Namespace) -> TracedHost:
     host = TracedHost(
         listen=options.listen,
         cluster=options.cluster,
-        actors=[Journal, Tally],
+        actors=[Journal, Tally, *([serve_tenant] if Policy(options.policy) is Policy.EXCLUSIVE else [])],
         name=options.name,
         namespace=NAMESPACE,
         policy=Policy(options.policy),
         store=store,
-        settings=HostSettings(calls=CallSettings(dial=parse_dial(options.dial))),
+        settings=HostSettings(calls=CallSettings(dial=parse_dial(options.dial)), limits=LIMITS),
     )
     host.trace = Trace(os.open(options.trace, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644))
     Journal.host = store.host = host

@@ -13,6 +13,7 @@ from harness.checkers.activations import check_exactly_one, check_one_turn, chec
 from harness.checkers.effects import check_acknowledged_once, check_fences, check_saves
 from harness.checkers.grants import check_grants, check_leases
 from harness.checkers.history import Fault, History, Note, Outcome
+from harness.checkers.owned_keys import check_keys_run, check_single_owner
 from harness.checkers.processes import check_logs, check_processes, check_replicas
 from harness.checkers.recovery import check_failover, check_recovery
 from harness.checkers.tables import check_barrier_order, check_tables
@@ -75,6 +76,13 @@ def failure(*, unsettled: bool) -> Note:
     return note("failure", text="not everything works again", unsettled=unsettled)
 
 
+def key(incarnation: int, fence: int, begun_ms: int, leased_ms: int) -> Note:
+    return note(
+        "key", key="a", host="x", incarnation=incarnation, fence=fence, begun_ns=begun_ms * MS, leased_ns=leased_ms * MS
+    )
+
+
+WANTED = note("keys_wanted", 20, keys=["a", "b"], since_ns=10 * MS)
 LATER_CLOCKS = (Fault("clock_rate", "h1", 5 * S * MS, 6 * S * MS),)
 WATCHED = note("watched", processes=["r1", "h1"])
 RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
@@ -96,6 +104,8 @@ RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_barrier_order, (note("order", violations=[]),)),
     (check_processes, (WATCHED, ended(expected=True))),
     (check_recovery, (settled(5),)),
+    (check_single_owner, (key(1, 1, 0, 1), key(1, 1, 0, 2), key(1, 1, 3, 4), key(2, 2, 5, 6))),
+    (check_keys_run, (key(1, 1, 0, 11), WANTED, note("backed_off", 21, keys=["b"]))),
 )
 WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...] = (
     (check_single_activation, (turn("x", 0, 100), turn("x", 10, 20), turn("y", 50, 60)), "two incarnations run"),
@@ -105,6 +115,9 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_one_turn, (note("turn", token="1"), note("turn", token="1")), "operation 1 had 2 turns"),
     (check_exactly_one, (settled(0), turn("x", 10, 11), turn("y", 12, 13)), "in 2 places"),
     (check_exactly_one, (settled(20), turn("x", 10, 11)), "runs nowhere"),
+    (check_single_owner, (key(1, 1, 0, 1), key(2, 2, 3, 3), key(1, 1, 0, 4)), "two functions run key a"),
+    (check_single_owner, (key(1, 1, 0, 1), key(2, 1, 3, 4)), "did not rise"),
+    (check_keys_run, (key(1, 1, 0, 9), note("backed_off", 11, keys=["b"]), WANTED), "settled: a, b"),
     (check_fences, (store(2), store(1, 7)), "by x/3 under fence 1 at 7.000 ms was accepted after one under 2"),
     (check_fences, (store(1), store(1, accepted=False)), "was refused although"),
     (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1500)), "a turn under 2 had ended"),
