@@ -12,10 +12,11 @@ from attrs import evolve
 from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
 from callboard.core.state.slot_records import Cause, HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host import MemoryStore
+from callboard.host import MemoryStore, OwnedKey, owned
 from callboard.server.replica import Replica
 from callboard.transport.identity import ClientIdentity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority
+from harness.cluster.processes import run_command
 from tests.server.support import (
     LONG_TIMEOUTS,
     group,
@@ -73,6 +74,25 @@ async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> N
         replica.rejected.record("10.0.0.9", "its certificate is refused: certificate has expired")
         await page.locator("#lost").get_by_text(f"{owner} is back").wait_for()
         await page.locator("#lost").get_by_text("r1 refused 10.0.0.9").wait_for()
+
+
+@pytest.mark.slow
+async def test_the_console_and_lookup_count_owned_keys() -> None:
+    @owned("Tenant", keys=["alice", "bob", "broken"])
+    async def serve(key: OwnedKey) -> None:
+        if key.name != "broken":
+            await key.wait_until_leaving()
+
+    async with (
+        serving() as replica,
+        host_of(replica, "h1", serve, store=MemoryStore()),
+        page_of(console_of(replica), **DESKTOP) as page,
+    ):
+        await page.get_by_text("Tenant: 2 owned keys running, 1 waiting to start").wait_for()
+        await page.get_by_role("button", name="h1").click()
+        await page.locator("#rows").get_by_text("2 owned keys running").wait_for()
+        found = await run_command("lookup", "Tenant", "alice", f"--address=127.0.0.1:{replica.grpc_port}")
+        assert "2 running, 1 waiting to start" in found.stdout
 
 
 async def test_actors_of_sidecars_are_found_too() -> None:

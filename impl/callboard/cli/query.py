@@ -456,20 +456,29 @@ def _format_row(member: admin_pb2.Member) -> dict[str, str]:
 @click.option("--namespace", default="default", show_default=True, type=Name())
 @query_options
 def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **options: Any) -> None:
-    """Show which host owns actor ID of type TYPE."""
+    """Show which host owns the actor or key ID of type TYPE."""
     request = admin_pb2.LookupRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
     reply, unconfirmed = read_linearizable("Lookup", request, admin_pb2.LookupReply, options)
+    if reply.incarnation and not unconfirmed:
+        request.count_keys = True
+        with contextlib.suppress(UnknownError):  # a follower's reply suffices if the leader is unreachable
+            reply = call_cluster(
+                make_unary_call("Lookup", request, admin_pb2.LookupReply, options), options, waits=False
+            )
 
     def show(console: Console) -> None:
         granted = "yes" if reply.granted else "not yet: see callboard handoff"
         granted = "-" if not reply.incarnation else "not known" if unconfirmed else granted
         row = {
-            "actor": f"{actor_type}/{actor_id}",
+            "owned key" if reply.HasField("keys") else "actor": f"{actor_type}/{actor_id}",
             "host": reply.host,
             "app id": reply.app_id,
             "table version": str(Version.from_wire(reply.version)),
             "slot granted": granted,
         }
         console.print(build_table([row]))
+        if reply.HasField("keys"):
+            counts = f"{reply.keys.running} running, {reply.keys.waiting} waiting to start"
+            console.print(f"Keys of this type on this host: {counts}")
 
     print_read_result(reply, unconfirmed, output, show)

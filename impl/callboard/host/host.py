@@ -429,12 +429,17 @@ class Host:
             host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id, method=method, runs_ms=runs_ms)
             for kind, actor_id, method, runs_ms in self.runtime.handoff.list_moved_turns()
         ]
+        keys = []
+        for each in self.runtime.owned:
+            running, waiting = each.count_keys()
+            keys.append(host_pb2.KeyCounts(actor_type=each.type_name, running=running, waiting=waiting))
         turns = self.runtime.stats.turns
         self._health.sample(turns)
         return host_pb2.Load(
             actors=len(self.runtime.table),
             turns=turns,
             moved=moved,
+            keys=keys,
             problems=[
                 *self.runtime.reminders.delivery.describe_lost_attempts(),
                 *(problem for each in self.runtime.owned for problem in each.describe_problems()),

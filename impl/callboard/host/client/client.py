@@ -150,7 +150,7 @@ class Client:
         """Return the actor's owner according to the local table, or None if it has none.
 
         This is a routing hint, not a lock. The table may be stale and the lease is not checked, so two hosts can each
-        see themselves as the owner. Do work that needs exclusive ownership in a method of the actor.
+        see themselves as the owner. Do work that needs exclusive ownership in an actor or an `owned` function.
 
         Raises:
             TypeError: an argument is not a str.

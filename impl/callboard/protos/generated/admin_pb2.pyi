@@ -797,10 +797,13 @@ class LookupRequest(_message.Message):
     ACTOR_TYPE_FIELD_NUMBER: _builtins.int
     ACTOR_ID_FIELD_NUMBER: _builtins.int
     LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    COUNT_KEYS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     actor_type: _builtins.str
     actor_id: _builtins.str
     linearizable: _builtins.bool
+    count_keys: _builtins.bool
+    """only the leader answers such a request"""
     def __init__(
         self,
         *,
@@ -808,10 +811,11 @@ class LookupRequest(_message.Message):
         actor_type: _builtins.str = ...,
         actor_id: _builtins.str = ...,
         linearizable: _builtins.bool = ...,
+        count_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "actor_type", b"actor_type", "linearizable", b"linearizable", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "actor_type", b"actor_type", "count_keys", b"count_keys", "linearizable", b"linearizable", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -829,6 +833,7 @@ class LookupReply(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     GRANTED_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     app_id: _builtins.str
     version: _builtins.int
@@ -839,6 +844,10 @@ class LookupReply(_message.Message):
     granted: _builtins.bool
     """earlier owners have let go (always true under policy eventual)"""
     address: _builtins.str
+    @_builtins.property
+    def keys(self) -> _host_pb2.KeyCounts:
+        """with count_keys, if the type is an @owned function: the host's last report"""
+
     def __init__(
         self,
         *,
@@ -850,10 +859,11 @@ class LookupReply(_message.Message):
         incarnation: _builtins.int = ...,
         granted: _builtins.bool = ...,
         address: _builtins.str = ...,
+        keys: _host_pb2.KeyCounts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app_id", b"app_id", "applied_index", b"applied_index", "granted", b"granted", "host", b"host", "incarnation", b"incarnation", "slot", b"slot", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app_id", b"app_id", "applied_index", b"applied_index", "granted", b"granted", "host", b"host", "incarnation", b"incarnation", "keys", b"keys", "slot", b"slot", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -569,6 +569,7 @@ class Load(_message.Message):
     TURNS_FIELD_NUMBER: _builtins.int
     MOVED_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
     actors: _builtins.int
     """activated now"""
     turns: _builtins.int
@@ -581,6 +582,8 @@ class Load(_message.Message):
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """what operators should know, in words that follow the host's name and a colon"""
 
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyCounts]: ...
     def __init__(
         self,
         *,
@@ -588,14 +591,43 @@ class Load(_message.Message):
         turns: _builtins.int = ...,
         moved: _abc.Iterable[Global___MovedTurn] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
+        keys: _abc.Iterable[Global___KeyCounts] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actors", b"actors", "moved", b"moved", "problems", b"problems", "turns", b"turns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actors", b"actors", "keys", b"keys", "moved", b"moved", "problems", b"problems", "turns", b"turns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Load: _TypeAlias = Load  # noqa: Y015
+
+@_typing.final
+class KeyCounts(_message.Message):
+    """The keys of one @owned function on one host."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_TYPE_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    actor_type: _builtins.str
+    running: _builtins.int
+    waiting: _builtins.int
+    """to start or restart"""
+    def __init__(
+        self,
+        *,
+        actor_type: _builtins.str = ...,
+        running: _builtins.int = ...,
+        waiting: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_type", b"actor_type", "running", b"running", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyCounts: _TypeAlias = KeyCounts  # noqa: Y015
 
 @_typing.final
 class MovedTurn(_message.Message):

@@ -219,6 +219,12 @@ class AdminService:
         slot, owner, granted = views.lookup(namespace, request.actor_type, request.actor_id)
         if owner is None:
             raise StatusError(Code.NOT_FOUND, f"no host of namespace {name} hosts actor type {request.actor_type}")
+        keys = None
+        if request.count_keys:
+            if (runner := self._epochs.leader_runners().get(name)) is None:
+                raise make_not_leader_error(self._group.leader_id(), "count owned keys")
+            if (load := runner.load(owner.incarnation)) is not None:
+                keys = next((each for each in load.keys if each.actor_type == request.actor_type), None)
         return admin_pb2.LookupReply(
             host=owner.name,
             version=namespace.version.wire,
@@ -227,6 +233,7 @@ class AdminService:
             incarnation=owner.incarnation,
             granted=granted,
             address=owner.host.address,
+            keys=keys,
         )
 
     async def handoff(self, request: admin_pb2.HandoffRequest) -> admin_pb2.HandoffReply:

@@ -132,7 +132,10 @@ def _render_host(member: admin_pb2.Member) -> Json:
 
 def _render_load(runner: LeaderRunner | None, incarnation: int) -> Json:
     load = None if runner is None else runner.load(incarnation)
-    return {} if load is None else {"actors": load.actors, "turns": load.turns}
+    if load is None:
+        return {}
+    keys = [{"type": each.actor_type, "running": each.running, "waiting": each.waiting} for each in load.keys]
+    return {"actors": load.actors, "turns": load.turns, "keys": keys}
 
 
 def _render_table(namespace: HostNamespace, actor_type: str, without_fence: Iterable[PendingHandoff]) -> Json:

@@ -339,9 +339,17 @@ function written(value) {
   return typeof value === "object" ? Object.entries(value).map((pair) => pair.join("=")).join(", ") : String(value);
 }
 
+// Returns "" unless the type is an @owned function.
+function describeKeys(hosts, type) {
+  const counts = hosts.flatMap((host) => host.keys ?? []).filter((each) => each.type === type);
+  const sum = (name) => counts.reduce((total, each) => total + each[name], 0);
+  return counts.length ? `${count(sum("running"), "owned key")} running, ${whole.format(sum("waiting"))} waiting to start` : "";
+}
+
 function factsRow(space, host) {
   const facts = [
     ...Object.entries(host.description).map(([name, value]) => [name[0].toUpperCase() + name.slice(1).replaceAll("_", " "), written(value)]),
+    ...(host.keys ?? []).map(({ type }) => [type, describeKeys([host], type)]),
     ["Incarnation", String(host.incarnation)],
     ["Lease", space.lease_ms ? `${seconds(space.lease_ms)} from each renewal` : ""],
   ].filter(([, value]) => value);
@@ -468,7 +476,9 @@ function point() {
   if (slot < 0 || slot >= slots) {
     const host = hosts.find((each) => each.name === chosen);
     const owned = cells.owners.filter((owner) => owner === chosen).length;
+    const keys = describeKeys(hosts, table.actor_type);
     if (host) parts.push(element("strong", {}, chosen), ` owns ${whole.format(owned)} of ${count(slots, "slot")} of ${table.actor_type}`);
+    else if (keys) parts.push(`${table.actor_type}: ${keys}. Choose a slot to see its host.`);
     else parts.push(`${count(slots, "slot")} of ${table.actor_type}, each with the actors whose ids hash to it. Choose one to see its host.`);
   } else {
     const served = table.waiting.includes(slot) ? ", which may not serve it yet" : "";
