@@ -87,6 +87,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sidecars,
         sized("harness.benchmarks.crashes", "--trials 1"),
         sized("harness.benchmarks.deploys", "--turn 1"),
+        sized("harness.benchmarks.owned_keys", "--keys 100"),
         sized("harness.benchmarks.reminders", "--jobs 100"),
     ]
     return [

@@ -1,0 +1,1 @@
+"""Measures how long owned keys stop during a rolling deploy."""
