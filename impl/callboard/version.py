@@ -9,7 +9,7 @@ from pathlib import Path
 from callboard import __version__
 
 
-def _commit() -> str:
+def _read_commit() -> str:
     """Return the commit of the wheel (harness/tools/wheel_commit.py wrote it) or of the checkout; empty if unknown."""
     package = Path(__file__).parent
     with suppress(OSError):
@@ -22,5 +22,5 @@ def _commit() -> str:
     return ""
 
 
-VERSION = f"{__version__}+{_commit()}".removesuffix("+")
+VERSION = f"{__version__}+{_read_commit()}".removesuffix("+")
 """For example 1.0.0+0506bdf2. Read at the start, since a checkout or an installation changes under a process."""

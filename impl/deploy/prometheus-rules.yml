@@ -84,44 +84,44 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} soon has as many open files and connections as it may."
       - alert: CallboardSlotsWait
-        expr: max by (namespace) (callboard_native_oldest_wait_seconds{job="callboard"}) > 30
+        expr: max by (namespace) (callboard_namespace_oldest_wait_seconds{job="callboard"}) > 30
         labels: {severity: warning}
         annotations:
           summary: In namespace {{ $labels.namespace }}, nobody has served some actors for 30 s; callboard handoff says why.
       - alert: CallboardHostVanished
-        expr: max by (namespace, host) (callboard_native_vanished_seconds{job="callboard"}) < 3600
+        expr: max by (namespace, host) (callboard_namespace_vanished_seconds{job="callboard"}) < 3600
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Host {{ $labels.namespace }}/{{ $labels.host }} is gone without a farewell, and has not come back.
       - alert: CallboardHostFlaps
-        expr: max by (namespace, host) (callboard_native_recent_losses{job="callboard"}) >= 3
+        expr: max by (namespace, host) (callboard_namespace_recent_losses{job="callboard"}) >= 3
         labels: {severity: warning}
         annotations:
           summary: The cluster lost host {{ $labels.namespace }}/{{ $labels.host }} {{ $value }} times in 10 minutes.
       - alert: CallboardHostDrained
-        expr: max by (namespace, fault) (callboard_native_auto_drained_members{job="callboard"}) > 0
+        expr: max by (namespace, fault) (callboard_namespace_auto_drained_members{job="callboard"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Hosts of {{ $labels.namespace }} are drained automatically for fault "{{ $labels.fault }}"; `callboard members` names them.
       - alert: CallboardHostFaulty
-        expr: max by (namespace, fault) (callboard_native_faulty_members{job="callboard"}) > 0
+        expr: max by (namespace, fault) (callboard_namespace_faulty_members{job="callboard"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: Hosts of {{ $labels.namespace }} have fault "{{ $labels.fault }}", and cannot be drained; `callboard members` names them.
       - alert: CallboardNoHosts # after a restore a type has no series until a host brings it; only a leader has the last metric
         expr: >-
-          max by (namespace, actor_type) (max_over_time(callboard_native_type_served{job="callboard"}[1d])) == 1
-          unless on (namespace, actor_type) callboard_native_type_served{job="callboard"} == 1
-          and on (namespace) (callboard_native_receiving_members{job="callboard"} unless on (instance) callboard_group_ended == 1)
+          max by (namespace, actor_type) (max_over_time(callboard_namespace_type_served{job="callboard"}[1d])) == 1
+          unless on (namespace, actor_type) callboard_namespace_type_served{job="callboard"} == 1
+          and on (namespace) (callboard_namespace_receiving_members{job="callboard"} unless on (instance) callboard_group_ended == 1)
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: No host serves slots of {{ $labels.namespace }}/{{ $labels.actor_type }} any more. Calls to their actors fail.
       - alert: CallboardAllHostsCordoned
-        expr: max by (namespace) (callboard_native_receiving_members{job="callboard"} == 0 and callboard_native_members > 0)
+        expr: max by (namespace) (callboard_namespace_receiving_members{job="callboard"} == 0 and callboard_namespace_members > 0)
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -73,7 +73,7 @@ async def test_lost_hosts_are_logged_and_alerted_also_after_all_replicas_have_re
         replaced = ("host-1", "it sent no farewell, and a host of the same name joined")
         assert reasons == [*[replaced] * 3, ("host-2", "it stopped renewing its lease")]
         counted = b"".join(each.metrics.exposition() for each in cluster.replicas.values()).decode()
-        assert f'callboard_native_removals_total{{cause="replaced",namespace="{NAMESPACE}"}} 3.0' in counted
+        assert f'callboard_namespace_removals_total{{cause="replaced",namespace="{NAMESPACE}"}} 3.0' in counted
         for name in list(cluster.replicas):
             await restart(cluster, name)
         assert lasting(metrics(cluster)) == {"CallboardHostVanished", "CallboardHostFlaps"}

@@ -367,7 +367,7 @@ async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tm
             assert replica.state.last_backup_ms == 0, "a backup that nobody has does not count"
             made = json.loads((await callboard(replica, "backup", str(file), "-o", "json")).stdout)
             made_ms = replica.state.last_backup_ms
-            facts = {"made": format_timestamp(made_ms), "namespaces": 2, "members": 2, "native_members": 2}
+            facts = {"made": format_timestamp(made_ms), "namespaces": 2, "members": 2, "python_hosts": 2}
             assert facts.items() <= made.items()
             await no_device_and_no_link_is_replaced(replica, tmp_path)
         assert made.items() <= json.loads(CliRunner().invoke(main, ["inspect", str(file), "-o", "json"]).stdout).items()

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from callboard.cli.dev_server import DEBUGGED
+from callboard.cli.dev_server import DEV_HANDOFF
 from callboard.host import Actor, ActorContext, MemoryStore, OutcomeUnknownError, method, persistent
 from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
@@ -275,7 +275,7 @@ async def test_under_callboard_dev_the_time_at_a_breakpoint_ends_no_call(
     monkeypatch.setattr(
         "callboard.testing.cluster.HostServiceSettings", partial(HostServiceSettings, for_development=True)
     )
-    async with ActorTestCluster([Debugged], handoff=DEBUGGED) as cluster:
+    async with ActorTestCluster([Debugged], handoff=DEV_HANDOFF) as cluster:
         actor = cluster.hosts["host-1"].client.actor(Debugged, f"{place} {stopped_ms}")
         assert await cluster.run(cluster.processes["host-1"].start(actor.outer())) == 1
         await cluster.advance(60_000)
@@ -284,7 +284,7 @@ async def test_under_callboard_dev_the_time_at_a_breakpoint_ends_no_call(
 
 
 async def test_elsewhere_the_time_at_a_breakpoint_counts_also_with_the_same_lease() -> None:
-    async with ActorTestCluster([Debugged], handoff=DEBUGGED) as cluster:
+    async with ActorTestCluster([Debugged], handoff=DEV_HANDOFF) as cluster:
         actor = cluster.hosts["host-1"].client.actor(Debugged, "call 60000")
         with pytest.raises(OutcomeUnknownError, match="still ran at the call's deadline"):
             await cluster.run(cluster.processes["host-1"].start(actor.outer()))

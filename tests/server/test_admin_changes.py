@@ -125,10 +125,10 @@ async def test_handoff_says_who_is_waited_for(replica: Replica) -> None:
     assert {giver["cause"] for item in told for giver in item["givers"]} == {"not heard"}
     assert all(item["waited_ms"] >= 0 and giver["remaining_ms"] for item in told for giver in item["givers"])
     shown = replica.metrics.exposition().decode()
-    assert 'callboard_native_members{namespace="carts"} 2.0' in shown
-    assert 'callboard_native_waiting_slots{giver="h1",namespace="carts"} 16.0' in shown
-    assert 'callboard_native_oldest_wait_seconds{namespace="carts"}' in shown
-    assert 'callboard_native_next_removal_seconds{namespace="carts"}' in shown
+    assert 'callboard_namespace_members{namespace="carts"} 2.0' in shown
+    assert 'callboard_namespace_waiting_slots{giver="h1",namespace="carts"} 16.0' in shown
+    assert 'callboard_namespace_oldest_wait_seconds{namespace="carts"}' in shown
+    assert 'callboard_namespace_next_removal_seconds{namespace="carts"}' in shown
     await done(replica, "remove", "h1", "--namespace=carts")
     again = await callboard(replica, "remove", "h1", "--namespace=carts")
     assert (again.exit_code, again.stderr) == (1, "Error: nothing was removed: host h1 is no member\n")

@@ -95,9 +95,9 @@ async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner()
 async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:
     leader = await leader_of("a")
     await change(leader, "b")
-    families = [each for each in leader.metrics.registry.collect() if each.name.startswith("callboard_native_")]
+    families = [each for each in leader.metrics.registry.collect() if each.name.startswith("callboard_namespace_")]
     assert families
-    empty = {each.name.removeprefix("callboard_native_") for each in families if not each.samples}
+    empty = {each.name.removeprefix("callboard_namespace_") for each in families if not each.samples}
     assert empty <= {"vanished_seconds", "recent_losses"}, "only lost hosts have these"
 
 

@@ -160,7 +160,7 @@ def _describe_backup(state: ReplicatedState) -> dict[str, int | str]:
         "made": format_timestamp(state.last_backup_ms),
         "namespaces": len(state.namespaces) + len(state.native),
         "members": sum(len(namespace.members) for namespace in state.namespaces.values()) + python_hosts,
-        "native members (hosts in Python)": python_hosts,
+        "python hosts": python_hosts,
         "marked hosts": sum(len(host_namespace.marks) for host_namespace in state.native.values()),
         "generation": state.generation,
         "epoch": state.epoch,

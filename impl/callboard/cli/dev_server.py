@@ -33,14 +33,14 @@ from callboard.util.addresses import LOOPBACK, REPLICA_DEFAULT, parse_host_port
 
 STREAMS_MAX = 500
 """Few enough for the usual limit of open files."""
-DEBUGGED = HandoffSettings(lease_ms=120_000, failure_timeout_ms=150_000)
+DEV_HANDOFF = HandoffSettings(lease_ms=120_000, failure_timeout_ms=150_000)
 """Another cluster that gets the same state store waits for such a lease, so it is not longer."""
 POLL_INTERVAL_S = 0.5
 """Pause between two looks for dead hosts."""
 AFTER_ALL_CONNECTIONS = 1 << 32
 """A leader refuses a connection that is older than the host's last one. Nobody knows the number of that one here."""
 
-SERVES = """\
+BANNER = """\
 The server runs until {end}, for programs on this computer:
 
   data                {data_dir}
@@ -53,7 +53,7 @@ Next, in another terminal:
 
   callboard new shop        writes a small application into the directory shop
 """
-WAIT_BEGINS = """\
+WAIT_NOTICE = """\
 Actors of namespace {namespace} wait about {wait_s:g} s: a state store that a host has
 brought to this namespace, now or in an earlier run of any project, was used
 with another server, whose hosts may still run them. That happens after
@@ -61,7 +61,7 @@ with another server, whose hosts may still run them. That happens after
 The wait begins anew with each start of this server. If your program ends
 sooner, run this command without the program until the wait is over.
 """
-ELSEWHERE = """\
+ADDRESS_HINT = """\
 
 Programs and commands find the server at this port with:
 
@@ -79,27 +79,27 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
         healthz_port=console_port,
         metrics_enabled=False,  # the console's port has them too
         sidecars=SidecarSettings(streams_max=STREAMS_MAX),
-        host_service=HostServiceSettings(streams_max=STREAMS_MAX, handoff=DEBUGGED, for_development=True),
+        host_service=HostServiceSettings(streams_max=STREAMS_MAX, handoff=DEV_HANDOFF, for_development=True),
         engine=PysyncobjSettings(peers=(Peer("dev", LOOPBACK, 0),), data_dir=data_dir, listen_port=0),
     )
     program = Parent(settle_ms=0) if command else None
 
-    async def beside(replica: Replica) -> int:
+    async def companion(replica: Replica) -> int:
         await replica.wait_for_leader_epoch()
         address = f"{LOOPBACK}:{replica.grpc_port}"
         seen = dict[int, Hello]()
         await deregister_all(replica, address, seen)  # for hosts that were killed together with their server
         _print_banner(replica, address, data_dir, command)
-        looking = asyncio.ensure_future(_watch_dead_hosts(replica, address, seen))
+        watcher = asyncio.ensure_future(_watch_dead_hosts(replica, address, seen))
         try:
             if program is None:
                 return await wait_forever(replica)
             os.environ["CALLBOARD_ADDRESS"] = address
             return await program.run(command)
         finally:
-            looking.cancel()
+            watcher.cancel()
 
-    return run(settings, beside)
+    return run(settings, companion)
 
 
 def _require_unlocked(data_dir: Path) -> None:
@@ -133,7 +133,7 @@ def announce_waits(state: ReplicatedState, announced: set[str]) -> set[str]:
         if (wait_ms := max((each.lease_ms for each in namespace.tombstones.values()), default=0))
     }
     for name in waits_ms.keys() - announced:
-        click.echo(WAIT_BEGINS.format(namespace=name, wait_s=waits_ms[name] / 1000), err=True)
+        click.echo(WAIT_NOTICE.format(namespace=name, wait_s=waits_ms[name] / 1000), err=True)
     for name in announced - waits_ms.keys():
         click.echo(f"The wait of namespace {name} is over.", err=True)
     return set(waits_ms)
@@ -180,8 +180,8 @@ def _print_banner(replica: Replica, address: str, data_dir: Path, command: tuple
     """Print where the server is; to standard error if standard output is the program's."""
     console = f"{LOOPBACK}:{replica.healthz_port}"
     end = f"{command[0]} ends" if command else "Ctrl-C"
-    text = SERVES.format(data_dir=data_dir, address=address, console=console, end=end)
+    text = BANNER.format(data_dir=data_dir, address=address, console=console, end=end)
     text += "" if command else NEXT
     if address != REPLICA_DEFAULT:
-        text += ELSEWHERE.format(address=address)
+        text += ADDRESS_HINT.format(address=address)
     click.echo(text, err=bool(command))

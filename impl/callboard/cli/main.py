@@ -89,11 +89,11 @@ def main() -> None:
 def load_command(name: str) -> click.Command:
     """Import a command of MODULES, and name the variables of its options."""
     command: click.Command = getattr(import_module(f"callboard.cli.{MODULES[name]}"), name)
-    _name_variables(command, f"CALLBOARD_{name.upper()}")
+    _assign_envvars(command, f"CALLBOARD_{name.upper()}")
     return command
 
 
-def _name_variables(command: click.Command, prefix: str) -> None:
+def _assign_envvars(command: click.Command, prefix: str) -> None:
     """Give each option a variable that is named as the option."""
     for option in command.params:
         if isinstance(option, click.Option):
@@ -101,7 +101,7 @@ def _name_variables(command: click.Command, prefix: str) -> None:
             names = [f"{prefix}_{name.lstrip('-').replace('-', '_').upper()}" for name in option.opts]
             option.envvar = [*names, *others]
     for name, inner in getattr(command, "commands", {}).items():
-        _name_variables(inner, f"{prefix}_{name.replace('-', '_').upper()}")
+        _assign_envvars(inner, f"{prefix}_{name.replace('-', '_').upper()}")
 
 
 if __name__ == "__main__":

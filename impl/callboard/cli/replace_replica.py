@@ -39,7 +39,7 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
     survivors = _find_survivors(replica_id, options)
     decided = _choose_ticket(replica_id, survivors, options)
     write_durably(ticket, decided + b"\n")
-    begun = time.monotonic()
+    started = time.monotonic()
     for name, address in survivors.items():
         request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id, ticket=decided)
         try:
@@ -49,8 +49,8 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
             )
         except (RejectedError, UnknownError) as error:
             raise UnknownError(f"{name} has not accepted the ticket: {error.message}. Repeat this command") from None
-    _await_quorum(tuple(survivors.values()), options, begun)
-    pause_s = time.monotonic() - begun
+    _await_quorum(tuple(survivors.values()), options, started)
+    pause_s = time.monotonic() - started
     click.echo(
         f"{', '.join(survivors)} refuse the former directory of {replica_id}; a quorum was back in {pause_s:.1f} s.\n"
         f"Move {ticket} to the computer of {replica_id}. Stop {replica_id} if it runs, and run there:\n"
@@ -112,7 +112,7 @@ def _choose_ticket(replica_id: str, survivors: Mapping[str, str], options: dict[
     return newest.ticket if all(reply.peer_set == newest.peer_set for reply in replies) else newest.present
 
 
-def _await_quorum(addresses: tuple[str, ...], options: dict[str, Any], begun: float) -> None:
+def _await_quorum(addresses: tuple[str, ...], options: dict[str, Any], started: float) -> None:
     request = admin_pb2.StatusRequest(linearizable=True)
     while True:
         try:
@@ -120,7 +120,7 @@ def _await_quorum(addresses: tuple[str, ...], options: dict[str, Any], begun: fl
                 make_unary_call("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": addresses}
             )
         except UnknownError as error:
-            if time.monotonic() - begun > 30:
+            if time.monotonic() - started > 30:
                 raise UnknownError(f"all accepted, but they find no quorum: {error.message}") from None
             time.sleep(0.1)
         else:

@@ -35,7 +35,7 @@ from callboard.util.stderr import queue_stderr
 PR_SET_CHILD_SUBREAPER = 36
 SI_KERNEL = 0x80
 """`si_code` of a signal that the terminal sent, to the command as well as to this process."""
-ENDING_S = 0.3
+EXIT_GRACE_S = 0.3
 """The time in which processes that the command left running may end by themselves."""
 FORWARDED = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
 
@@ -109,7 +109,7 @@ class Parent:
         arguments = wrap_command(*command, number=signal.SIGTERM)
         self._child = os.posix_spawn(sys.executable, arguments, environment, setsigmask=self._former_mask)
         status = _wait_for(self._child)
-        left = _end_children()
+        left = _kill_descendants()
         if left:
             click.echo(f"callboard: killed processes that the command had left running: {left}", err=True)
         return status
@@ -139,10 +139,10 @@ class Parent:
         dead = [each for each in hosts.values() if each.hello]
         if dead:
             await asyncio.sleep(self._settle_ms / 1000)
-            await asyncio.gather(*(_deregistration(each, died) for each in dead))
+            await asyncio.gather(*(_report_death(each, died) for each in dead))
 
 
-async def _deregistration(dead: HostRegistration, died: float) -> None:
+async def _report_death(dead: HostRegistration, died: float) -> None:
     """Say farewell for one host, and print whether a leader heard it."""
     try:
         hello = convert.decode_hello(host_pb2.Hello.FromString(dead.hello))
@@ -174,12 +174,12 @@ def _wait_for(child: int) -> int:
                 return code if code >= 0 else 128 - code
 
 
-def _end_children() -> int:
+def _kill_descendants() -> int:
     """Kill all descendants, and return how many there were. A killed child's own children become children here.
 
     Before that they have a moment to end by themselves, as the resource tracker of Python's multiprocessing does.
     """
-    killed, ends = set[int](), time.monotonic() + ENDING_S
+    killed, ends = set[int](), time.monotonic() + EXIT_GRACE_S
     with suppress(ChildProcessError):
         while (left_s := ends - time.monotonic()) > 0:
             if not os.waitpid(-1, os.WNOHANG)[0]:

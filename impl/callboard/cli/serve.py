@@ -363,7 +363,7 @@ def _select_certificate_source(context: click.Context, flags: dict[str, Any]) ->
     return None
 
 
-def _reject_flags_of_others(context: click.Context, engine: type[EngineSettings]) -> None:
+def _reject_other_engine_flags(context: click.Context, engine: type[EngineSettings]) -> None:
     """Refuse flags of other engines. They would have no effect, and an operator may rely on them for security."""
     others = set() if engine.links else {"raft_tls_ca_file", "raft_tls_cert_file", "raft_tls_key_file"}
     for other in ENGINES.values():
@@ -396,7 +396,7 @@ def _build_engine_settings(context: click.Context, flags: dict[str, Any], tls: T
             raise click.UsageError(f"--inmem-store-enabled=true contradicts --engine {engine.name}")
         log.warning("--inmem-store-enabled=true selects the memory engine: nothing survives this process")
         engine = MemorySettings
-    _reject_flags_of_others(context, engine)
+    _reject_other_engine_flags(context, engine)
     cluster: tuple[tuple[str, str, int], ...] = flags["initial_cluster"]
     replica_id: str = flags["replica_id"]
     by_id = {name: (host, port) for name, host, port in cluster}
@@ -431,26 +431,26 @@ async def wait_forever(_replica: Replica) -> int:
     return await asyncio.Future[int]()
 
 
-def run(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]] = wait_forever) -> int:
+def run(settings: ServerSettings, companion: Callable[[Replica], Awaitable[int]] = wait_forever) -> int:
     """Serve until a signal, a failure, or the end of `beside`, which runs beside the started replica. Returns the exit
     code, which may be that of `beside`."""
     allowed = raise_descriptor_limit()
-    files_of_a_client = FILES_PER_CLIENT if settings.tls or settings.sentry else 1
+    files_per_client = FILES_PER_CLIENT if settings.tls or settings.sentry else 1
     streams_max = max(settings.sidecars.streams_max, settings.host_service.streams_max)
-    enough_for = max(0, allowed - DESCRIPTORS_RESERVED) // files_of_a_client
+    enough_for = max(0, allowed - DESCRIPTORS_RESERVED) // files_per_client
     if enough_for < min(streams_max, 1000):  # few clusters come near `streams_max`
         log.warning("`ulimit -Hn` leaves room for only so many hosts and sidecars: raise it", allowed=enough_for)
     gc.collect()
     gc.freeze()  # else each full collection looks at all modules again, while nobody gets an answer
     try:
-        return asyncio.run(_serve(settings, beside))
+        return asyncio.run(_serve(settings, companion))
     except (StartError, EngineError, AddressError) as error:
         print(f"callboard: error: {error}", file=sys.stderr)
         return 1
 
 
-async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]]) -> int:
-    serving = asyncio.ensure_future(_serve_until_done(settings, beside))
+async def _serve(settings: ServerSettings, companion: Callable[[Replica], Awaitable[int]]) -> int:
+    serving = asyncio.ensure_future(_serve_until_done(settings, companion))
 
     def stop(number: signal.Signals) -> None:
         if serving.cancelling():
@@ -471,7 +471,7 @@ async def _serve(settings: ServerSettings, beside: Callable[[Replica], Awaitable
         return 0
 
 
-async def _serve_until_done(settings: ServerSettings, beside: Callable[[Replica], Awaitable[int]]) -> int:
+async def _serve_until_done(settings: ServerSettings, companion: Callable[[Replica], Awaitable[int]]) -> int:
     """Serve until `beside` ends or the replica cannot go on, and return the exit code."""
     async with AsyncExitStack() as closing:
         sentry = SentryIdentity(settings.sentry, System().transport) if settings.sentry is not None else None
@@ -479,7 +479,7 @@ async def _serve_until_done(settings: ServerSettings, beside: Callable[[Replica]
             closing.push_async_callback(sentry.close)
         replica = await start_when_possible(settings, sentry)
         closing.push_async_callback(replica.stop)
-        other, failure = asyncio.ensure_future(beside(replica)), asyncio.ensure_future(replica.wait_failed())
+        other, failure = asyncio.ensure_future(companion(replica)), asyncio.ensure_future(replica.wait_failed())
         closing.callback(other.cancel)
         closing.callback(failure.cancel)
         await asyncio.wait((other, failure), return_when=asyncio.FIRST_COMPLETED)

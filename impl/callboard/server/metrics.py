@@ -25,9 +25,11 @@ class Metrics:
         self.leadership_lost = self._make_counter(
             "callboard_leadership_lost", "Times this replica was deposed while it ran"
         )
-        self.joins = self._make_counter("callboard_native_joins", "Hosts that joined under this leader", ("namespace",))
+        self.joins = self._make_counter(
+            "callboard_namespace_joins", "Hosts that joined under this leader", ("namespace",)
+        )
         self.removals = self._make_counter(
-            "callboard_native_removals", "Hosts that this leader removed", ("namespace", "cause")
+            "callboard_namespace_removals", "Hosts that this leader removed", ("namespace", "cause")
         )
         self.rejected_callers = self._make_counter(
             "callboard_refused_callers", "Connections and calls that were refused"

@@ -145,9 +145,9 @@ class _FailedRequests(logging.LoggerAdapter[logging.Logger]):
         self._port = port
         self._rejections = RejectionThrottle()
 
-    def exception(self, *said: Any, **named: Any) -> None:
-        """Log that a request failed. `said`: aiohttp's text, and the client's address if aiohttp knows it."""
-        error, client = named.get("exc_info"), get_peer_ip(said[1] if said[1:] else None)
+    def exception(self, *args: Any, **kwargs: Any) -> None:
+        """Log that a request failed. `args`: aiohttp's text, and the client's address if aiohttp knows it."""
+        error, client = kwargs.get("exc_info"), get_peer_ip(args[1] if args[1:] else None)
         if isinstance(error, ConnectionError):  # the client has left, and there is nothing to mend
             return
         if not self._rejections.is_due(client, type(error).__name__, asyncio.get_running_loop().time()):

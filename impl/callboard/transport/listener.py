@@ -149,7 +149,7 @@ class Listener:
         self._listening: list[socket.socket] = []
         self._callers: dict[object, _Caller] = {}
         """The callers by their address, the oldest first."""
-        self._greetings: set[asyncio.Task[None]] = set()
+        self._setups: set[asyncio.Task[None]] = set()
         self._report_at = 0.0
 
     @property
@@ -200,9 +200,9 @@ class Listener:
                 self._make_room()
             loop = asyncio.get_running_loop()
             self._callers[address] = _Caller(connection, loop.call_later(self._caller_s, self._cut_off, address))
-            greeting = loop.create_task(self._greet(connection, address))
-            self._greetings.add(greeting)
-            greeting.add_done_callback(self._greetings.discard)
+            setup = loop.create_task(self._set_up(connection, address))
+            self._setups.add(setup)
+            setup.add_done_callback(self._setups.discard)
 
     def _make_room(self) -> None:
         """End the oldest callers until there is room for one more."""
@@ -231,7 +231,7 @@ class Listener:
         loop.remove_reader(listener)
         loop.call_later(0.1, self._resume, listener)
 
-    async def _greet(self, connection: socket.socket, address: object) -> None:
+    async def _set_up(self, connection: socket.socket, address: object) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._protocol,

@@ -141,7 +141,7 @@ class CertificateReloader:
         self.files = files
         self._own = own
         self._lock = threading.Lock()
-        self._looked = time.monotonic()
+        self._polled_s = time.monotonic()
         self._stamps = _read_stamps(files)
         self._current = self._read_usable()
         self._logged: _Stamps | None = None
@@ -155,8 +155,8 @@ class CertificateReloader:
         is out of open files or the certificate is not valid yet. The former ones stay in force meanwhile.
         """
         with self._lock:
-            if time.monotonic() - self._looked >= POLL_INTERVAL_S:
-                self._looked = time.monotonic()
+            if time.monotonic() - self._polled_s >= POLL_INTERVAL_S:
+                self._polled_s = time.monotonic()
                 self._reload_if_changed()
             return self._current
 

@@ -345,13 +345,13 @@ class _ClientSide(_Side):
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        self._read_on()
+        self._cancel_stall_timer()
         super().resume_writing()
 
     def eof_received(self) -> None:
         self.transport.abort()  # `close` would wait until the client has read everything
 
-    def _read_on(self) -> None:
+    def _cancel_stall_timer(self) -> None:
         if self._stalled is not None:
             self._stalled.cancel()
 
@@ -369,7 +369,7 @@ class _ClientSide(_Side):
         self._end_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._read_on()
+        self._cancel_stall_timer()
         if self._last_bytes is not None:
             self._last_bytes.cancel()
         # A client that leaves during the handshake was not refused: probes of load balancers do that all day.

@@ -25,7 +25,7 @@ class Tunnels:
     def __init__(self) -> None:
         self._directory: PrivateDirectory | None = None
         self._numbers = count()
-        self._passing: set[asyncio.Task[None]] = set()
+        self._forwarders: set[asyncio.Task[None]] = set()
 
     def open(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
         """Take over a connection to a server, and return the address that gRPC has to dial. Raises OSError."""
@@ -40,18 +40,18 @@ class Tunnels:
             opened.callback(path.unlink, missing_ok=True)
             listener.setblocking(False)
             kept = opened.pop_all()
-        passing = asyncio.ensure_future(_forward(listener, reader, writer))
-        passing.add_done_callback(lambda _: kept.close())  # also if the task is cancelled before it begins
-        passing.add_done_callback(self._passing.discard)
-        self._passing.add(passing)
+        forwarder = asyncio.ensure_future(_forward(listener, reader, writer))
+        forwarder.add_done_callback(lambda _: kept.close())  # also if the task is cancelled before it begins
+        forwarder.add_done_callback(self._forwarders.discard)
+        self._forwarders.add(forwarder)
         return f"unix:{quote(str(path))}"
 
     async def close(self) -> None:
         """End all tunnels. Close the channel first: afterwards another user could create a socket at its address."""
-        for passing in self._passing:
-            passing.cancel()
+        for forwarder in self._forwarders:
+            forwarder.cancel()
         try:
-            await asyncio.gather(*self._passing, return_exceptions=True)
+            await asyncio.gather(*self._forwarders, return_exceptions=True)
         finally:
             if self._directory is not None:
                 self._directory.remove()

@@ -31,7 +31,7 @@ def on_signal(number: signal.Signals, handler: Callable[[], None]) -> None:
     already, with its process group or from the terminal.
     """
     loop, last_s = asyncio.get_running_loop(), -REPEATED_S
-    _keep_from_children(number)
+    _reset_after_fork(number)
     handlers = _handlers.setdefault(loop, {}).setdefault(number, [])
     handlers.append(handler)
 
@@ -88,7 +88,7 @@ def exit_at_sigterm() -> None:
     """Have SIGTERM raise Terminated in the main thread, so that the program ends in order. Does nothing if the program
     handles the signal, and in other threads, where Python cannot set handlers."""
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        _keep_from_children(signal.SIGTERM)
+        _reset_after_fork(signal.SIGTERM)
         signal.signal(signal.SIGTERM, _terminate)
 
 
@@ -117,9 +117,9 @@ def interrupt_on_sigterm() -> Iterator[None]:
             signal.signal(signal.SIGTERM, former)
 
 
-def _keep_from_children(number: signal.Signals) -> None:
+def _reset_after_fork(number: signal.Signals) -> None:
     if not _handled:
-        os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=_leave_to_parent)
+        os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=_restore_defaults)
     _handled.add(number)
 
 
@@ -132,7 +132,7 @@ def _release() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _handled)
 
 
-def _leave_to_parent() -> None:
+def _restore_defaults() -> None:
     """In a forked process: let its signals end it. Up to Python 3.11 asyncio would report them to the parent's event
     loop, so that a process pool which ends its workers ends the host, too."""
     if _handled:

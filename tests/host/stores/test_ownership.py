@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from callboard.cli.dev_server import WAIT_BEGINS, announce_waits
+from callboard.cli.dev_server import WAIT_NOTICE, announce_waits
 from callboard.core.state.commands import RaiseGeneration
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import (
@@ -97,7 +97,7 @@ async def test_the_server_for_development_says_once_when_such_a_wait_begins_and_
         async with cluster:
             await cluster.advance(1000)
             watching.cancel()
-    begins = WAIT_BEGINS.format(namespace=NAMESPACE, wait_s=30)
+    begins = WAIT_NOTICE.format(namespace=NAMESPACE, wait_s=30)
     assert capsys.readouterr().err == f"{begins}\nThe wait of namespace {NAMESPACE} is over.\n"
 
 

@@ -36,7 +36,7 @@ from callboard.util.addresses import join_host_port, parse_host_port
 from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
-CONNECTING_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 """Time-out for connecting to a host or replica."""
 HOSTS_MAX = 1000
 """`callboard doctor` calls at most so many hosts."""
@@ -295,7 +295,7 @@ async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> b
     context.set_alpn_protocols(["h2"])
     if options["tls_cert_file"] is not None:  # or the server would log and count a refused caller
         context.load_cert_chain(options["tls_cert_file"], options["tls_key_file"])
-    async with TimeLimit(CONNECTING_S):
+    async with TimeLimit(CONNECT_TIMEOUT_S):
         _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
     try:
         shown: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
@@ -391,7 +391,7 @@ async def _classify_failure(address: str, error: StatusError) -> Unanswered:
 async def _probe_connection(address: str) -> OSError | None:
     """Connect, and say nothing; servers do not log that. Returns the error if no connection comes about."""
     try:
-        async with TimeLimit(CONNECTING_S):
+        async with TimeLimit(CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(*parse_host_port(address))
     except OSError as error:
         return error

@@ -64,11 +64,11 @@ def check_hosts(found: DiagnosticReport) -> Iterator[Finding]:
             f"This computer cannot connect to any of the {len(members)} hosts, so it could not examine them.",
             "Run callboard doctor where hosts can be reached. If callers cannot reach them either: a firewall?",
         )
-    ill = [(each, findings) for each in hosts if (findings := list(_check_host(each, found)))]
-    for _, findings in ill[:FINDINGS_MAX]:
+    unhealthy = [(each, findings) for each in hosts if (findings := list(_check_host(each, found)))]
+    for _, findings in unhealthy[:FINDINGS_MAX]:
         yield from findings
-    if ill[FINDINGS_MAX:]:
-        names = format_names([each.name for each, _ in ill[FINDINGS_MAX:]])
+    if unhealthy[FINDINGS_MAX:]:
+        names = format_names([each.name for each, _ in unhealthy[FINDINGS_MAX:]])
         yield Finding(f"These hosts have troubles too: {names}.", "See who is silent or was lost:", "callboard members")
     yield from _check_stores(found.hosts)
     yield from _check_reachability(found)

@@ -70,15 +70,15 @@ def _check_pairs(found: DiagnosticReport) -> Iterator[Finding]:
     replies = found.replies
     cut_off = {name for name, reply in replies.items() if _is_cut_off(reply, found)}
     explained = _find_lost(found) | _find_bad_certificates(found) | cut_off
-    told: set[frozenset[str]] = set()
+    reported: set[frozenset[str]] = set()
     for name, reply in sorted(replies.items(), reverse=True):  # of two replicas, the one with the greater id dials
         for peer in reply.health.peers:
             pair = frozenset((name, peer.replica_id))
-            if peer.connected or peer.replica_id not in replies or pair & explained or pair in told:
+            if peer.connected or peer.replica_id not in replies or pair & explained or pair in reported:
                 continue
             if reply.health.never_met and peer.replica_id not in reply.health.never_met:
                 continue  # they have met, and begin to use their link when the group is complete
-            told.add(pair)
+            reported.add(pair)
             other = next((each for each in replies[peer.replica_id].health.peers if each.replica_id == name), peer)
             witness = peer if peer.last_error else other
             reason = witness.last_error or "neither of them knows why"

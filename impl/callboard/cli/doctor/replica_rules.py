@@ -75,7 +75,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
     """All problems, the worst first."""
     if separate := list(_check_separate_clusters(found)):  # the other rules would mix what several clusters say
         return [*separate, *_check_silent_replicas(found)]
-    may_cost_the_quorum = (
+    quorum_rules = (
         _check_stalled_disks,
         _check_silent_replicas,
         check_links,
@@ -100,7 +100,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
         _check_versions,
         _check_backups,
     )
-    findings = [finding for rule in may_cost_the_quorum for finding in rule(found)]
+    findings = [finding for rule in quorum_rules for finding in rule(found)]
     if found.unconfirmed and not findings:
         findings.append(_report_missing_quorum(found))
     return findings + [finding for rule in others for finding in rule(found)]
@@ -108,25 +108,25 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
 
 def list_skipped_checks(found: DiagnosticReport) -> list[str]:
     """Say what the findings leave open, because nobody could be asked."""
-    open_ends = []
+    skipped = []
     if found.replies and not found.unconfirmed and found.handoff is None and not _is_closed(found):
-        open_ends.append("slots that wait and hosts that are silent: the leader did not answer, or was not asked")
+        skipped.append("slots that wait and hosts that are silent: the leader did not answer, or was not asked")
     if found.lacks_members and not _is_closed(found):
-        open_ends.append("all hosts: no replica listed them")
+        skipped.append("all hosts: no replica listed them")
     if 0 < _count_queried(found) < count_replicas(found):
         unnamed = {
             *find_missing_replicas(found),
             *(name for reply in found.replies.values() for name in reply.peers_connected),
         }
-        open_ends.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: --address does not name them")
+        skipped.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: --address does not name them")
     unasked = [each for each in found.hosts if each.unanswered is Unanswered.NOT_ASKED and each.is_member]
     if unasked:
-        open_ends.append(f"hosts {format_names([each.name for each in unasked])}: {unasked[0].text}")
+        skipped.append(f"hosts {format_names([each.name for each in unasked])}: {unasked[0].text}")
     if any(
         each.policy == Policy.BARRIER and each.members for reply in found.replies.values() for each in reply.namespaces
     ):
-        open_ends.append("Dapr sidecars: they answer no questions of callboard")
-    return open_ends + [
+        skipped.append("Dapr sidecars: they answer no questions of callboard")
+    return skipped + [
         f"further actor types without hosts in namespace {each.name}: a replica names at most {UNSERVED_TYPES_MAX}"
         for each in _find_newest(found).namespaces
         if each.members and len(each.unserved_types) >= UNSERVED_TYPES_MAX

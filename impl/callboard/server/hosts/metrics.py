@@ -110,4 +110,4 @@ class HostNamespaceCollector(Collector):
 
 
 def _make_gauge(name: str, what: str, *labels: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(f"callboard_native_{name}", what, labels=["namespace", *labels])
+    return GaugeMetricFamily(f"callboard_namespace_{name}", what, labels=["namespace", *labels])
