@@ -220,7 +220,7 @@ CASES: dict[str, tuple[str, Plan]] = {
         "SeenIsStored: .*Turnstile",
         evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),)),
     ),
-    "group_commit_replies_when_queued": ("SeenIsStored", evolve(BUSY, faults=(Fault(500, "slow_store", 0, 1, 2000),))),
+    "group_commit_replies_when_queued": ("SeenIsStored", evolve(BUSY, faults=(Fault(500, "store_away", 0, 1, 500),))),
     "unanswered_batches_are_retried": (
         "NoUnexpectedErrors: .* version conflict with itself",
         evolve(BUSY, faults=(Fault(500, "store_loses_replies", 0, 1, 2000),)),
